@@ -169,18 +169,20 @@ def _gather_bytes(
 
 
 def join_arrays(comm: MPITypes.Intracomm, arrays: dict[str, NDArray[Any]]) -> None:
-    """Put the arrays (n,) of all ranks behind one another, in place of the own ones. Collective.
+    """Replace each local array (n,) with the concatenation over all ranks. Collective.
+
+    The result has the common dtype of the non-empty arrays, so a rank without rows has no effect.
 
     Args:
-        arrays: By name; all ranks have the same names.
+        arrays: Arrays by name. All ranks must have the same names in the same order.
     """
-    own = {name: (array.dtype.str, array.size) for name, array in arrays.items()}
-    ranks = allgather(comm, own, dict[str, tuple[str, int]])
+    local = {name: (array.dtype.str, array.size) for name, array in arrays.items()}
+    ranks = allgather(comm, local, dict[str, tuple[str, int]])
     for name, array in arrays.items():
-        if len({found[name][0] for found in ranks}) > 1:
-            arrays[name] = np.concatenate(allgather(comm, array, np.ndarray))
-        else:
-            arrays[name] = _join(comm, array, [found[name][1] for found in ranks])
+        parts = [rank[name] for rank in ranks]
+        dtype = np.result_type(*([dtype for dtype, size in parts if size] or [parts[0][0]]))
+        sizes = [size for _, size in parts]
+        arrays[name] = _join(comm, array.astype(dtype, copy=False), sizes)
 
 
 def _join(comm: MPITypes.Intracomm, own: NDArray[Any], sizes: list[int]) -> NDArray[Any]:

@@ -73,3 +73,10 @@ def test_arrays_of_all_ranks_are_joined_in_place(context: Any, step: int, monkey
     whole = [10 * rank + number for rank in range(context.size) for number in range(rank + 2)]
     assert arrays["a"].dtype == np.float32 and arrays["a"].tolist() == whole
     assert not arrays["none"].size and arrays["mixed"].tolist() == whole
+
+
+def test_empty_arrays_do_not_affect_the_joined_dtype(context: Any) -> None:
+    last = context.rank == context.size - 1
+    arrays = {"ids": np.array([2**60 + 1]) if last else np.empty(0, np.float32)}
+    context.join_arrays(arrays)
+    assert arrays["ids"].dtype == np.int64 and arrays["ids"].tolist() == [2**60 + 1]

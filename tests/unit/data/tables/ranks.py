@@ -34,7 +34,8 @@ class Rank:
 
     def join_arrays(self, arrays: dict[str, Any]) -> None:
         for name, array in arrays.items():
-            arrays[name] = np.concatenate(self._exchange(array))
+            parts = self._exchange(array)
+            arrays[name] = np.concatenate([part for part in parts if part.size] or parts[:1])
 
     @contextmanager
     def fail_together(self, activity: str) -> Iterator[None]:
