@@ -34,13 +34,16 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
         return path / file
     if path.exists() or path.suffix == Path(file).suffix or not MODEL.fullmatch(str(name)):
         return path
-    hub = load_extra("huggingface_hub", f"fetching {file} of {name}")
+    activity = f"fetching {file} of {name}"
+    hub = load_extra("huggingface_hub", activity)
+    # The package imports its submodules lazily, so `hub.errors` may not exist yet
+    not_found = load_extra("huggingface_hub.errors", activity).EntryNotFoundError
     try:
         if beside:
-            with suppress(hub.errors.EntryNotFoundError):
+            with suppress(not_found):
                 hub.hf_hub_download(str(name), beside)
         return Path(hub.hf_hub_download(str(name), file))
-    except (OSError, ValueError, hub.errors.EntryNotFoundError) as error:
+    except (OSError, ValueError, not_found) as error:
         reason = str(error).strip().splitlines()
         raise ConfigError(
             f"there is no such file, and {file} of a model with this name cannot be fetched from "

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +14,16 @@ from mpidl.errors import ConfigError
 from mpidl.hub import find_file
 
 FILE = "model.safetensors"
+FRESH_PROCESS = """
+from mpidl.errors import ConfigError
+from mpidl.hub import find_file
+
+print(find_file("owner/model", "model.safetensors", beside="config.json").read_text())
+try:
+    find_file("owner/other", "model.safetensors")
+except ConfigError as error:
+    print(error.where)
+"""
 
 
 @pytest.fixture
@@ -44,3 +57,22 @@ def test_a_name_that_is_nowhere(asked: list[Any]) -> None:
     with pytest.raises(ConfigError, match=r"there is no such file.*no connection") as caught:
         find_file("owner/other", FILE)
     assert "login node" in str(caught.value.remedy)
+
+
+def test_download_in_a_fresh_process(tmp_path: Path) -> None:
+    """The package imports submodules lazily, and the mock above has already imported them."""
+    pytest.importorskip("huggingface_hub")
+    cached = tmp_path / "hub" / "models--owner--model"
+    snapshot = cached / "snapshots" / ("0" * 40)
+    snapshot.mkdir(parents=True)
+    (snapshot / FILE).write_text("weights")
+    (cached / "refs").mkdir()
+    (cached / "refs" / "main").write_text(snapshot.name)
+    offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "HF_HUB_CACHE": str(cached.parent)}
+    process = subprocess.run(
+        [sys.executable, "-c", FRESH_PROCESS],
+        env=os.environ | offline,
+        capture_output=True,
+        text=True,
+    )
+    assert process.stdout.split() == ["weights", "owner/other"], process.stderr
