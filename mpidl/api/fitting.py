@@ -15,7 +15,15 @@ from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.progress import Teller
 from mpidl.api.run import Run
 from mpidl.api.saved import look_at
-from mpidl.api.settings import FitOptions, FitSettings, Tree, build, choose_settings, read_arguments
+from mpidl.api.settings import (
+    WHERE,
+    FitOptions,
+    FitSettings,
+    Tree,
+    build,
+    choose_settings,
+    read_arguments,
+)
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
 from mpidl.api.words import NEEDLESS, in_python, speaking_python
 from mpidl.comm.context import Context, init
@@ -78,11 +86,15 @@ def fit(
         model: "mlp", "cnn", "resnet", "lstm", ..., or {"name": "mlp", "hidden": [64]}; or your own:
             "net.py:Net", a class or function, or a module of PyTorch with its weights.
         epochs: Passes over the samples.
-        test: The share of samples that is held out to test the model, or others: (x, y). By default
-            0.2, or the part "test" of a folder; None: none.
+        test: The test set: a fraction of the samples to hold out, or other samples as (x, y). It
+            is evaluated once, on the best checkpoint; without a validation set it serves as one.
+            By default the split "test" of a folder. None: hold out nothing but `validation`.
         output: Folder of the run (default: a new one below runs/).
         verbose: Show progress and notes.
         settings: More arguments.
+            validation: The validation set, in the same forms as `test`. It selects the best
+                checkpoint. By default the split "validation" of a folder, or 0.2 if `test` is not
+                given either.
             batch_size: Samples of a step, of all ranks together.
             seed: Seed of the first parameters and the order of the samples.
             task: "classification", "regression", ...: what the labels are.
@@ -167,7 +179,10 @@ def _store(
     storage = SampleStorage((call.folder / "data").absolute(), seal_for)
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)
-    request = GivenData(call.x, call.y, call.test, options.partitioned)
+    validation = call.given.get("validation", "auto")
+    if "test" in sections.get("data", {}) and "validation" not in call.given:
+        validation = None  # data.test replaces the default split, and selects the model
+    request = GivenData(call.x, call.y, call.test, options.partitioned, validation)
     return place(request, wish, storage, context)
 
 
@@ -178,13 +193,14 @@ def _choose(
     if earlier is not None:
         tree = earlier.settings(sections, load_manifest(stored.train).fields)
         tree["data"] |= {"train": str(stored.train)}
-        tree["data"].pop("test", None)
-        if stored.test is not None:
-            tree["data"]["test"] = str(stored.test)
+        for split, folder in (("validation", stored.validation), ("test", stored.test)):
+            tree["data"].pop(split, None)
+            if folder is not None:
+                tree["data"][split] = str(folder)
     else:
         if stored.task:
             sections = {"task": {"name": stored.task}} | sections
-        tree = choose_settings([stored.train], stored.test, sections, ranks)
+        tree = choose_settings([stored.train], stored.test, sections, ranks, stored.validation)
     build(tree)  # what is wrong is refused before there is a folder
     tree["train"]["output"] = choose_folder(call.output, tree["model"].get("name", "cnn"))
     return tree
@@ -203,6 +219,9 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
             where=str(path),
             remedy="load the folder, and leave out output; save(...) copies a run",
         )
+    if "validation" in call.given:
+        remedy = 'give x as well, or name a dataset: data={"validation": FOLDER}'
+        raise ConfigError("validation cannot be given without x", where=WHERE, remedy=remedy)
     epochs = call.given.get("epochs")
     if about.complete and not epochs:
         raise ConfigError(
@@ -228,6 +247,8 @@ def _train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> 
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"
     tell(f"{state} after {result.epochs} epoch(s): {quality}; run: {folder}")
+    if result.test is not None:
+        tell(result.test.describe())
     if found.ended:  # a script that went on would look as if it were done
         raise SystemExit(STOPPED)
     return FinishedRun(folder, found.records, result.stopped)

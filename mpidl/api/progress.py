@@ -88,7 +88,7 @@ class NotebookProgress(Observer):
     def evaluated(self, record: EvaluationRecord) -> None:
         """A line that stays."""
         text = record.result.describe()
-        self._lines.append(f"epoch {record.epoch}/{record.epochs}: test {text}")
+        self._lines.append(f"epoch {record.epoch}/{record.epochs}: {record.split} {text}")
         self._show()
 
     def stopping(self, step: int) -> None:

@@ -35,6 +35,7 @@ SHORT = {
 class FitSettings(TypedDict, total=False):
     """More arguments of `fit`; sections are those of a run (docs/reference/settings.md)."""
 
+    validation: Any
     batch_size: int
     seed: int
     task: str | Mapping[str, Any]
@@ -86,11 +87,11 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
     """
     sections: Tree = {}
     options: Tree = {}
-    known = list(dict.fromkeys([*SHORT, *FitOptions.__annotations__, *Config.keys()]))
+    known = list(dict.fromkeys([*SHORT, "validation", *FitOptions.__annotations__, *Config.keys()]))
     for name, value in given.items():
         if name not in known:
             raise ConfigError(f"has no argument {name!r}", where=WHERE, remedy=_meant(name, known))
-        if value is None:
+        if value is None or name == "validation":  # samples, not a setting
             continue
         if name == "model":
             if is_module(value):  # it has learned from inputs as they are
@@ -138,7 +139,13 @@ def _plain(value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value
 
 
-def choose_settings(train: Sequence[Path], test: Path | None, given: Tree, ranks: int) -> Tree:
+def choose_settings(
+    train: Sequence[Path],
+    test: Path | None,
+    given: Tree,
+    ranks: int,
+    validation: Path | None = None,
+) -> Tree:
     """All settings of a run: those that are given, and for others what suits the data.
 
     Args:
@@ -152,7 +159,7 @@ def choose_settings(train: Sequence[Path], test: Path | None, given: Tree, ranks
     names = [data.get(role) or () for role in ("feature", "label")]
     features, labels = ((one,) if isinstance(one, str) else tuple(one) for one in names)
     wish = DataWish(str(given.get("task", {}).get("name", "auto")), features, labels, ranks)
-    facts = collect(train, test, wish, len(allowed_cores()))
+    facts = collect(train, test, wish, len(allowed_cores()), validation)
     model = str(given.get("model", {}).get("name", ""))
     found: Tree = {
         block.name: {one.key: one.value for one in block.settings if one.active}

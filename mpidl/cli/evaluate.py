@@ -25,7 +25,8 @@ class EvaluateCommand(Command, frozen=True):
     """Options of `mpidl evaluate`.
 
     Attributes:
-        data: A data set, or a raw file or folder (default: the test data of the run).
+        data: A data set, or a raw file or folder (default: the run's test set, else its
+            validation set).
         plot: Write the confusion matrix there as a picture (needs matplotlib).
     """
 
@@ -58,11 +59,11 @@ def _evaluate(
 
     task = args.audit
     task.add_file("model.loaded", predictor.path)
-    folder = args.data or predictor.config.data.test
+    folder = args.data or predictor.config.data.test or predictor.config.data.validation
     with context.fail_together("choosing the data"):
         if folder is None:
             raise ConfigError(
-                "the run has no test data",
+                "the run has no test data and no validation data",
                 where=str(args.checkpoint),
                 remedy="name a data set with --data",
             )

@@ -29,7 +29,9 @@ class InitCommand(Command, frozen=True):
 
     Attributes:
         data: A data set, or several that are to be mixed.
-        test: The test data (default: the part test of DATA).
+        validation: The validation set, which selects the best checkpoint (default: the split
+            validation of DATA, or its only held-out split).
+        test: The test set (default: the split test of DATA, if it also has a validation split).
         out: File to write.
         task: What to train for (default: what the label suggests).
         ranks: Ranks to train on (default: by cores and batch).
@@ -38,7 +40,7 @@ class InitCommand(Command, frozen=True):
         overwrite: Replace an existing file.
     """
 
-    DUTY = Duty(data=("data", "test"))
+    DUTY = Duty(data=("data", "validation", "test"))
 
     data: Annotated[tuple[Path, ...], Positional()]
     test: Annotated[Path | None, Flag(metavar="DATA")] = None
@@ -48,23 +50,16 @@ class InitCommand(Command, frozen=True):
     feature: Annotated[tuple[str, ...], Flag(metavar="NAME")] = ()
     label: Annotated[tuple[str, ...], Flag(metavar="NAME")] = ()
     overwrite: bool = False
+    validation: Annotated[Path | None, Flag(metavar="DATA")] = None
 
     def run(self) -> JsonObject:
         """Suggest; needs no MPI launcher."""
-        from mpidl.comm.startup.binding import allowed_cores
         from mpidl.config.suggest import suggest
-        from mpidl.config.suggest.collect import DataWish, check_test, collect, find_parts
 
         if launcher.rank():
             return {}  # one file for all
         _check_arguments(self)
-        parts = [find_parts(folder) for folder in self.data]
-        folders = [train for train, _ in parts]
-        test = self.test or (parts[0][1] if len(parts) == 1 else None)
-        test = find_test(test)
-        check_test(test, folders)
-        wish = DataWish(self.task, tuple(self.feature), tuple(self.label), self.ranks)
-        facts = collect(folders, test, wish, len(allowed_cores()))
+        facts = _collect_facts(self)
         suggestion = suggest(facts, run_name(self.data[0], self.out))
         notes: list[str] = []
         command = f"mpirun -n {suggestion.ranks} mpidl train {shlex.quote(str(self.out))}"
@@ -99,14 +94,18 @@ def _check_arguments(args: InitCommand) -> None:
     refuse_existing(args.out, overwrite=args.overwrite)
 
 
-def find_test(folder: Path | None) -> Path | None:
-    """The test data, or their part of a folder that has parts."""
-    from mpidl.config.suggest.collect import find_parts
+def _collect_facts(args: InitCommand) -> Facts:
+    from mpidl.comm.startup.binding import allowed_cores
+    from mpidl.config.suggest import collect
 
-    if folder is None:
-        return None
-    train, test = find_parts(folder)
-    return test if test is not None else train
+    parts = [collect.find_splits(folder) for folder in args.data]
+    folders = [train for train, _ in parts]
+    splits = parts[0][1] if len(parts) == 1 else collect.HeldOut()
+    held_out = collect.choose_held_out(splits, args.validation, args.test)
+    for split, folder in held_out.by_split().items():
+        collect.check_test(folder, folders, split)
+    wish = collect.DataWish(args.task, tuple(args.feature), tuple(args.label), args.ranks)
+    return collect.collect(folders, held_out.test, wish, len(allowed_cores()), held_out.validation)
 
 
 def run_name(data: Path, out: Path) -> str:
@@ -170,6 +169,6 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     task = choose_task(facts.manifest, config, notes.append)
     model = build_for_data(config.model, task, NumpyOps())
     augment(config.augment, config.model, config.train.seed, Inputs(task, model), None)
-    if facts.test is not None:
-        task.check(load_manifest(facts.test), facts.test)
+    for folder in config.data.held_out.values():
+        task.check(load_manifest(folder), folder)
     return model.parameters.count

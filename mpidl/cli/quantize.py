@@ -36,7 +36,7 @@ class QuantizeCommand(Command, frozen=True):
         storage: Type of the parameters that are not int8; they are loaded as float32.
         prune: Set this share of each matrix to 0, the elements of smallest magnitude.
         fold: Fold batch norms into convolutions.
-        data: A sharded data set (default: the test data of the run).
+        data: A sharded data set (default: the run's validation set, else its test set).
         batch: Samples of a measured pass.
         overwrite: Replace an existing file.
     """
@@ -97,12 +97,15 @@ class QuantizeCommand(Command, frozen=True):
 
 def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
 
-    folder = args.data or source.config.data.test
+    folder = args.data or next(iter(source.config.data.held_out.values()), None)
     where, what, remedy = str(args.checkpoint), "", ""
     if source.meta.quantized is not None:
         what, remedy = "is quantized already", "name the run that it was made from"
     elif folder is None:
-        what, remedy = "the run has no test data", "name a data set with --data"
+        what, remedy = (
+            "the run has no test data and no validation data",
+            "name a data set with --data",
+        )
     if what or folder is None:
         raise ConfigError(what, where=where, remedy=remedy)
     return folder

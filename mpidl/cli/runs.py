@@ -37,6 +37,7 @@ class RunsCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Print a table with a line for each run."""
         from mpidl.files import check_folder
+        from mpidl.observe.metrics import find_final_test
         from mpidl.observe.plot import check_plot
         from mpidl.report.runs import differences, read_run
 
@@ -57,6 +58,7 @@ class RunsCommand(Command, frozen=True):
         return {
             "runs": [
                 {"run": str(one.folder), "best": one.best, "settings": own}
+                | ({"test": test} if (test := find_final_test(one.records)) else {})
                 for one, own in zip(found, unlike, strict=True)
             ]
         }

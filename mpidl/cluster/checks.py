@@ -47,10 +47,10 @@ def check_run(
         config.sync.options,
         config.run_info(ranks=ranks, needs_collective=model.needs_collective, host_memory=True),
     )
-    if config.data.test is not None:
-        tested = _check_data(config.data.test)
-        shapes = {name: field.shape for name, field in tested.fields.items()}
-        regrid(task, shapes).check(tested, config.data.test)
+    for place in config.data.held_out.values():
+        held_out = _check_data(place)
+        shapes = {name: field.shape for name, field in held_out.fields.items()}
+        regrid(task, shapes).check(held_out, place)
     return FLOAT * model.parameters.count * (1 + len(config.optim.chosen.buffers))
 
 

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 # Settings that name what a run reads
 INPUTS = (
-    *("data.train", "data.test", "model.name", "model.weights", "loss.name", "task.distill.run"),
+    *("data.train", "data.validation", "data.test"),
+    *("model.name", "model.weights", "loss.name", "task.distill.run"),
     *("security.key_folder", "security.trusted", "security.seal_for", "security.identity"),
 )
 CODE = "model.name", "loss.name"  # files only where they name code
@@ -74,7 +75,8 @@ def check_inputs(config: Config, path: Path | str) -> None:
         return  # who opens them has more to say
     data, weights = config.data, config.model.weights or ""
     named = [("data.train", one) for one in data.folders]
-    named += [("data.test", data.test or ""), ("task.distill.run", config.task.distill.run)]
+    named += [(f"data.{split}", folder) for split, folder in data.held_out.items()]
+    named += [("task.distill.run", config.task.distill.run)]
     named += [("model.weights", weights)] if weights.endswith(".h5") else []
     for setting, text in named:
         if _is_relative(text) and not _exists(text):

@@ -106,17 +106,17 @@ class Config(Section, frozen=True):
         if self.checkpoint.memory_steps:
             self._check_kept(place)
         plateau = self.optim.schedule == "plateau"
-        if (self.train.patience or plateau) and not self.data.test:
+        if (self.train.patience or plateau) and not self.data.held_out:
             setting = "optim.schedule" if plateau else "train.patience"
             what = 'the schedule "plateau"' if plateau else setting
             raise place.error(
-                f"{what} needs test data that say whether the run gets better",
+                f"{what} needs a validation set to measure improvement",
                 setting,
-                remedy=f"set data.test, or remove {setting}",
+                remedy=f"set data.validation, or remove {setting}",
             )
         self._check_warmup(place)
-        if self.task.best != AUTO and not self.data.test:
-            place.note("task.best has no effect: it names a metric of data.test, which is not set")
+        if self.task.best != AUTO and not self.data.held_out:
+            place.note("task.best has no effect: it needs data.validation, which is not set")
         try:
             if self.task.name != AUTO:
                 check_loss(self.task.name, self.loss.name)

@@ -29,6 +29,7 @@ from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
 from mpidl.task import AUTO, TaskConfig
 
+Split = Literal["validation", "test"]
 MOST_EMPTY = 1024  # micro-batches, of which some have no samples
 MOST_LAYERS = 100_000  # each takes time to make, however small it is
 
@@ -43,7 +44,10 @@ class DataConfig(Section, frozen=True):
         balance: "classes": each class equally often; "sqrt": by the square root of its samples;
             "none": as the data are. With weights: within each data set.
         epoch_samples: Samples of an epoch; by default as many as there are.
-        test: The same, of the test data.
+        validation: Validation dataset, evaluated after each epoch. Selects `best.h5` and drives
+            early stopping and the plateau schedule.
+        test: Test dataset, evaluated once, after training, on the best checkpoint. If
+            data.validation is not set, data.test serves as the validation set instead.
         feature: The field that is the input, or a list of fields that are joined along their
             channels; where there is only one, that.
         label: The field that is the label, or a list of fields of a regression or a multilabel
@@ -80,16 +84,29 @@ class DataConfig(Section, frozen=True):
     window_bytes: Positive = 1 << 30
     driver: Literal["auto", "posix", "mpio", "mpio-collective"] = "auto"
     verify: bool = True
+    validation: str | None = None
 
     @property
     def folders(self) -> tuple[str, ...]:
         """The training data sets."""
         return (self.train,) if isinstance(self.train, str) else self.train
 
+    @property
+    def held_out(self) -> dict[Split, str]:
+        """Return the datasets that are not trained on. The first one selects the model."""
+        splits: dict[Split, str | None] = {"validation": self.validation, "test": self.test}
+        return {split: folder for split, folder in splits.items() if folder}
+
+    @property
+    def selection_split(self) -> Split:
+        """Return the name of the split that is evaluated after each epoch."""
+        return "validation" if self.validation else "test"
+
     def check(self, place: Place) -> None:
         """Refuse secrets, lists that do not fit, and draws that need a shuffle."""
         folders = self.folders
-        for key, places in {"train": folders, "test": (self.test or "",)}.items():
+        held_out = {split: (folder,) for split, folder in self.held_out.items()}
+        for key, places in (("train", folders), *held_out.items()):
             if any(map(has_secret, places)):
                 raise ConfigError(
                     "a URL with a password or a query would be shown in messages and checkpoints",
@@ -100,6 +117,11 @@ class DataConfig(Section, frozen=True):
         if not folders or len(set(folders)) < len(folders):
             raise place.error(
                 "data.train lists no data set, or one twice", "train", remedy="name each once"
+            )
+        if self.validation and self.validation == self.test:
+            place.note(
+                "data.validation and data.test are the same dataset: it selects the model, so the "
+                "test metrics are optimistic"
             )
         if self.weights is not None and len(self.weights) != len(folders):
             raise place.error(

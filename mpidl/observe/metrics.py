@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,7 +50,7 @@ class MetricsLog:
         training.
 
         Args:
-            kind: "step", "evaluation" or "resume".
+            kind: "step", "evaluation", "test", "recovery" or "resume".
             values: The metrics by name.
         """
         if self._broken:
@@ -166,7 +166,9 @@ def read_history(path: Path) -> History:
             continue
         if record["kind"] == "resume":
             repeats.append(_repeat(records, record))
-            records = [earlier for earlier in records if earlier["step"] <= record["step"]]
+            # the resumed job runs its own final test, possibly on a better checkpoint
+            kept = (earlier for earlier in records if earlier["kind"] != "test")
+            records = [earlier for earlier in kept if earlier["step"] <= record["step"]]
         records.append(record)
     return History(records, repeats, damaged)
 
@@ -182,6 +184,17 @@ def _repeat(records: list[dict[str, Any]], resume: dict[str, Any]) -> Repeat:
     return Repeat(
         start, steps, max(0.0, lost) if steps else 0.0, ranks if type(ranks) is int else 0
     )
+
+
+def name_split(records: Iterable[Mapping[str, Any]]) -> str:
+    """Return the split that the per-epoch evaluations were run on: "validation" or "test"."""
+    validated = any(record.get("split") == "validation" for record in records)
+    return "validation" if validated else "test"
+
+
+def find_final_test(records: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+    """Return the record of the final test on the best checkpoint, if there is one."""
+    return next((record for record in records if record["kind"] == "test"), None)
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:

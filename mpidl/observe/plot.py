@@ -9,6 +9,7 @@ from typing import Any
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
+from mpidl.observe.metrics import name_split
 
 MOST_LABELS = 10  # lines with a label of their own
 
@@ -21,7 +22,7 @@ def plot_run(
     *,
     percent: bool = True,
 ) -> None:
-    """Draw loss and a metric over steps, of training batches and of the test set.
+    """Draw loss and a metric over steps, of training batches and of the validation set.
 
     Args:
         records: From `read_metrics`.
@@ -58,7 +59,7 @@ def plot_run(
                 [r[name] * scale for r in tests if name in r],
                 "o-",
                 color="tab:blue",
-                label="test set",
+                label=f"{name_split(tests)} set",
             )
         axis.set(xlabel="step", ylabel="loss" if name == "loss" else labels[name])
         axis.grid(alpha=0.3)
@@ -70,7 +71,7 @@ def plot_run(
 def plot_runs(
     runs: Mapping[str, Sequence[dict[str, Any]]], path: Path, metric: str, *, percent: bool
 ) -> None:
-    """Draw loss and a metric on the test set over steps, a line for each run.
+    """Draw loss and a metric on the validation set over steps, a line for each run.
 
     Args:
         runs: The records of each, from `read_metrics`, by what to write beside its line. Only the
@@ -79,6 +80,7 @@ def plot_runs(
         percent: Whether the metric is a share.
     """
     names = dict.fromkeys(("loss", metric))
+    split = name_split(record for records in runs.values() for record in records)
     labeled = min(len(runs), MOST_LABELS)
     figure, (axes,) = subplots(len(names), size=(5 * len(names), 4 + 0.2 * labeled))
     for axis, name in zip(axes, names, strict=True):
@@ -94,7 +96,7 @@ def plot_runs(
                 [r["step"] for r in seen], [r[name] * scale for r in seen], marker="o", **style
             )
         unit = " (%)" if scale == 100 else ""
-        axis.set(xlabel="step", ylabel=f"test {name.replace('_', ' ')}{unit}")
+        axis.set(xlabel="step", ylabel=f"{split} {name.replace('_', ' ')}{unit}")
         axis.grid(alpha=0.3)
     set_log(axes[0].yaxis)
     lines, labels = axes[0].get_legend_handles_labels()
@@ -196,17 +198,18 @@ def _nines(share: Any) -> Any:
 
 
 def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Draw test and training loss over time, samples and bytes; and the staleness of updates.
+    """Draw validation and training loss over time, samples and bytes; and the staleness of updates.
 
     Args:
         rows: The outcomes of `mpidl compare`.
     """
     figure, axes = subplots(2, 2, size=(12, 8))
     *by_cost, staleness = axes.flat
+    split = name_split(record for row in rows for record in row["records"])
     for axis, (key, label) in zip(by_cost, _COSTS.items(), strict=True):
         for number, row in enumerate(rows):
             _draw_loss(axis, row, key, f"C{number}")
-        axis.set(xlabel=label, ylabel="loss (test set; thin: training batches)")
+        axis.set(xlabel=label, ylabel=f"loss ({split} set; thin: training batches)")
         set_log(axis.yaxis)
     by_cost[-1].set_xscale("symlog", linthresh=1e4)  # bytes: some strategies send next to nothing
     by_cost[-1].set_xlim(left=0)

@@ -30,8 +30,8 @@ class Plateau(Schedule):
         """Options of the plateau schedule.
 
         Attributes:
-            metric: What is to get better on the test data: "loss", or a metric of the task, such
-                as "accuracy" or "rmse".
+            metric: Validation metric to monitor: "loss", or a metric of the task, such as
+                "accuracy" or "rmse".
             factor: Factor of each reduction.
             patience: Evaluations in a row without a better one that change nothing; the next one
                 reduces the rate.

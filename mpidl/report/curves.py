@@ -26,7 +26,7 @@ def draw(facts: RunFacts) -> Iterator[str]:
         steps, tests = facts.of_kind("step", name), facts.of_kind("evaluation", name)
         lines = [
             _line("training batches", steps, name, "a"),
-            _line("test data", tests, name, "b", marked=True),
+            _line(f"{facts.split} data", tests, name, "b", marked=True),
         ]
         yield draw_lines(
             lines,
@@ -63,7 +63,7 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
 
 
 def compare(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
-    """Test loss and metric of several runs together; without tests, the training loss.
+    """Draw validation loss and metric of several runs; without any, the training loss.
 
     Args:
         runs: The best first: only the first ones can be told apart.

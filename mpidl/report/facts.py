@@ -117,6 +117,16 @@ class RunFacts:
         return {}
 
     @property
+    def split(self) -> str:
+        """Return the split that is evaluated after each epoch: "validation" or "test"."""
+        return "validation" if self.settings.get("data.validation") else "test"
+
+    @property
+    def final_test(self) -> Record | None:
+        """Return the evaluation of the best checkpoint on a separate test set, if it has run."""
+        return next(iter(self.of_kind("test", self.metric)), None)
+
+    @property
     def last_step(self) -> int:
         """The newest one that was written."""
         return max((record["step"] for record in self.records), default=0)
@@ -231,7 +241,7 @@ def _read_meta(folder: Path) -> Meta | None:
 
 def _read_manifests(settings: Mapping[str, Any]) -> dict[str, Manifest]:
     found = {}
-    for name in ("data.train", "data.test"):
+    for name in ("data.train", "data.validation", "data.test"):
         folders = settings.get(name)
         for number, one in enumerate(folders if isinstance(folders, list) else [folders]):
             try:

@@ -120,9 +120,13 @@ def _sentence(text: str) -> str:
 
 def _figures(facts: RunFacts) -> Iterator[str]:
     """The few numbers that everybody asks for."""
+    metric = facts.metric.replace("_", " ")
     if facts.best is not None:
         value = format_metric(facts.metric, facts.best[facts.metric])
-        yield _figure(value, f"best test {facts.metric.replace('_', ' ')}")
+        yield _figure(value, f"best {facts.split} {metric}")
+    if facts.final_test is not None:
+        value = format_metric(facts.metric, facts.final_test[facts.metric])
+        yield _figure(value, f"test {metric} of the best checkpoint")
     yield _figure(f"{facts.last_step:,}", "steps")
     speed = newest_speed(facts.records)
     if speed:
@@ -230,7 +234,7 @@ def _short_names(runs: Sequence[RunFacts]) -> list[str]:
 
 
 def _result(facts: RunFacts) -> dict[str, str]:
-    """The best test metrics of a run."""
+    """Return the best validation metrics of a run."""
     best = facts.best or {}
     names = dict.fromkeys((facts.metric, "loss"))
     return {name: format_metric(name, best[name]) if name in best else "-" for name in names}

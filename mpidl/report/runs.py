@@ -115,9 +115,9 @@ def read_run(folder: Path) -> TrainingRun:
     metric, best = choose_best(settings, records)
     if best is None:
         raise DataError(
-            "has no evaluation on test data",
+            "has no evaluation on validation or test data",
             where=str(folder),
-            remedy="wait for the end of its first epoch; a run without data.test has none",
+            remedy="wait for the end of its first epoch; a run without data.validation has none",
         )
     return TrainingRun(folder, settings, records, metric, best)
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from mpidl.extras import load_extra
+from mpidl.observe.metrics import name_split
 from mpidl.report.facts import pass_seconds
 from mpidl.report.status import RunStatus, Watcher, part_of
 from mpidl.task import format_metric
@@ -54,7 +55,8 @@ def _lines(status: RunStatus, width: int) -> Iterator[str]:
         known = {"kind", "step", "epoch", "samples", "seconds", "seen", "sent_bytes", "epsilon"}
         newest = status.tests[-1].items()
         values = [(k, v) for k, v in newest if k not in known and type(v) in (int, float)]
-        yield "test " + ", ".join(f"{k.replace('_', ' ')} {format_metric(k, v)}" for k, v in values)
+        shown = ", ".join(f"{k.replace('_', ' ')} {format_metric(k, v)}" for k, v in values)
+        yield f"{name_split(status.tests[-1:])} {shown}"
     yield ""
 
 

@@ -43,7 +43,7 @@ class StrategyOutcome:
         name: The text of its `Spec`.
         quality: What the run has reached, see `RunResult`.
         metric: What the task chooses the best by.
-        evaluated_on: On which data: "test" or "training".
+        evaluated_on: On which data: "validation", "test" or "training".
         seconds: Time of the loop.
         samples: That the ranks have trained on.
         speeds: Samples a second of each rank while it worked.

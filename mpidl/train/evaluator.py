@@ -1,4 +1,4 @@
-"""Evaluates the model of a run on its test data, whose samples may have another size."""
+"""Evaluates the model of a run on a held-out dataset, whose samples may have another size."""
 
 from __future__ import annotations
 
@@ -21,14 +21,17 @@ from mpidl.train.feed.data_sets import DataSets
 
 
 class Evaluator:
-    """Evaluates a model on test data.
+    """Evaluates a model on a validation or test set.
 
     Args:
         loss: What the model is trained with, without a teacher.
-        inputs: Makes inputs of the model from the test data.
-        reader: The test data.
-        ranks: The ranks that divide the test data.
+        inputs: Makes inputs of the model from the dataset.
+        reader: The dataset.
+        ranks: The ranks over which the dataset is partitioned.
         division: This rank's place among those that divide the model; None: each has all of it.
+
+    Attributes:
+        final_test: The evaluator of the test set, if this one is that of a validation set.
     """
 
     def __init__(
@@ -36,6 +39,7 @@ class Evaluator:
     ) -> None:
         self.inputs = inputs
         self.reader = reader
+        self.final_test: Evaluator | None = None
         self._loss = loss
         self._ranks = ranks
         self._division = division
@@ -63,28 +67,36 @@ def open_evaluator(
     ranks: Context,
     division: Division | None,
 ) -> Evaluator | None:
-    """Open the test data; None: there are none. Collective.
+    """Open and check the held-out datasets. Collective.
+
+    The test set is checked now, so that a mismatch does not surface only after training.
 
     Args:
         task: Describes whole samples, also where this rank reads some of their rows only.
         loss: What the model is trained with, without a teacher.
         inputs: Makes inputs of the model from the training data.
-        ranks: The ranks that divide the test data.
+        ranks: The ranks over which each dataset is partitioned.
         division: See `Evaluator`.
+
+    Returns:
+        The evaluator that runs after each epoch, or None if no data is held out.
     """
-    test = data.open_test()
-    if test is None:
-        return None
-    where = str(data.config.test)
-    with data.context.fail_together("checking the test data"):
-        if division is None:  # ranks divide samples of one size only
-            inputs = _follow(inputs, config, test.manifest, where)
-            task = inputs.task
-        task.check(test.manifest, where)
-        test.select([*task.spec.field_names, *task.extra_fields])
-        if inputs.rows is not None:
-            inputs.rows.select(test)
-    return Evaluator(loss, inputs, test, ranks, division)
+    evaluators = []
+    for split, where in data.config.held_out.items():
+        reader = data.open_held_out(split)
+        with data.context.fail_together(f"checking the {split} data"):
+            sized, sized_task = inputs, task
+            if division is None:  # ranks divide samples of one size only
+                sized = _follow(inputs, config, reader.manifest, where)
+                sized_task = sized.task
+            sized_task.check(reader.manifest, where)
+            reader.select([*sized_task.spec.field_names, *sized_task.extra_fields])
+            if sized.rows is not None:
+                sized.rows.select(reader)
+        evaluators.append(Evaluator(loss, sized, reader, ranks, division))
+    if len(evaluators) == 2:
+        evaluators[0].final_test = evaluators[1]
+    return evaluators[0] if evaluators else None
 
 
 def _follow(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str) -> Inputs:
@@ -110,5 +122,6 @@ def _admit(model: Model, config: ModelConfig, task: Task) -> None:
     if not task.fits(found):
         raise ShapeError(
             f"outputs of {config.name!r} have the shape {found} for samples of {task.input_shape}",
-            remedy="choose a model that is convolutional throughout, or test data as the others",
+            remedy="choose a model that is convolutional throughout, or held-out samples of the "
+            "size of the training samples",
         )

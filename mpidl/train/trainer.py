@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from mpidl.security.channel.section import check_open
 from mpidl.security.section import site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
+from mpidl.train.final_test import run_final_test
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import default_observers as default_observers
 from mpidl.train.observers.events import (
@@ -175,6 +177,9 @@ class Trainer:
                 stopped = self._run_epochs()
             phases.enter("finish")
             result = self._result(sampler.seen(self.at.step) - sampler.seen(first), stopped)
+            if not stopped:
+                test = run_final_test(self.parts.evaluator, self.saver, self.at.step)
+                result = dataclasses.replace(result, test=test)
             for observer in self.observers:
                 observer.run_finished(result)
         finally:
@@ -337,7 +342,8 @@ class Trainer:
         self.at.add(found, step, warming=self._is_warming(step))
         parts.rate.observe(found, step)
         epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs
-        record = EvaluationRecord(step, epoch, epochs, found, self._totals(step))
+        split = self.config.data.selection_split
+        record = EvaluationRecord(step, epoch, epochs, found, self._totals(step), split)
         for observer in self.observers:
             observer.evaluated(record)
         if self.at.has_stalled(self.config.train.patience):
@@ -393,7 +399,7 @@ class Trainer:
         return RunResult(
             quality=self.at.last or self._average.seen,
             metric=self.parts.task.best,
-            evaluated_on="test" if self.at.last else "training",
+            evaluated_on=self.config.data.selection_split if self.at.last else "training",
             epochs=math.ceil(self.at.step / self._steps),
             steps=self.at.step,
             seconds=seconds,

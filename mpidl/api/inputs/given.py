@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +11,11 @@ from mpidl.api.inputs.samples import Pair, SampleOptions, is_streamed, take_colu
 from mpidl.api.inputs.storing import GivenSamples, SampleFolders, SampleStorage, store_samples
 from mpidl.api.settings import WHERE
 from mpidl.comm.context import Context
-from mpidl.config.suggest.collect import find_parts
+from mpidl.config.suggest.collect import choose_held_out, find_splits
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
 
-SHARE = 0.2  # of the samples that test a model, unless the user says otherwise
+SHARE = 0.2  # default fraction of the samples that is held out for validation
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,7 @@ class GivenData:
     y: Any
     test: Any
     partitioned: bool | None
+    validation: Any = "auto"
 
 
 def place(
@@ -53,32 +54,55 @@ def place(
     if folders is not None:
         return folders
     assert given is not None
-    return store_samples(given, wish, storage, context)
+    stored = store_samples(given, wish, storage, context)
+    if _is_auto(request.test) and _is_auto(request.validation):
+        # The folder stays named "test": runs of earlier releases resume on the same stored samples.
+        return replace(stored, validation=stored.test, test=None)
+    return stored
+
+
+def _is_auto(argument: Any) -> bool:
+    return isinstance(argument, str) and argument == "auto"
+
+
+def _is_off(argument: Any) -> bool:
+    return argument is None or argument is False
 
 
 def _folders(request: GivenData) -> SampleFolders | None:
     """The data sets that x and test name, if x names one."""
     if not isinstance(request.x, str | Path):
         return None
-    train, test = find_parts(Path(request.x))
+    train, splits = find_splits(Path(request.x))
     if not (train / NAME).is_file():
         return None  # raw files
     if request.y is not None:
         remedy = 'leave out y; data={"label": NAME} chooses among several labels'
         raise ConfigError("a data set has its own labels", where="y", remedy=remedy)
-    if request.test is None or request.test is False:
-        test = None
-    elif isinstance(request.test, str | Path):
-        if request.test != "auto":
-            own, other = find_parts(Path(request.test))
-            test = other or own
-    else:
-        raise ConfigError(
-            f"test is {request.test!r}, but x is a data set, whose samples are not divided again",
-            where=WHERE,
-            remedy="name a folder with test data, or divide them: mpidl shard --split 0.8,0.2",
-        )
-    return SampleFolders(train.absolute(), None if test is None else test.absolute())
+    if _is_off(request.validation) or (_is_off(request.test) and _is_auto(request.validation)):
+        splits = replace(splits, validation=None)
+    if _is_off(request.test):
+        splits = replace(splits, test=None)
+    named = _named_folder("validation", request.validation), _named_folder("test", request.test)
+    held_out = splits if named == (None, None) and _is_off(request.validation) else None
+    held_out = held_out or choose_held_out(splits, *named)
+    folders = {split: folder.absolute() for split, folder in held_out.by_split().items()}
+    return SampleFolders(
+        train.absolute(), folders.get("test"), validation=folders.get("validation")
+    )
+
+
+def _named_folder(split: str, argument: Any) -> Path | None:
+    """Return the dataset that `validation` or `test` names when x is a dataset."""
+    if _is_auto(argument) or _is_off(argument):
+        return None
+    if isinstance(argument, str | Path):
+        return Path(argument)
+    raise ConfigError(
+        f"{split} is {argument!r}, but x is a data set, whose samples are not divided again",
+        where=WHERE,
+        remedy=f"name a folder with {split} data, or divide them: mpidl shard --split 0.8,0.2",
+    )
 
 
 def _given(request: GivenData) -> GivenSamples:
@@ -88,7 +112,13 @@ def _given(request: GivenData) -> GivenSamples:
     if request.x is None and request.y is not None:
         raise ConfigError("y is given without x", where=WHERE, remedy="give both")
     mode: Any = {True: "yes", False: "no", None: "maybe" if streamed else "no"}
-    return GivenSamples(pair, _read_test(request), mode[request.partitioned])
+    default = SHARE if _is_auto(request.validation) else 0.0
+    test = _read_held_out("test", request.test, request.y, default)
+    validation = _read_held_out("validation", request.validation, request.y, 0.0)
+    if isinstance(test, float) and isinstance(validation, float) and test + validation >= 1:
+        what = f"validation + test must be less than 1, got {validation:g} + {test:g}"
+        raise ConfigError(what, where=WHERE, remedy="hold out smaller fractions")
+    return GivenSamples(pair, test, mode[request.partitioned], validation)
 
 
 def _read(pair: Pair, *, streamed: bool) -> Pair:
@@ -100,26 +130,25 @@ def _read(pair: Pair, *, streamed: bool) -> Pair:
     return write_down(pair.x)
 
 
-def _read_test(request: GivenData) -> Pair | float:
-    """Test samples, or the share of all samples that is held out; 0: none."""
-    test = request.test
-    if test is None or test is False:
+def _read_held_out(split: str, argument: Any, y: Any, default: float) -> Pair | float:
+    """Return the samples of `validation` or `test`, or the fraction of x to hold out (0: none)."""
+    if _is_off(argument):
         return 0.0
-    if isinstance(test, str) and test == "auto":
-        return SHARE
-    if isinstance(test, str | Path):
-        if not Path(test).exists():
-            raise _no_test(test)
-        return Pair(test, request.y)
-    if isinstance(test, tuple | list) and len(test) == 2:
-        return take_column(Pair(*test))
-    if is_frame(test) and (isinstance(request.y, str) or is_names(request.y)):
-        return take_column(Pair(test, request.y))
-    if is_streamed(test) and not isinstance(test, int | float):
-        return write_down(test)
-    if isinstance(test, int | float) and 0 <= test < 1:
-        return float(test)
-    raise _no_test(test)
+    if _is_auto(argument):
+        return default
+    if isinstance(argument, str | Path):
+        if not Path(argument).exists():
+            raise _invalid_split(split, argument)
+        return Pair(argument, y)
+    if isinstance(argument, tuple | list) and len(argument) == 2:
+        return take_column(Pair(*argument))
+    if is_frame(argument) and (isinstance(y, str) or is_names(y)):
+        return take_column(Pair(argument, y))
+    if is_streamed(argument) and not isinstance(argument, int | float):
+        return write_down(argument)
+    if isinstance(argument, int | float) and 0 <= argument < 1:
+        return float(argument)
+    raise _invalid_split(split, argument)
 
 
 def is_names(y: Any) -> bool:
@@ -127,16 +156,11 @@ def is_names(y: Any) -> bool:
     return isinstance(y, list) and all(isinstance(name, str) for name in y)
 
 
-def _no_test(test: Any) -> ConfigError:
-    shown = (
-        repr(str(test))
-        if isinstance(test, Path)
-        else repr(test)
-        if isinstance(test, str | int | float)
-        else f"a {type(test).__name__}"
-    )
+def _invalid_split(split: str, argument: Any) -> ConfigError:
+    value = str(argument) if isinstance(argument, Path) else argument
+    shown = repr(value) if isinstance(value, str | int | float) else f"a {type(value).__name__}"
     return ConfigError(
-        f"test is {shown}",
+        f"{split} is {shown}",
         where=WHERE,
-        remedy="give a share of the samples, as test=0.2, or samples of their own: test=(x, y)",
+        remedy=f"give a share of the samples, as {split}=0.2, or separate samples: {split}=(x, y)",
     )

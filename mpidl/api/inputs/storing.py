@@ -24,7 +24,7 @@ from mpidl.errors import DataError
 from mpidl.task import TASKS
 
 SHARDS = 4  # files of a data set, so that a few ranks can check and read them at once
-TRAIN, TEST = "train", "test"
+TRAIN, VALIDATION, TEST = "train", "validation", "test"
 UNLABELLED = [name for name in TASKS if not TASKS[name].needs_label]
 
 
@@ -54,12 +54,14 @@ class SampleFolders:
         test: Folder of the test data, if there are any.
         notes: What was assumed, for people.
         task: What the labels are for, where they alone would not tell; else "".
+        validation: Folder of the validation set, if there is one.
     """
 
     train: Path
     test: Path | None
     notes: tuple[str, ...] = ()
     task: str = ""
+    validation: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -69,11 +71,13 @@ class GivenSamples:
     Attributes:
         test: Others to test with, or the share of the samples that is held out for that.
         partitioned: Whether each rank has its own part.
+        validation: Validation samples, or the fraction of the samples to hold out for validation.
     """
 
     train: Pair
     test: Pair | float
     partitioned: Partitioned
+    validation: Pair | float = 0.0
 
 
 def store_samples(
@@ -88,26 +92,29 @@ def store_samples(
     digest, apart = _compare(source, given.partitioned, context)
     _check_label(source, wish, context)
     notes = [*source.notes, coding.note] if coding.note else [*source.notes]
-    parts = {TRAIN: source}
-    if isinstance(given.test, Pair):
-        columns = (field.columns for field in source.fields.values() if field.columns)
-        known: Known = {name: {} for name in next(columns, ())}
-        wish = replace(wish, coding=coding, known=known or None)
-        other, _ = read_samples(given.test, wish, context)
-        second, _ = _compare(other, given.partitioned, context)
-        parts[TEST], digest = other, digest + second
-        parts = {name: join_parts(part, context) if apart else part for name, part in parts.items()}
-    elif given.test:
-        parts = _hold_out(source, coding, given, context, apart=apart)
-        if TEST not in parts:
-            notes.append("too few samples for a test part: all are trained on")
-    elif apart:
-        parts = {TRAIN: join_parts(source, context)}
-    about = digest, "" if isinstance(given.test, Pair) else given.test, wish.missing
-    name = hashlib.sha256(repr((*about, storage.purpose)).encode()).hexdigest()[:12]
+    held_out = {VALIDATION: given.validation, TEST: given.test}
+    shares = {split: share for split, share in held_out.items() if isinstance(share, float | int)}
+    shares = {split: share for split, share in shares.items() if share}
+    parts = _hold_out(source, coding, shares, context, apart=apart)
+    for split in shares:
+        if split not in parts:
+            notes.append(f"too few samples for a {split} part: all are trained on")
+    columns = (field.columns for field in source.fields.values() if field.columns)
+    known: Known = {name: {} for name in next(columns, ())}
+    like_training = replace(wish, coding=coding, known=known or None)
+    for split, samples in held_out.items():
+        if isinstance(samples, Pair):
+            other, _ = read_samples(samples, like_training, context)
+            digest += _compare(other, given.partitioned, context)[0]
+            parts[split] = join_parts(other, context) if apart else other
+    test, validation = ("" if isinstance(s, Pair) else s for s in (given.test, given.validation))
+    about = digest, test, wish.missing, storage.purpose, *([validation] if given.validation else [])
+    name = hashlib.sha256(repr(about).encode()).hexdigest()[:12]
     folder = _write(parts, name, storage, context, notes)
-    test = folder / TEST if TEST in parts else None
-    return SampleFolders(folder / TRAIN, test, tuple(notes), coding.task)
+    folders = {split: folder / split for split in parts}
+    return SampleFolders(
+        folders[TRAIN], folders.get(TEST), tuple(notes), coding.task, folders.get(VALIDATION)
+    )
 
 
 def _check_label(source: Source, wish: SampleOptions, context: Context) -> None:
@@ -131,38 +138,47 @@ def _compare(source: Source, mode: Partitioned, context: Context) -> tuple[str, 
 
 
 def _hold_out(
-    source: Source, coding: Coding, given: GivenSamples, context: Context, *, apart: bool
+    source: Source, coding: Coding, shares: dict[str, float], context: Context, *, apart: bool
 ) -> dict[str, Source]:
-    """Training and test samples, of each class in proportion; without the latter if there are none.
+    """Split the samples, stratified by class, and omit held-out splits that would be empty.
 
-    Each rank divides its own samples where they are `apart`.
+    If the ranks have different samples (`apart`), each rank splits its local samples.
     """
-    share = float(given.test) if not isinstance(given.test, Pair) else 0.0
+    if not shares:
+        return {TRAIN: join_parts(source, context) if apart else source}
     with context.fail_together("dividing the samples"):
         # whatever the seed of the run: results compare, and the samples are stored once
-        numbers = _divide(source, coding, share, seed=context.rank if apart else 0)
-        parts = {name: subset(source, own) for name, own in numbers.items()}
-    if apart:
-        held = sum(context.allgather_object(len(numbers[TEST]), int))
-        parts = {name: part for name, part in parts.items() if name == TRAIN or held}
-        return {name: join_parts(part, context) for name, part in parts.items()}
-    return {name: part for name, part in parts.items() if part.samples}
+        numbers = _divide(source, coding, shares, seed=context.rank if apart else 0)
+        parts = {name: subset(source, indices) for name, indices in numbers.items()}
+    if not apart:
+        return {name: part for name, part in parts.items() if part.samples}
+    sizes = {name: sum(context.allgather_object(parts[name].samples, int)) for name in parts}
+    return {
+        name: join_parts(part, context)
+        for name, part in parts.items()
+        if name == TRAIN or sizes[name]
+    }
 
 
-def _divide(source: Source, coding: Coding, share: float, seed: int) -> dict[str, Numbers]:
-    """Numbers of the training and of the test samples, of which there may be none."""
+def _divide(
+    source: Source, coding: Coding, shares: dict[str, float], seed: int
+) -> dict[str, Numbers]:
+    """Return the sample indices of each split; those of a held-out split may be empty."""
     everything = np.arange(source.samples)
-    if not 0 < round(share * source.samples) < source.samples:
-        return {TRAIN: everything, TEST: everything[:0]}
-    fractions = {TRAIN: 1 - share, TEST: share}
+    unsplit = {TRAIN: everything} | dict.fromkeys(shares, everything[:0])
+    sizes = {split: round(share * source.samples) for split, share in shares.items()}
+    if not 0 < sum(sizes.values()) < source.samples:
+        return unsplit
+    shares = {split: share for split, share in shares.items() if sizes[split]}
+    fractions = {TRAIN: 1 - sum(shares.values()), **shares}
     groups = [everything]
     if not coding.real and source.label is not None:
         labels = source.read_field(LABEL, 0, source.samples)
         groups = by_class(labels) if labels.ndim == 1 else groups
     try:
-        return divide(groups, fractions, seed)
+        return unsplit | divide(groups, fractions, seed)
     except DataError:  # many classes of few samples
-        return divide([everything], fractions, seed)
+        return unsplit | divide([everything], fractions, seed)
 
 
 def _write(

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.config.sections import Split
 from mpidl.config.suggest.facts import Facts
 from mpidl.config.suggest.forecast import leads
 from mpidl.data.order.members import count_class_samples
@@ -23,7 +24,12 @@ from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
 from mpidl.task.spec import join_shapes
 
-TRAIN, TESTS = "train", ("validation", "test")  # as `mpidl shard --split` names them
+TRAIN = "train"
+# Folder names of `mpidl shard --split-names`, and of the splits that data files bring
+SPLIT_FOLDERS: dict[Split, tuple[str, ...]] = {
+    "validation": ("validation", "val", "valid"),
+    "test": ("test",),
+}
 LOOKED_AT = 64 << 20  # bytes of labels of each sample with many
 COMPARED = 1 << 16  # bytes of series that are compared with their labels, at every distance
 BYTE_MASK = 256  # values of masks in bytes
@@ -48,15 +54,67 @@ class DataWish:
     ranks: int | None = None
 
 
-def find_parts(folder: Path) -> tuple[Path, Path | None]:
-    """The training and the test data in a folder, which may be the training data itself."""
+@dataclass(frozen=True)
+class HeldOut:
+    """The datasets of a run that are not trained on, as `data.validation` and `data.test`."""
+
+    validation: Path | None = None
+    test: Path | None = None
+
+    def by_split(self) -> dict[Split, Path]:
+        """Return the datasets that are set."""
+        splits: dict[Split, Path | None] = {"validation": self.validation, "test": self.test}
+        return {split: folder for split, folder in splits.items() if folder is not None}
+
+
+def find_splits(folder: Path) -> tuple[Path, HeldOut]:
+    """Return the training set and the held-out splits in a folder, which may be a dataset."""
     if (folder / NAME).is_file() or not (folder / TRAIN / NAME).is_file():
-        return folder, None
-    found = (folder / name for name in TESTS if (folder / name / NAME).is_file())
-    return folder / TRAIN, next(found, None)
+        return folder, HeldOut()
+    splits = {
+        split: next((folder / name for name in names if (folder / name / NAME).is_file()), None)
+        for split, names in SPLIT_FOLDERS.items()
+    }
+    return folder / TRAIN, HeldOut(splits["validation"], splits["test"])
 
 
-def collect(folders: Sequence[Path], test: Path | None, wish: DataWish, cores: int) -> Facts:
+def find_parts(folder: Path) -> tuple[Path, Path | None]:
+    """Return the training set in a folder and the split that selects the model."""
+    train, splits = find_splits(folder)
+    return train, splits.validation or splits.test
+
+
+def choose_held_out(splits: HeldOut, validation: Path | None, test: Path | None) -> HeldOut:
+    """Choose `data.validation` and `data.test`.
+
+    A single held-out split selects the model, so it is the validation set whatever its folder is
+    called, unless the user explicitly passes it as the test set.
+
+    Args:
+        splits: The splits next to the training set.
+        validation: A dataset or a folder of splits that the user names for validation.
+        test: A dataset or a folder of splits that the user names for the final test.
+    """
+    if validation is None and test is None and splits.validation is None:
+        return HeldOut(validation=splits.test)
+    if validation is not None:
+        whole, parts = find_splits(validation)
+        splits = replace(splits, validation=parts.validation or parts.test or whole)
+    if test is not None:
+        whole, parts = find_splits(test)
+        splits = replace(splits, test=parts.test or parts.validation or whole)
+    if splits.validation and splits.test and splits.validation.resolve() == splits.test.resolve():
+        return HeldOut(validation=splits.validation)
+    return splits
+
+
+def collect(
+    folders: Sequence[Path],
+    test: Path | None,
+    wish: DataWish,
+    cores: int,
+    validation: Path | None = None,
+) -> Facts:
     """The facts of a data set.
 
     Args:
@@ -70,6 +128,7 @@ def collect(folders: Sequence[Path], test: Path | None, wish: DataWish, cores: i
     readers = [Reader(folder, driver="posix", verify=False) for folder in folders]
     with Mixture(readers) as mixture:
         facts = read_manifest(mixture.manifest, folders, test, wish, cores)
+        facts = replace(facts, validation=None if validation is None else str(validation))
         return _look_at_labels(facts, readers, ", ".join(facts.folders))
 
 
@@ -268,8 +327,10 @@ def _looks_like_classes(name: str, field: Field, readers: Sequence[Reader]) -> b
     return len(values) <= FEW and bool((values == np.rint(values)).all())
 
 
-def check_test(folder: Path | None, folders: Sequence[Path]) -> Manifest | None:
-    """The manifest of the test data.
+def check_test(
+    folder: Path | None, folders: Sequence[Path], split: Split = "test"
+) -> Manifest | None:
+    """Return the manifest of a held-out dataset.
 
     Raises:
         ConfigError: They are training data too.
@@ -279,7 +340,7 @@ def check_test(folder: Path | None, folders: Sequence[Path]) -> Manifest | None:
     if folder.resolve() in {one.resolve() for one in folders}:
         raise ConfigError(
             "is also training data: results on it would be too good",
-            where=f"--test {folder}",
+            where=f"--{split} {folder}",
             remedy="name other data, or divide these: mpidl shard --split 0.9,0.1",
         )
     return load_manifest(folder)

@@ -13,13 +13,7 @@ def suggest_data(facts: Facts) -> Block:
     """The section [data]."""
     folders: object = facts.folders[0] if len(facts.folders) == 1 else list(facts.folders)
     settings = [Setting("train", folders, f"{facts.samples:,} samples")]
-    if facts.test is not None:
-        settings.append(
-            Setting("test", facts.test, "chooses the best checkpoint; never trained on")
-        )
-    else:
-        why = "none known: results on the training data flatter; see mpidl shard --split 0.9,0.1"
-        settings.append(Setting("test", "FOLDER", why, active=False))
+    settings += _held_out(facts)
     settings += _names(facts)
     if facts.layout is not None:
         settings.append(_layout(facts))
@@ -30,6 +24,23 @@ def suggest_data(facts: Facts) -> Block:
             Setting("balance", "sqrt", f"{_spread(facts)}: draws rare ones more often", False)
         )
     return Block("data", tuple(settings))
+
+
+def _held_out(facts: Facts) -> list[Setting]:
+    """Return the settings `validation` and `test`, commented out if there is no such split."""
+    selects = "selects the best checkpoint; never trained on"
+    if facts.validation is None and facts.test is not None:
+        return [Setting("test", facts.test, selects)]
+    if facts.validation is None:
+        why = "none known: results on the training data flatter; see mpidl shard --split 0.9,0.1"
+        return [Setting("validation", "FOLDER", why, active=False)]
+    why = "evaluated once, after training, on the best checkpoint"
+    if facts.test is None:
+        why += "; see mpidl shard --split 0.8,0.1,0.1 --split-names train,validation,test"
+    return [
+        Setting("validation", facts.validation, selects),
+        Setting("test", facts.test or "FOLDER", why, active=facts.test is not None),
+    ]
 
 
 def _names(facts: Facts) -> list[Setting]:

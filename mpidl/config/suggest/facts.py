@@ -69,6 +69,7 @@ class Facts:
         look_like_classes: Whether labels of real numbers are few whole numbers.
         positives: Share of the samples that have each label, of several.
         lead: By how many steps the labels of a series are ahead of it; 0: they are no forecast.
+        validation: The validation set, if there is one.
     """
 
     folders: tuple[str, ...]
@@ -83,6 +84,7 @@ class Facts:
     ignore: int = -1
     look_like_classes: bool = False
     lead: int = 0
+    validation: str | None = None
     positives: tuple[float, ...] = ()
 
     @property

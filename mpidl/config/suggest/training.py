@@ -115,8 +115,8 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
     else:
         bits = f"1 to {plan.micro_batches} ranks, as powers of two, give the same bits"
     ending = []
-    if facts.test:
-        why = "ends the run when as many epochs in a row bring nothing better"
+    if facts.validation or facts.test:
+        why = "early stopping: stop after this many epochs without improvement"
         ending.append(Setting("patience", max(3, epochs // 5), why, active=False))
     block = Block(
         "train",

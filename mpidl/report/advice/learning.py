@@ -91,14 +91,17 @@ def learns_by_heart(facts: RunFacts) -> Advice | None:
     right = max(one.get("accuracy", 1.0) for one in tests)
     explained = max(one.get("r2", 1.0) for one in tests)
     if classes > 1 and right < 1.5 / classes and tests[-1]["loss"] > 0.97 * math.log(classes):
-        seen = f"{100 * right:.0f} % of the test data are right, as by guessing {classes} classes"
+        seen = (
+            f"{100 * right:.0f} % of the {facts.split} data are right, as by guessing {classes} "
+            "classes"
+        )
     elif explained < 0.02:
-        seen = f"nothing of the test data is explained (R2 {explained:.2f})"
+        seen = f"nothing of the {facts.split} data is explained (R2 {explained:.2f})"
     else:
         return None
     return Advice(
-        f"the training loss falls, but {seen}: labels do not belong to their samples, or the test "
-        "data are of another kind",
+        f"the training loss falls, but {seen}: labels do not belong to their samples, or the "
+        f"{facts.split} data are of another kind",
         "look at both with 'mpidl look DATA --picture p.png', and shard again with samples and "
         "labels in the same order",
     )
@@ -111,8 +114,8 @@ def misses_classes(facts: RunFacts) -> Advice | None:
     if each > 0.6 * right or best.get("samples", 0) < LEAST_TESTED:
         return None
     return Advice(
-        f"{100 * right:.0f} % of the test data are right, but rare classes are hardly found "
-        f"(macro F1 {each:.2f})",
+        f"{100 * right:.0f} % of the {facts.split} data are right, but rare classes are hardly "
+        f"found (macro F1 {each:.2f})",
         'draw all classes equally often (data.balance = "classes")',
     )
 
@@ -126,7 +129,8 @@ def overfits(facts: RunFacts) -> Advice | None:
     if best > len(tests) - 3 or tests[-1]["loss"] < 1.1 * tests[best]["loss"]:
         return None
     return Advice(
-        f"the test loss is lowest after evaluation {best + 1} of {len(tests)}, and rises since",
+        f"the {facts.split} loss is lowest after evaluation {best + 1} of {len(tests)}, and rises "
+        "since",
         "stop earlier (train.patience = 3), or add [augment], optim.weight_decay or data",
     )
 

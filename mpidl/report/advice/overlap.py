@@ -1,4 +1,4 @@
-"""Test samples that are among the training samples, bit by bit."""
+"""Held-out samples that are among the training samples, bit by bit."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ MOST_SAMPLES = 10_000
 LEAST = 5  # samples that must be found in both
 
 
-def find_overlap(facts: RunFacts) -> float:
-    """The share of the test data that the training data have too, about: 0 to 1.
+def find_overlap(facts: RunFacts, split: str = "test") -> float:
+    """Estimate the fraction of a held-out split that is also in the training data.
 
     Found in some samples of both. 0 where they cannot be read from here, and where samples repeat
     within the training data as often: few values make equal samples.
     """
-    pairs = [
-        (facts.data.get(name), facts.settings.get(name)) for name in ("data.train", "data.test")
-    ]
+    names = "data.train", f"data.{split}"
+    pairs = [(facts.data.get(name), facts.settings.get(name)) for name in names]
     (train, place), (test, other) = pairs
     if train is None or test is None or not (isinstance(place, str) and isinstance(other, str)):
         return 0.0

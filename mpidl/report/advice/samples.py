@@ -11,16 +11,16 @@ from mpidl.report.facts import RunFacts
 
 
 def tests_known_samples(facts: RunFacts) -> Advice | None:
-    """Samples of the test data that are among those of the training."""
-    share = find_overlap(facts)
-    if not share:
-        return None
-    return Advice(
-        f"about {100 * share:.0f} % of the test data are also in the training data: the test "
-        "results are too good",
-        "divide the raw data once, by 'mpidl shard --split 0.9,0.1', and remove repeated samples "
-        "before",
-    )
+    """Report validation or test samples that are also training samples."""
+    for split in ("test", "validation"):
+        if share := find_overlap(facts, split):
+            return Advice(
+                f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
+                f"{split} results are too good",
+                "divide the raw data once, by 'mpidl shard --split 0.9,0.1', and remove repeated "
+                "samples before",
+            )
+    return None
 
 
 def knows_the_label(facts: RunFacts) -> Advice | None:
@@ -40,9 +40,9 @@ def is_always_right(facts: RunFacts) -> Advice | None:
     if best.get("accuracy", 0) < 0.999 or not tests or best.get("samples", 0) < 100:
         return None
     return Advice(
-        f"{100 * best['accuracy']:.2f} % of the test data are right, which is rarely true",
-        "look for test samples among the training data, and for features that are made from the "
-        "label ('mpidl look')",
+        f"{100 * best['accuracy']:.2f} % of the {facts.split} data are right, which is rarely true",
+        f"look for {facts.split} samples among the training data, and for features that are made "
+        "from the label ('mpidl look')",
     )
 
 

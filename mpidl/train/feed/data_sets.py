@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from mpidl.comm.context import Context
 from mpidl.config import DataConfig
+from mpidl.config.sections import Split
 from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
 from mpidl.data.order.training import open_training
 from mpidl.data.staging.section import StageConfig
@@ -17,14 +18,14 @@ from mpidl.errors import ConfigError
 
 
 class DataSets:
-    """Training and test data, signed where they have to be. Its methods are collective.
+    """Training, validation and test data, signed where they have to be. Its methods are collective.
 
     Args:
         config: Which data sets, and how they are read.
         copies: Whether they are copied to the nodes first.
 
     Attributes:
-        test: The test data, once `open_test` has been called, if there are any.
+        held_out: The readers that `open_held_out` has opened, by split.
 
     Raises:
         MpidlError: They cannot be used, or not be copied; on every rank.
@@ -41,13 +42,18 @@ class DataSets:
             with context.fail_together("looking for the data sets"):
                 for place in self._places:
                     _check_local(place)
-        self.test: Reader | None = None
+        self.held_out: dict[Split, Reader] = {}
         self.train = self._open_training()
 
     @property
     def _places(self) -> list[str]:
-        """Where the data sets are: those of the training, then that of the tests."""
-        return [*self.config.folders, *([self.config.test] if self.config.test else [])]
+        """Return the locations of the training datasets, then of the held-out datasets."""
+        return [*self.config.folders, *self.config.held_out.values()]
+
+    @property
+    def test(self) -> Reader | None:
+        """Return the reader of `data.test`, if it is open."""
+        return self.held_out.get("test")
 
     def _copy(self, copies: StageConfig) -> Staging:
         with self.context.fail_together("asking the policy"):
@@ -67,21 +73,21 @@ class DataSets:
         check_opened(reader, signed, context)
         return reader
 
-    def open_test(self) -> Reader | None:
-        """Open the test data, if there are any: each rank reads them at its own pace."""
+    def open_held_out(self, split: Split) -> Reader:
+        """Open the validation or test set, which each rank reads independently."""
         data, context = self.config, self.context
-        if data.test is None:
-            return None
-        folder = self._folders()[-1]
-        signed = admit_data(self.gate, [data.test], context, verify=data.verify, copies=[folder])
-        self.test = Reader(folder, context=context, driver="posix", verify=data.verify)
-        check_opened(self.test, signed, context)
-        return self.test
+        copies = dict(zip(data.held_out, self._folders()[len(data.folders) :], strict=True))
+        place, folder = data.held_out[split], copies[split]
+        signed = admit_data(self.gate, [place], context, verify=data.verify, copies=[folder])
+        reader = Reader(folder, context=context, driver="posix", verify=data.verify)
+        self.held_out[split] = reader
+        check_opened(reader, signed, context)
+        return reader
 
     @property
     def readers(self) -> tuple[Reader, ...]:
-        """The single data sets: those of the training, then that of the tests."""
-        return (*readers_of(self.train), *([self.test] if self.test else []))
+        """Return the readers of the training datasets, then of the held-out datasets."""
+        return (*readers_of(self.train), *self.held_out.values())
 
     def wait_checked(self) -> None:
         """Wait until copies have been compared with their checksums.
@@ -96,9 +102,8 @@ class DataSets:
 
     def close(self) -> None:
         """Close the files, which is collective where they are open through mpio."""
-        for reader in (self.train, self.test):
-            if reader is not None:
-                reader.close()
+        for reader in (self.train, *self.held_out.values()):
+            reader.close()
         if self._staging is not None:
             self._staging.close()
 

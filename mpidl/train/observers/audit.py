@@ -193,6 +193,9 @@ class AuditObserver(Observer):
     def run_finished(self, result: RunResult) -> None:
         """How it ended."""
         self._finished = True
+        if result.test is not None:
+            details = {"step": result.steps, "split": "test", **result.test.record()}
+            self._journal.add("train.evaluated", related=self._start, details=details)
         self._journal.add(
             "train.stopped" if result.stopped else "train.finished",
             object=result.checkpoint or "",

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from mpidl.config.sections import Split
 from mpidl.data import Reader
 from mpidl.privacy.steps import PrivateSteps
 from mpidl.sync import StepScalars
@@ -41,7 +42,7 @@ class RunStart:
         step: Steps that earlier jobs of this run have finished.
         total_samples: Samples over all ranks at the end of the run.
         seen: Samples over all ranks in the finished steps.
-        readers: The data sets: those of the training, then that of the tests, if there is one.
+        readers: The data sets: training, then validation and test, if they are set.
         resumed: The checkpoint that it resumes from.
         privacy: What makes the run differentially private; None: nothing does.
         quarantined: See `Strategy`; it grows during the run.
@@ -84,12 +85,13 @@ class StepRecord:
 
 @dataclass(frozen=True)
 class EvaluationRecord:
-    """An evaluation on the test data.
+    """An evaluation on the validation set.
 
     Attributes:
         epoch: Number of epochs begun.
         epochs: How many epochs the run has.
         totals: At its end.
+        split: The setting that names the dataset: "test" if `data.validation` is not set.
     """
 
     step: int
@@ -97,6 +99,33 @@ class EvaluationRecord:
     epochs: int
     result: Evaluation
     totals: RunTotals
+    split: Split = "test"
+
+
+@dataclass(frozen=True)
+class FinalTest:
+    """The evaluation of the best checkpoint on the test set, after training.
+
+    Attributes:
+        checkpoint: The file that was evaluated.
+        checkpoint_step: The step at which that file was written.
+    """
+
+    quality: Evaluation
+    checkpoint: str
+    checkpoint_step: int
+
+    def record(self) -> dict[str, Any]:
+        """Return plain values, for --json and metrics.jsonl."""
+        source = {"checkpoint": self.checkpoint, "checkpoint_step": self.checkpoint_step}
+        return self.quality.record() | source
+
+    def describe(self) -> str:
+        """Return the result as one line."""
+        return (
+            f"test {self.quality.describe()} on {self.quality.samples:,} samples, with "
+            f"{Path(self.checkpoint).name} (step {self.checkpoint_step})"
+        )
 
 
 @dataclass(frozen=True)
@@ -147,10 +176,10 @@ class RunResult:
     """Outcome of a run.
 
     Attributes:
-        quality: The last evaluation on the test data; without one, the averages over the last
-            epoch's batches as they were trained on.
+        quality: The last evaluation on the validation set; without one, the averages over the
+            last epoch's batches as they were trained on.
         metric: What the task chooses the best checkpoint by.
-        evaluated_on: Which of the two.
+        evaluated_on: The split that `quality` was measured on.
         epochs: Epochs begun.
         steps: Steps finished.
         seconds: Time of the loop.
@@ -159,11 +188,12 @@ class RunResult:
         stopped: Whether a signal has ended the run.
         epsilon: What a differentially private run has spent; None: it promises nothing.
         delta: The probability with which that guarantee may fail.
+        test: The final test, if the run finished and has both a validation and a test set.
     """
 
     quality: Evaluation
     metric: str
-    evaluated_on: Literal["test", "training"]
+    evaluated_on: Literal["validation", "test", "training"]
     epochs: int
     steps: int
     seconds: float
@@ -173,11 +203,12 @@ class RunResult:
     stopped: bool
     epsilon: float | None = None
     delta: float | None = None
+    test: FinalTest | None = None
 
     def record(self) -> dict[str, Any]:
         """Plain values, for --json."""
-        own = {name: value for name, value in vars(self).items() if name != "quality"}
-        return self.quality.record() | own
+        plain = {key: value for key, value in vars(self).items() if key not in ("quality", "test")}
+        return self.quality.record() | plain | ({"test": self.test.record()} if self.test else {})
 
 
 class Observer:
@@ -216,7 +247,7 @@ class Observer:
         """After steps of an asynchronous strategy: no rank is in one, and all know how many."""
 
     def evaluated(self, record: EvaluationRecord) -> None:
-        """After an evaluation on the test data."""
+        """After an evaluation on the validation set."""
 
     def saved(self, record: SavedRecord) -> None:
         """After a checkpoint was written; on all ranks together."""

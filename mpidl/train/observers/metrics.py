@@ -86,7 +86,14 @@ class MetricsObserver(Observer):
         """Write every evaluation."""
         self._write_step()
         values = {"epoch": record.epoch, **record.result.record(), **asdict(record.totals)}
+        if record.split != "test":  # records without the key are of data.test
+            values["split"] = record.split
         self._add("evaluation", record.step, values | self._spent(record.step))
+
+    def run_finished(self, result: RunResult) -> None:
+        """Write the final test."""
+        if result.test is not None:
+            self._add("test", result.steps, result.test.record())
 
     def close(self) -> None:
         """Close the files."""
@@ -117,7 +124,8 @@ class ProgressObserver(Observer):
 
     def evaluated(self, record: EvaluationRecord) -> None:
         """Say the result."""
-        self._say(f"epoch {record.epoch}/{record.epochs}: test {record.result.describe()}")
+        epoch = f"epoch {record.epoch}/{record.epochs}"
+        self._say(f"{epoch}: {record.split} {record.result.describe()}")
 
     def stopping(self, step: int) -> None:
         """Say that the run ends early."""

@@ -62,18 +62,18 @@ def choose_best_metric(
 ) -> None:
     """Let a task choose the best checkpoint as `task.best` says. Collective.
 
-    Where some classes of the test data are rare, the accuracy is high for a model that never finds
-    them: the macro F1 takes its place, unless the setting names a metric.
+    If some classes of the validation set are rare, the accuracy is high for a model that never
+    finds them: the macro F1 takes its place, unless the setting names a metric.
 
     Args:
         wanted: The setting.
-        parts: Task and data. Without test data there is the loss of training batches only.
+        parts: Task and data. Without a validation set there is the loss of training batches only.
         say: Told what is chosen in place of the usual metric.
 
     Raises:
         ConfigError: There is no such metric; on all ranks.
     """
-    task, test = parts.task, parts.data.test
+    task, evaluator = parts.task, parts.evaluator
     known = ["loss", *task.metric_names]
     if wanted != AUTO:
         if wanted not in known:
@@ -83,23 +83,24 @@ def choose_best_metric(
                 remedy=nearest(wanted, known),
                 agreed=True,
             )
-        for one in (task, parts.feed.inputs.task):  # the second may have parts of samples only
-            one.choose_best(wanted)
-    elif test is not None and task.best == "accuracy" and RARE in known:
+        for variant in (task, parts.feed.inputs.task):  # the second may have sample patches only
+            variant.choose_best(wanted)
+    elif evaluator is not None and task.best == "accuracy" and RARE in known:
         label = task.spec.target.names
-        spread = context.on_root(lambda: _spread(test, label), "counting classes", float)
+        reader, split = evaluator.reader, parts.data.config.selection_split
+        spread = context.on_root(lambda: _spread(reader, label), "counting classes", float)
         if spread >= UNEVEN:
             task.choose_best(RARE)
             say(
-                f"note: the largest class of the test data has {spread:.0f} times the samples of "
-                "the smallest: best.h5 is the model of the highest macro F1 (see task.best)"
+                f"note: the largest class of the {split} data has {spread:.0f} times the samples "
+                "of the smallest: best.h5 is the model of the highest macro F1 (see task.best)"
             )
 
 
-def _spread(test: Reader, label: str) -> float:
+def _spread(reader: Reader, label: str) -> float:
     """Samples of the largest class for each one of the smallest that has any."""
     try:
-        counts = count_class_samples([test], label)
+        counts = count_class_samples([reader], label)
     except DataError:
         return 1.0  # evaluations refuse such labels, and say where they are
     known = counts[counts > 0]

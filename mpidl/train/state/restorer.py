@@ -15,6 +15,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.data.admission import manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.optim import RunState
 from mpidl.privacy.steps import check_resumed
@@ -46,6 +47,7 @@ class Restorer:
         self.gate = parts.data.gate
         self.teacher = None if parts.teacher is None else parts.teacher.digest
         self.private = parts.private
+        self.validation = parts.data.held_out.get("validation")
         self.arrays = arrays
         self.files = files
         self.folder = files.folder
@@ -137,7 +139,30 @@ class Restorer:
             loss, samples = metrics.pop("loss"), int(metrics.pop("samples"))
             score = self.task.score(loss, metrics)
             at.last = Evaluation(loss, samples, metrics, score)
+            if file is not None and self._has_new_validation_set(meta):
+                self.say(
+                    "note: data.validation is not the dataset that selected best.h5 so far: model "
+                    "selection and early stopping start again from this checkpoint"
+                )
+                at = Position(meta.step)
+                state.take_number("rate.best", 0)  # discard the plateau schedule's reference
         return at, keep_usable(state, meta, self.config.sync, self.arrays, self.say)
+
+    def _has_new_validation_set(self, meta: ckpt.Meta) -> bool:
+        """Check whether the stored scores were measured on another dataset. Collective."""
+        validation = self.validation
+        if validation is None:
+            return False
+
+        def differs() -> bool:
+            data = meta.config.get("data", {})
+            held_out = {data[split] for split in ("validation", "test") if data.get(split)}
+            # ordered as `DataSets.readers`: training, validation, test
+            digests = [*meta.origins[-1].data.values()] if meta.origins else []
+            selecting = digests[-len(held_out) :][:1]
+            return bool(selecting) and selecting != [manifest_digest(validation.folder)]
+
+        return self.context.on_root(differs, "comparing the validation set", bool)
 
     def _best_score(self, known: float | None, *, in_memory: bool) -> float | None:
         """The best so far by the metric that chooses now: a run may have gone by another before.

@@ -1,0 +1,70 @@
+"""Evaluates the best checkpoint of a finished run on its test set."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.file.loader import load_snapshot
+from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.comm.monitoring import phases
+from mpidl.errors import CheckpointError, SecurityError
+from mpidl.train.evaluator import Evaluator
+from mpidl.train.observers.events import FinalTest
+from mpidl.train.state.saver import Saver
+
+
+def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> FinalTest | None:
+    """Evaluate the checkpoint that `mpidl predict` would use. Collective.
+
+    The model and the optimizer are left in the state of the last step.
+
+    Args:
+        validation: The evaluator that ran after each epoch.
+        saver: Has finished writing the last checkpoint.
+        step: The last step of the run.
+
+    Returns:
+        None if the run has no separate test set, or if the checkpoint cannot be read back.
+    """
+    evaluator = None if validation is None else validation.final_test
+    last, context = saver.files.saved, saver.context
+    if evaluator is None or last is None:
+        return None
+    phases.enter("checkpoint")
+    try:
+        best, best_step = context.on_root(
+            lambda: _find_best(last, step), "finding the best checkpoint", tuple[Path, int]
+        )
+        if best_step != step:
+            _load(best, saver)
+    except (CheckpointError, SecurityError) as error:
+        # Training is complete and saved. A job may lack the key for its own encrypted files.
+        saver.say(
+            f"warning: data.test was not evaluated: {error.where}: {error.what}; "
+            f"evaluate it with 'mpidl evaluate {saver.output}'"
+        )
+        phases.enter("finish")
+        return None
+    phases.enter("evaluate")
+    quality = evaluator.run()
+    if best_step != step:
+        phases.enter("checkpoint")
+        _load(last, saver)
+    phases.enter("finish")
+    return FinalTest(quality, str(best), best_step)
+
+
+def _find_best(last: Path, last_step: int) -> tuple[Path, int]:
+    """Return best.h5 and its step, or the last checkpoint if no epoch was completed."""
+    best = last.with_name(ckpt.BEST)
+    if not best.is_file():
+        return last, last_step
+    if best.samefile(last):
+        return best, last_step
+    with open_checkpoint(best) as file:
+        return best, read_meta(file, best).step
+
+
+def _load(path: Path, saver: Saver) -> None:
+    saver.arrays.fill([load_snapshot(path, saver.context, saver.restorer.gate.file)])
