@@ -57,14 +57,14 @@ def vectors(count: int = 200, seed: int = 0) -> dict[str, Any]:
     return {"x": rng.normal(y[:, None], 0.3, (count, 5)).astype(np.float32), "y": y}
 
 
-def test_parts_of_a_split_become_training_and_test_data(init: Run, shard: Shard) -> None:
+def test_parts_of_a_split_become_training_and_validation_data(init: Run, shard: Shard) -> None:
     folder = shard("flowers", "--split", "0.8,0.2", "--stratify", **vectors())
     status, found, err = init(folder, "--ranks", "2")
     assert status == 0, err
     assert found["task"] == "classification" and found["model"] == "mlp" and found["ranks"] == 2
     assert found["command"] == "mpirun -n 2 mpidl train run.toml"
     config = load_config("run.toml")
-    assert config.data.train == "flowers/train" and config.data.test == "flowers/test"
+    assert config.data.train == "flowers/train" and config.data.validation == "flowers/test"
     assert config.train.output == "runs/flowers"
     text = Path("run.toml").read_text()
     assert '# balance = "sqrt"' in text and "# class_weights = [" in text
@@ -92,7 +92,7 @@ def test_a_file_that_exists_is_left_alone(init: Run, shard: Shard) -> None:
     assert Path("run.toml").read_text() == "mine"
     assert init(folder, "--overwrite")[0] == 0
     load_config("run.toml")
-    assert '# test = "FOLDER"' in Path("run.toml").read_text()
+    assert '# validation = "FOLDER"' in Path("run.toml").read_text()
 
 
 def test_several_data_sets_are_mixed(init: Run, shard: Shard) -> None:
