@@ -7,6 +7,11 @@ around calls whose arguments have changed.
 """
 
 from mpidl.former.calls import with_former_arguments
-from mpidl.former.names import provide_former_names, with_former_names
+from mpidl.former.names import provide_former_names, provide_submodule_names, with_former_names
 
-__all__ = ["provide_former_names", "with_former_arguments", "with_former_names"]
+__all__ = [
+    "provide_former_names",
+    "provide_submodule_names",
+    "with_former_arguments",
+    "with_former_names",
+]

@@ -3,31 +3,64 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from mpidl.former.rows import SECOND, THIRD, find, names_of
 from mpidl.former.warning import warn
 
-# Package of the release, present package, modules; "old>new" where the module has another name too
-MOVED = (
+Table = tuple[tuple[str, str, str], ...]
+
+# Rows are (deprecated package, current package, modules). "old>new" marks a renamed module, and a
+# module that was split appears once for each part.
+MOVED_IN_SECOND: Table = (
+    ("mpidl.cluster", "mpidl.comm", "signals"),
+    (
+        "mpidl.data",
+        "mpidl.data",
+        "importers>sources.source importers>formats importers>formats.idx",
+    ),
+    (
+        "mpidl.nn",
+        "mpidl",
+        "activation>nn attention>nn composite>nn conv>nn dense>nn embedding>nn loss>nn norm>nn "
+        "pool>nn recurrent>nn reshape>nn spectral>nn",
+    ),
+    ("mpidl.optim", "mpidl", "layerwise>optim"),
+    (
+        "mpidl.sync",
+        "mpidl",
+        "allreduce>sync async_gossip>sync gossip>sync hogwild>sync independent>sync local_sgd>sync "
+        "parameter_server>sync remote_server>sync replicas>sync zero>sync",
+    ),
+    ("mpidl.train", "mpidl", "config"),
+)
+MOVED_IN_THIRD: Table = (
     ("mpidl", "mpidl", "settings>environment"),
-    ("mpidl.train", "mpidl", "config"),  # of 0.1.0
+    ("mpidl.backend", "mpidl.backend.tables", "augment_table>augment"),
+    ("mpidl.backend.cuda", "mpidl.backend.cuda.products", "gemm>cublas"),
+    ("mpidl.cli", "mpidl.cli", "renew_root>key_actions"),
+    ("mpidl.data.formats", "mpidl.data.series", "series>windows"),
     ("mpidl.train", "mpidl.report", "runs"),
     ("mpidl.comm", "mpidl.comm.device", "transport"),
     ("mpidl.comm", "mpidl.comm.monitoring", "activity journal losses phases"),
     ("mpidl.comm", "mpidl.comm.startup", "binding launcher own_environment"),
-    ("mpidl.data", "mpidl.data.sources", "importers>source"),
     ("mpidl.data", "mpidl.data.order", "drawing loader members poisson sampler strata training"),
     (
         "mpidl.data",
         "mpidl.data.prepare",
         "apart fields index look split validate views writer",
     ),
-    ("mpidl.data", "mpidl.data.schema", "manifest meaning missing moments part>field"),
-    ("mpidl.data", "mpidl.data.sources", "alike>examine in_place>examine"),
+    (
+        "mpidl.data",
+        "mpidl.data.schema",
+        "manifest manifest>field meaning missing moments part>field",
+    ),
+    ("mpidl.data", "mpidl.data.sources", "alike>examine in_place>examine in_place>attributes"),
     (
         "mpidl.data",
         "mpidl.data.storage",
@@ -128,40 +161,48 @@ MOVED = (
 )
 
 
-def every_module() -> Iterator[tuple[str, str]]:
-    """Former and present names of all modules of the table."""
-    for old, new, names in MOVED:
+def every_module(table: Table = MOVED_IN_SECOND + MOVED_IN_THIRD) -> Iterator[tuple[str, str]]:
+    """Yield the deprecated and the current name of each module in `table`."""
+    for old, new, names in table:
         for name in names.split():
             former, _, present = name.partition(">")
             yield f"{old}.{former}", f"{new}.{present or former}"
 
 
 def find_module(name: str) -> ModuleSpec | None:
-    """How to import a module by its former name, for the machinery of imports (PEP 451)."""
-    new = dict(every_module()).get(name)
-    return None if new is None else ModuleSpec(name, _Loader(new), is_package=True)
+    """Return the import spec (PEP 451) of a deprecated module name, or None."""
+    for since, table in ((SECOND, MOVED_IN_SECOND), (THIRD, MOVED_IN_THIRD)):
+        if parts := [new for old, new in every_module(table) if old == name]:
+            return ModuleSpec(name, _Loader(parts, since), is_package=True)
+    return None
 
 
 class _FormerModule(ModuleType):
-    """Has what the present module has. It is a package without files, for former names within."""
+    """Proxy for the modules that replaced this one. A package, as it may have had submodules."""
 
-    present: str
+    _parts: list[str]
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        return getattr(import_module(self.present), name)
+        if not name.startswith("__"):
+            if row := names_of(self.__name__).get(name):
+                warn(f"{self.__name__}.{name} is outdated since mpidl {row.since}: use {row.new}")
+                return find(row.by or f"{self._parts[0]}:{row.new}")
+            for part in self._parts:
+                with suppress(AttributeError):
+                    return getattr(import_module(part), name)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
 
 class _Loader(Loader):
-    def __init__(self, present: str) -> None:
-        self.present = present
+    def __init__(self, parts: list[str], since: str) -> None:
+        self.parts = parts
+        self.since = since
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        warn(f"{spec.name} is outdated since mpidl 0.3.0: import {self.present}")
-        made = _FormerModule(spec.name, import_module(self.present).__doc__)
-        made.present = self.present
-        return made
+        warn(f"{spec.name} is outdated since mpidl {self.since}: import {' or '.join(self.parts)}")
+        module = _FormerModule(spec.name, import_module(self.parts[0]).__doc__)
+        module._parts = self.parts
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """All is there already."""
+        """Do nothing: attributes are resolved on access."""

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import sys
+from importlib import import_module
+from importlib.util import find_spec
 from operator import attrgetter
 from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
 from mpidl.former.calls import accept
-from mpidl.former.rows import Call, Name, Value, Variable, calls_of, find, names_of, package_of
+from mpidl.former.rows import (
+    THIRD,
+    Call,
+    Name,
+    Value,
+    Variable,
+    calls_of,
+    find,
+    names_of,
+    package_of,
+)
 from mpidl.former.warning import warn
 
 T = TypeVar("T", bound=type[Any])
@@ -16,10 +28,9 @@ T = TypeVar("T", bound=type[Any])
 
 def provide_former_names(module: str) -> None:
     """Let a module give what it has under former names too (PEP 562)."""
-    rows = names_of(module)
 
     def get(name: str) -> Any:
-        row = rows.get(name)
+        row = None if name.startswith("__") else names_of(module).get(name)
         if row is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         # `from module import name` asks twice
@@ -28,6 +39,24 @@ def provide_former_names(module: str) -> None:
         return find(row.by or f"{module}:{row.new}")
 
     sys.modules[module].__getattr__ = get  # type: ignore[method-assign]
+
+
+def provide_submodule_names(package: str, *submodules: str) -> None:
+    """Let a package that was a single module in 0.2.0 provide the names of its `submodules`."""
+
+    def get(name: str) -> Any:
+        # `from package import submodule` looks for an attribute first; that must import nothing
+        if not name.startswith("_") and find_spec(f"{package}.{name}") is None:
+            for submodule in submodules:
+                module = import_module(f"{package}.{submodule}")
+                if name in vars(module):
+                    if sys._getframe(1).f_code.co_name != "_handle_fromlist":
+                        use = f"{module.__name__}.{name}"
+                        warn(f"{package}.{name} is outdated since mpidl {THIRD}: use {use}")
+                    return vars(module)[name]
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    sys.modules[package].__getattr__ = get  # type: ignore[method-assign]
 
 
 def with_former_names(kind: T) -> T:
@@ -96,11 +125,23 @@ class FormerAttribute:
         warn(self.text)
         owner = kind if instance is None else instance
         if not self.row.by:
-            return attrgetter(self.row.new)(owner)
+            return attrgetter(self.row.new)(_skip_forwarders(owner, self.row.new))
         by = find(self.row.by)
         if isinstance(self.row, Value):
             return by(owner)
         return by if instance is None else MethodType(by, instance)
+
+
+def _skip_forwarders(owner: Any, name: str) -> Any:
+    """Return a proxy for `owner` that finds mpidl's method `name` instead of a forwarder.
+
+    A forwarder calls an override that has the deprecated name (`mpidl.sync.former_subclasses`).
+    If that override calls `super()`, resolving to the forwarder again would recurse forever.
+    """
+    for base in reversed(type(owner).__mro__):
+        if hasattr(vars(base).get(name), "calls_former_name"):
+            return super(base, owner)
+    return owner
 
 
 class FormerVariable(FormerAttribute):

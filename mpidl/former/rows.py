@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 SECOND = "0.2.0"  # the release in which most names changed
+THIRD = "0.3.0"
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,11 @@ class Call:
 Names = Mapping[str, Name | str]  # a text alone is the new name
 
 
+def renamed_in_third(**names: str) -> Names:
+    """Return the rows of names that 0.3.0 changed, given as deprecated="current"."""
+    return {old: Name(new, since=THIRD) for old, new in names.items()}
+
+
 def find(place: str) -> Any:
     """What "module:name" names."""
     module, _, name = place.partition(":")
@@ -93,7 +99,7 @@ def _table(package: str) -> ModuleType | None:
 @cache
 def names_of(place: str) -> dict[str, Name]:
     """Former names of a module ("mpidl.nn") or class ("mpidl.nn:Layer")."""
-    table = _table(place.partition(":")[0])
+    table = _table(package_of(place.partition(":")[0]))
     rows: Names = table.NAMES.get(place, {}) if table is not None else {}
     return {old: Name(row) if isinstance(row, str) else row for old, row in rows.items()}
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mpidl.backend import Array, Ops
+from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.compression import Compressor
 from mpidl.compression.choice import CompressionChoice
@@ -149,6 +150,21 @@ def make_server(
     new(strategy, parameters, context, chosen)
 
 
+def make_averaging(
+    new: Make, strategy: Any, parameters: FlatParameters, context: Context, name: str
+) -> None:
+    """Construct from the arguments of `Replicas`, which included a name for the group."""
+    new(strategy, parameters, context)
+
+
+def make_asynchronous(
+    new: Make, strategy: Any, parameters: FlatParameters, context: Context, workers: int, name: str
+) -> None:
+    """Construct from the arguments of `Independent`, which included the number of workers."""
+    new(strategy, parameters, context)
+    strategy.workers = workers
+
+
 # --- a step: scalars lay behind the gradients before the exchange ---
 def note(strategy: Strategy, scalars: StepScalars) -> None:
     """Put this rank's scalars behind its gradients."""
@@ -170,8 +186,9 @@ def meet(new: Callable[..., StepScalars], strategy: Any, own: Any = None) -> Ste
 
 
 def average_optimizers(new: Make, strategy: Any, group: Any) -> None:
-    """The ranks were an argument."""
-    new(strategy)
+    """Average over `group`, which was an argument."""
+    for name, array in (strategy.optimizer.state if strategy.optimizer else {}).items():
+        all_reduce(array, comm=group, op="mean", name=name)
 
 
 def write_scalars(

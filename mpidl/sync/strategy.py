@@ -20,7 +20,8 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
-from mpidl.former import with_former_names
+from mpidl.former import provide_former_names, with_former_names
+from mpidl.former.rows import find
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Section
@@ -199,6 +200,11 @@ class Strategy(ABC):
     sums: StepScalars = StepScalars()
     partition: Sequence[tuple[int, int]] | None = None
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if not cls.__module__.startswith("mpidl."):
+            find("mpidl.sync.former_subclasses:adapt")(cls)
+
     def __init__(
         self,
         parameters: FlatParameters,
@@ -367,3 +373,6 @@ class Strategy(ABC):
     def report_sent(self) -> int:
         """Bytes that this rank has put on the wire."""
         return self.sent
+
+
+provide_former_names(__name__)

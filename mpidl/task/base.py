@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.meaning import refuse_other
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.errors import ConfigError
+from mpidl.former import provide_former_names
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
@@ -361,3 +362,6 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
         layout = spec.layout if len(labels) > 1 else "series"
         target = replace(target, shape=join_shapes([field.shape for field in labels], layout))
     return type(task)(task.options, replace(spec, features=features, target=target))
+
+
+provide_former_names(__name__)

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.former import provide_former_names
+
 if TYPE_CHECKING:
     from mpidl.task.base import Scored
 
@@ -305,3 +307,6 @@ class RegressionErrors(Metric):
             for name, error, own in zip(self.names, squares / count, r2, strict=True):
                 found |= {f"rmse[{name}]": float(np.sqrt(error)), f"r2[{name}]": float(own)}
         return found
+
+
+provide_former_names(__name__)

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from mpidl.former.rows import Call, Names
+from mpidl.former.rows import Call, Names, renamed_in_third
 
 NAMES: dict[str, Names] = {
+    "mpidl.data.staging.sources": renamed_in_third(
+        Source="FileSource", open_source="open_file_source"
+    ),
     "mpidl.data:Field": {"meaning": "role"},
     "mpidl.data:Manifest": {"only": "field_with_role"},
     "mpidl.data:LaneSampler": {"owned": "owned_range"},

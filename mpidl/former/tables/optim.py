@@ -1,6 +1,6 @@
 """Former names in mpidl.optim."""
 
-from mpidl.former.rows import Call, Names
+from mpidl.former.rows import Call, Names, renamed_in_third
 
 
 def _options(*names: str) -> Names:
@@ -11,6 +11,7 @@ def _options(*names: str) -> Names:
 _MOMENTS = _options("beta1", "beta2", "eps", "weight_decay")
 _MOMENTUM = _options("momentum", "nesterov", "weight_decay")
 NAMES: dict[str, Names] = {
+    "mpidl.optim.adam": renamed_in_third(Moments="MomentOptions"),
     "mpidl.optim:Optimizer": {"rebind": "bind"},
     "mpidl.optim:Adam": _MOMENTS,
     "mpidl.optim:LAMB": {**_MOMENTS, "slots": "tensors"},

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from mpidl.former.rows import Call, Name, Names, Value
+from mpidl.former.rows import Call, Name, Names, Value, Variable, renamed_in_third
 
 _BY = "mpidl.sync.former"
 
@@ -11,6 +11,11 @@ _BY = "mpidl.sync.former"
 def _has_graph(*args: Any, **named: Any) -> bool:
     """Whether a graph is given where options are now."""
     return any(hasattr(value, "spectral_gap") for value in (*args, *named.values()))
+
+
+def _has_name(*args: Any, **named: Any) -> bool:
+    """Return whether the last positional argument is a name, as it was in 0.1.0."""
+    return isinstance(args[-1], str)
 
 
 def _make(kind: str, adapter: str, when: Callable[..., bool] | None = None) -> Call:
@@ -21,6 +26,9 @@ def _make(kind: str, adapter: str, when: Callable[..., bool] | None = None) -> C
 
 _GRAPH = {"period": "options.period"}
 NAMES: dict[str, Names] = {
+    "mpidl.sync.strategy": {"Apply": Name("Update", by="mpidl.sync.synchronous.strategy:Update")},
+    "mpidl.sync.synchronous.buckets": renamed_in_third(cut="cut_buckets"),
+    "mpidl.sync:ParameterAveraging": {"_apart": Variable("_diverged")},
     "mpidl.sync": {
         "Independent": "AsynchronousStrategy",
         "RemoteServer": "OneSidedParameterServer",
@@ -94,6 +102,12 @@ CALLS = {
     "mpidl.sync:Hogwild.__init__": _make("Hogwild", "make_hogwild"),
     "mpidl.sync:ParameterServer.__init__": _make("ParameterServer", "make_server"),
     "mpidl.sync:OneSidedParameterServer.__init__": _make("OneSidedParameterServer", "make_server"),
+    "mpidl.sync:ParameterAveraging.__init__": Call(
+        "ParameterAveraging(parameters, context)", by=f"{_BY}:make_averaging", when=_has_name
+    ),
+    "mpidl.sync:AsynchronousStrategy.__init__": Call(
+        "AsynchronousStrategy(parameters, context)", by=f"{_BY}:make_asynchronous", when=_has_name
+    ),
     "mpidl.sync:AsynchronousStrategy.apply_gradients": Call(names={"apply": "update"}),
     "mpidl.sync:Hogwild.add": Call(names={"places": "indices"}),
     "mpidl.sync:ParameterAveraging.meet": Call(

@@ -77,6 +77,7 @@ class ParameterAveraging(SynchronousStrategy):
         if sums.failed:
             return sums
         if self._diverged:
+            self.replicas_differ = True  # subclasses written for 0.1.0 set only `_diverged`
             self.combine()
         if self.replicas_differ:
             self.average_optimizers()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from mpidl.former import provide_former_names
 from mpidl.nn import FlatParameters
 from mpidl.nn.specs import ALIGNMENT
 
@@ -167,3 +168,6 @@ class BucketTuner:
                 self.candidates, key=lambda size: float(np.median(self.times[size][2:]))
             )
         return self.current != before
+
+
+provide_former_names(__name__)

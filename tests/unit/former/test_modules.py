@@ -10,6 +10,7 @@ from importlib.util import find_spec
 import pytest
 
 from mpidl.former.modules import every_module
+from mpidl.former.rows import find
 
 
 def test_each_has_a_present_module() -> None:
@@ -47,3 +48,20 @@ assert ckpt.best_interval and one is other
 def test_others_are_missing_as_before() -> None:
     with pytest.raises(ModuleNotFoundError, match="no_such"):
         import_module("mpidl.train.no_such")
+
+
+@pytest.mark.filterwarnings("ignore:.*outdated since mpidl:DeprecationWarning")
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("mpidl.data.manifest:Manifest", "mpidl.data.schema.manifest:Manifest"),
+        ("mpidl.data.manifest:MAX_CLASSES", "mpidl.data.schema.field:MAX_CLASSES"),
+        ("mpidl.data.importers:open_source", "mpidl.data.formats:open_source"),
+        ("mpidl.nn.dense:Dense", "mpidl.nn:Dense"),
+        ("mpidl.sync.replicas:Replicas", "mpidl.sync:ParameterAveraging"),
+        ("mpidl.task.base:Source", "mpidl.task:TaskData"),
+        ("mpidl.security.trusted:Trusted", "mpidl.security.signing.trusted:TrustedSigners"),
+    ],
+)
+def test_moved_split_and_renamed_names_resolve(old: str, new: str) -> None:
+    assert find(old) is find(new)
