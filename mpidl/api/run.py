@@ -17,6 +17,7 @@ from mpidl.api.words import speaking_python
 from mpidl.comm import mpi
 from mpidl.comm.context import Context, current, init
 from mpidl.errors import ConfigError
+from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot, plot_run
 from mpidl.task import is_share
 from mpidl.task.metrics import describe_metrics
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from mpidl.api.trained import Trained
     from mpidl.inference.predict import Predictor
 
-ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr"}  # of a record, what is no metric
+ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr", "split"}  # of a record, what is no metric
 
 
 def alone() -> Context:
@@ -42,8 +43,8 @@ def alone() -> Context:
 class Run:
     """A trained model, and the folder with its checkpoints, metrics and settings.
 
-    Predictions come from the best checkpoint by the test data, or from the newest one where there
-    are none. Only `fit` needs all ranks.
+    Predictions come from the best checkpoint on the validation set, or from the newest one if
+    there is no such set. Only `fit` needs all ranks.
 
     Args:
         path: The folder of the run, or a checkpoint.
@@ -77,7 +78,7 @@ class Run:
     def metrics(self) -> dict[str, list[float | None]]:
         """Loss and metrics after each epoch, {name: values}: `pandas.DataFrame(run.metrics)`.
 
-        They are of the test data; of the last training batch of each epoch where there are none.
+        They are measured on the validation set, or else on the last training batch of each epoch.
         """
         rows = [one for one in self._records if one["kind"] == "evaluation"]
         if not rows:
@@ -86,6 +87,16 @@ class Run:
         names = dict.fromkeys(["epoch", *(name for row in rows for name in row)] if rows else [])
         names = {name: None for name in names if name not in ASIDE}
         return {name: [row.get(name) for row in rows] for name in names}
+
+    @property
+    def test_metrics(self) -> dict[str, float]:
+        """Return loss and metrics of the best checkpoint on the test set.
+
+        Empty unless the run has finished and has both a validation set and a test set.
+        """
+        record = find_final_test(self._records) or {}
+        other = ("kind", "step", "checkpoint", "checkpoint_step")
+        return {name: value for name, value in record.items() if name not in other}
 
     def _load(self) -> Trained:
         """The trained model; loaded when it is first needed."""
@@ -260,8 +271,12 @@ class Run:
             known = ("epoch", "step", "loss", "samples", "seconds")
             last = {key: values[-1] for key, values in metrics.items() if values[-1] is not None}
             shown = {key: value for key, value in last.items() if key not in known}
-            of = "test" if any(one["kind"] == "evaluation" for one in self._records) else "training"
-            lines.append(f"{of}: {describe_metrics(last['loss'], shown)}")
+            evaluated = any(record["kind"] == "evaluation" for record in self._records)
+            split = name_split(self._records) if evaluated else "training"
+            lines.append(f"{split}: {describe_metrics(last['loss'], shown)}")
+        if test := self.test_metrics:
+            scores = {key: value for key, value in test.items() if key not in ("loss", "samples")}
+            lines.append(f"test: {describe_metrics(test['loss'], scores)}")
         if self.stopped:
             lines.append("interrupted: fit() continues it")
         return "\n  ".join([*lines, f"folder: {self.path}"])

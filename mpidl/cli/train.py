@@ -192,6 +192,7 @@ def _describe_channel(channel: str) -> str:
 def _describe_result(result: RunResult, output: Path) -> str:
     from mpidl.observe.progress import write_rate
 
+    test = "" if result.test is None else f"{result.test.describe()}\n"
     curves = output / "training.png"
     shown = f"; curves: {curves}" if curves.is_file() else ""
     report = output / "report.html"
@@ -205,7 +206,7 @@ def _describe_result(result: RunResult, output: Path) -> str:
         f"{result.evaluated_on} {result.quality.describe()} on "
         f"{result.quality.samples:,} samples; {result.seconds:.1f} s, "
         f"{write_rate(result.samples_per_second)} samples/s\n"
-        f"{_describe_privacy(result)}"
+        f"{test}{_describe_privacy(result)}"
         f"checkpoint: {result.checkpoint}{shown}{_next(result, output)}"
     )
 

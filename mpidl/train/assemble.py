@@ -60,7 +60,7 @@ class Parts:
         teacher: What the model learns from besides the data, if there is anything.
         feed: Batches on the device, in the order of its sampler.
         step: Takes the steps; it has model, strategy and optimizer.
-        evaluator: Evaluates the model on the test data; None: there are none.
+        evaluator: Evaluates the model on the validation set; None if no data is held out.
         shares: Compares the speed of the ranks, and may divide batches by it; None: nothing does.
         private: What makes the steps differentially private; None: nothing does.
     """

@@ -128,7 +128,7 @@ class TrainingJob(Generic[T]):
     def wait(self) -> None:
         """On a spare: import and open what a run of this kind needs, which takes a second."""
         config = self._verified()
-        places = *config.data.folders, config.data.test or ""
+        places = *config.data.folders, *config.data.held_out.values()
         if config.parallel.divides_model or any(map(is_remote, places)):
             return  # the whole model may not fit into its memory; copies are made when needed
         alone = init(mpi.load().COMM_SELF)
