@@ -189,4 +189,6 @@ class CopyTask:
     def close(self) -> None:
         """Finish the checks, and let others use the copy."""
         self._checks.close()
+        self._source.close()
+        self._copied.close()
         self.held.release()

@@ -35,9 +35,14 @@ class FileSource(Protocol):
             DataError: They cannot be read.
         """
 
+    def close(self) -> None:
+        """Close any file that is kept open between reads."""
+
 
 class LocalSource:
     """A folder that this node can see.
+
+    Not thread-safe: it keeps the last file open, so only one thread may read through it.
 
     Args:
         folder: The folder, on a disk of this node or on one that nodes share.
@@ -133,6 +138,9 @@ class RemoteSource:
             if len(part) < stop - start:
                 raise _too_short(f"{self._url}/{name}", start + len(part))
             out[start - offset : stop - offset] = np.frombuffer(part, np.uint8)
+
+    def close(self) -> None:
+        """Do nothing: no file stays open between reads."""
 
     def _error(self, name: str, error: Exception) -> DataError:
         where, error = f"{self._url}/{name}", _reason(error)

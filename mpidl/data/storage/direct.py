@@ -39,6 +39,9 @@ class RowReader(Protocol):
 class DirectRows:
     """The rows of one dataset; made by `make`, where that is possible.
 
+    Thread-safe without a lock: a chunk's offset changes once, from -1 to the value that every
+    thread computes for it, and a thread locates all chunks that it needs before it reads.
+
     Args:
         dataset: An h5py dataset.
         read: Reads rows of its file.

@@ -20,15 +20,18 @@ from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.node_copy import copied_name, find_copy
+from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.errors import DataError
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
-MOST_OPEN = 256  # files; each takes two descriptors, and 1024 are a usual limit
 
 
 class Reader:
     """A data set in shards or in place, open for reading. Collective with a context.
+
+    Several threads may read at once, except with the driver "mpio-collective". `select` and
+    `divide` must be called before they start. Open files are kept in a `ShardCache`.
 
     Args:
         folder: Where the manifest is.
@@ -55,8 +58,9 @@ class Reader:
         self.folder = Path(folder)
         self.copy = find_copy(self.folder)
         self.context = context
-        self._files: dict[int, ShardFile] = {}  # the one that was used last stands last
-        self._stamps: dict[int, Stamp] = {}
+        self._cache = ShardCache()
+        self._shared_file: ShardFile | None = None  # not cached: closing it is collective
+        self._stamps: dict[int, Stamp] = {}  # of every file opened so far; only ever added to
         self._parts: dict[str, Part] = {}
         if context is None:
             self._open(driver, verify, fields)
@@ -64,9 +68,10 @@ class Reader:
         with context.fail_together(f"opening the data set {folder}"):
             self._open(driver, verify, fields)
         if self.driver != "posix":
-            self._files[0] = ShardFile(
+            self._shared_file = ShardFile(
                 self.path(0), self.manifest.shards[0], self._stored, comm=context.comm
             )
+            self._stamps[0] = self._shared_file.stamp
 
     def _open(self, driver: str, verify: bool, fields: Sequence[str] | None) -> None:
         self.manifest: Manifest = load_manifest(self.folder)
@@ -142,7 +147,7 @@ class Reader:
             DataError: One is damaged.
         """
         if self.copy is not None:
-            for index in {**self._stamps, **self._files}:
+            for index in self._stamps.copy():
                 self.copy.wait_done(index)
 
     def select(self, names: Sequence[str]) -> None:
@@ -178,8 +183,7 @@ class Reader:
     @property
     def files_read(self) -> list[str]:
         """The files that this rank has opened so far, in the order of their first use."""
-        held = {**self._stamps, **self._files}  # a file that all ranks share has no stamp
-        return [self.manifest.shards[index].file for index in held]
+        return [self.manifest.shards[index].file for index in self._stamps.copy()]
 
     def locate(self, sample: int) -> tuple[str, int]:
         """The file of a sample and its row there, of a series that of its first step."""
@@ -259,14 +263,33 @@ class Reader:
         row = 0
         for index, ranges in self._by_shard(pieces).items():
             count = sum(stop - start for start, stop in ranges)
-            file, collective = self._open_shard(index), self.driver == "mpio-collective"
-            for name, array in arrays.items():
-                here = slice(row, row + count)
-                out, own = (array[here], None) if place is None else (array, place[here])
-                part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
-                file.read(name, ranges, out, own, collective=collective, threads=threads, part=part)
-            file.check_unchanged()
+            rows = slice(row, row + count)
+            targets = arrays if place is not None else {n: a[rows] for n, a in arrays.items()}
+            shard_place = None if place is None else place[rows]
             row += count
+            if (shared_file := self._shared_file) is not None:
+                self._read_file(shared_file, ranges, targets, shard_place, threads)
+                continue
+            entry = self._cache.acquire(index, self._open_shard)
+            try:
+                assert entry.file is not None
+                self._read_file(entry.file, ranges, targets, shard_place, threads)
+            finally:
+                self._cache.release(entry)
+
+    def _read_file(
+        self,
+        file: ShardFile,
+        ranges: Sequence[tuple[int, int]],
+        arrays: Arrays,
+        place: Indices | None,
+        threads: int,
+    ) -> None:
+        collective = self._is_collective
+        for name, array in arrays.items():
+            part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
+            file.read(name, ranges, array, place, collective=collective, threads=threads, part=part)
+        file.check_unchanged()
 
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
         """The pieces as row ranges within each shard."""
@@ -282,15 +305,10 @@ class Reader:
         return ranges
 
     def _open_shard(self, index: int) -> ShardFile:
-        """An open file; beyond `MOST_OPEN`, the one that was not used for longest is closed."""
-        file = self._files.pop(index, None)
-        if file is None:
-            stamp, shard = self._stamps.get(index), self.manifest.shards[index]
-            file = ShardFile(self.path(index), shard, self._stored, stamp=stamp)
-            self._stamps[index] = file.stamp
-        self._files[index] = file
-        if len(self._files) > MOST_OPEN:
-            self._files.pop(next(iter(self._files))).close()
+        """Open a shard, which must be unchanged if it was open before."""
+        stamp, shard = self._stamps.get(index), self.manifest.shards[index]
+        file = ShardFile(self.path(index), shard, self._stored, stamp=stamp)
+        self._stamps[index] = file.stamp
         return file
 
     @property
@@ -303,13 +321,15 @@ class Reader:
         Raises:
             DataError: One has; the message names it.
         """
-        for file in list(self._files.values()):
+        for file in [self._shared_file] if self._shared_file else self._cache.open_files():
             file.check_unchanged()
 
     def close(self) -> None:
         """Close all files; collective if the reader uses mpio."""
-        while self._files:
-            self._files.popitem()[1].close()
+        shared_file, self._shared_file = self._shared_file, None
+        if shared_file is not None:
+            shared_file.close()
+        self._cache.close()
 
     def __enter__(self) -> Reader:
         return self

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.backend.binder import Binder
 from mpidl.backend.signature import C, Kernel
 from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
 from mpidl.security.sealing.format import ROOM
@@ -54,8 +55,16 @@ def _functions() -> NDArray[np.int64] | None:
     return np.array(found, np.uint64).view(np.int64)
 
 
+@cache
+def _kernel() -> tuple[Binder, Any] | None:
+    """Bind the C function once: binding modifies it, and other threads may be calling it."""
+    return bind("unseal_rows", UNSEAL)
+
+
 class SealedRows:
-    """As `mpidl.data.storage.native` reads rows of a plain file.
+    """Reads rows of an encrypted file, as `mpidl.data.storage.native` does for a plain file.
+
+    Thread-safe: the object is immutable, and scratch buffers belong to a call or to a thread.
 
     Args:
         use_c: False: by Python, for tests.
@@ -64,7 +73,7 @@ class SealedRows:
     def __init__(self, file: SealedFile, *, use_c: bool = True) -> None:
         self._file = file
         self._evp = _functions() if use_c else None
-        self._bound = bind("unseal_rows", UNSEAL) if self._evp is not None else None
+        self._bound = _kernel() if self._evp is not None else None
         header = file.header
         keys = file.keys.segments + header.identity + header.prefix
         self._keys = np.frombuffer(keys, np.uint8)

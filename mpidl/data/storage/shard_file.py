@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from threading import Lock
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -160,8 +162,26 @@ def _holds(dataset: Any, dtype: str) -> bool:
     return stored == wanted or signs
 
 
+class _FieldAccess(NamedTuple):
+    """How one field of a file is read.
+
+    Attributes:
+        dtype: The stored dtype; in files indexed in place its sign may differ from the field's.
+        dataset: The h5py dataset; None if it is looked up for each read.
+        direct: Reads rows without HDF5; None if the layout does not allow that.
+    """
+
+    dtype: np.dtype[Any]
+    dataset: Any
+    direct: DirectRows | None
+
+
 class ShardFile:
     """One file of a data set, open for reading.
+
+    Several threads may call `read` at once: a lock protects the first access to each field, and
+    reads share neither a file position nor a buffer. The owner (`ShardCache`) must not call `close`
+    during a read. `check_unchanged` is safe at any time, also after `close`.
 
     Args:
         shard: What the manifest says of it.
@@ -200,10 +220,10 @@ class ShardFile:
         except DataError:
             self.check_unchanged()  # the reason, where it has changed just now
             raise
-        self._handle: int | None = None
-        self._datasets: dict[str, Any] = {}
-        self._direct: dict[str, DirectRows | None] = {}
-        self._types: dict[str, np.dtype[Any]] = {}
+        self._setup_lock = Lock()
+        self._access: dict[str, _FieldAccess] = {}
+        self._row_reader: RowReader | None = None
+        self._close_descriptor: Callable[[], object] | None = None
 
     def read(
         self,
@@ -229,64 +249,57 @@ class ShardFile:
         Raises:
             DataError: The file cannot be read, or has changed.
         """
-        out = out.view(self._stored(name))
         first = self.shard.first
         rows = [(start + first, stop + first) for start, stop in ranges] if first else ranges
         try:
-            direct = self._direct_rows(name)
+            dtype, dataset, direct = self._access.get(name) or self._set_up(name)
+            out = out.view(dtype)
             if direct is not None:
                 direct.read(rows, out, place, threads, part)
                 return
             read = read_ranges_collectively if collective else read_ranges
-            found = out if place is None else np.empty((len(place), *out.shape[1:]), out.dtype)
-            read(self._dataset(name), rows, found, part)
+            buffer = out if place is None else np.empty((len(place), *out.shape[1:]), out.dtype)
+            read(self._dataset(name) if dataset is None else dataset, rows, buffer, part)
             if place is not None:
-                out[place] = found
+                out[place] = buffer
         except (OSError, RuntimeError, KeyError) as error:  # h5py raises all three
             self.check_unchanged()
             raise read_error(error, self.path) from error
 
     def _dataset(self, name: str) -> Any:
-        held = self._datasets.get(name)
-        if held is None:
-            held = trusted_dataset(self._file, self.shard.dataset(name), self.path)
-            # HDF5 cannot close a shared file, at the end of a job that failed, beside open datasets
-            if not self._shared:
-                self._datasets[name] = held
-        return held
+        return trusted_dataset(self._file, self.shard.dataset(name), self.path)
 
-    def _stored(self, name: str) -> np.dtype[Any]:
-        """The dtype that a field is read as: in files of others it may have another sign."""
-        if name not in self._types:
-            wanted = np.dtype(self.fields[name].dtype)
-            if wanted.kind in "iu" and self.shard.mtime_ns is not None:
-                stored = self._dataset(name).dtype
-                if stored.kind in "iu" and stored.kind != wanted.kind:
-                    wanted = stored.newbyteorder("=")
-            self._types[name] = wanted
-        return self._types[name]
+    def _set_up(self, name: str) -> _FieldAccess:
+        """Decide how a field is read, once for all threads."""
+        with self._setup_lock:
+            if name in self._access:
+                return self._access[name]
+            dataset, dtype = self._dataset(name), np.dtype(self.fields[name].dtype)
+            if self.shard.mtime_ns is not None and {dtype.kind, dataset.dtype.kind} == {"i", "u"}:
+                dtype = dataset.dtype.newbyteorder("=")
+            if self._shared:
+                # HDF5 cannot close a shared file with open datasets at the end of a failed job
+                access = _FieldAccess(dtype, None, None)
+            else:
+                self._row_reader = self._row_reader or self._make_row_reader()
+                direct = DirectRows.make(dataset, self._row_reader, dtype, uncounted_bytes(dataset))
+                access = _FieldAccess(dtype, dataset, direct)
+            self._access[name] = access
+            return access
 
-    def _direct_rows(self, name: str) -> DirectRows | None:
-        """Direct access to a field, where it is not shared and its layout allows it."""
-        if self._shared:
-            return None
-        if name not in self._direct:
-            dataset = self._dataset(name)
-            self._direct[name] = DirectRows.make(
-                dataset, self._rows(), self._stored(name), uncounted_bytes(dataset)
-            )
-        return self._direct[name]
-
-    def _rows(self) -> RowReader:
-        """What reads rows at their offsets in the file."""
+    def _make_row_reader(self) -> RowReader:
+        """Return the function that reads rows at their offsets in the file."""
         sealed = sealed_of(self._file)
         if sealed is not None:
             return SealedRows(sealed).read_rows
-        if self._handle is None:
-            self._handle = os.open(self.path, os.O_RDONLY)
+        descriptor = os.open(self.path, os.O_RDONLY)
+        # A finalizer, so that a reader that is never closed does not leak the descriptor
+        finalizer = weakref.finalize(self, os.close, descriptor)
+        finalizer.atexit = False  # a daemon thread may still be reading at exit
+        self._close_descriptor = finalizer
         if self._arriving is not None:
-            return PartialRows(self._handle, self._arriving).read_rows
-        return partial(read_rows, self._handle)
+            return PartialRows(descriptor, self._arriving).read_rows
+        return partial(read_rows, descriptor)
 
     def check_unchanged(self) -> None:
         """Refuse a file that is no longer what it was when it was opened first.
@@ -317,9 +330,8 @@ class ShardFile:
 
     def close(self) -> None:
         """Close the file; collective with `comm`."""
-        self._direct.clear()
-        self._datasets.clear()
-        if self._handle is not None:
-            os.close(self._handle)
-            self._handle = None
+        self._access.clear()
+        self._row_reader = None
+        if self._close_descriptor is not None:
+            self._close_descriptor()
         self._file.close()

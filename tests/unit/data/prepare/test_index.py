@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, IndexResult, index_files
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.storage import reader as reader_module
+from mpidl.data.storage import shard_cache
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import DataError
 from mpidl.security.sealing.reader import content_sha256
@@ -187,12 +187,12 @@ def test_many_files_with_few_open(
 ) -> None:
     files = [make(tmp_path / f"{k}.h5", X + k, Y) for k in range(7)]
     index(*files)
-    monkeypatch.setattr(reader_module, "MOST_OPEN", 2)
+    monkeypatch.setattr(shard_cache, "MAX_OPEN_FILES", 2)
     with Reader(tmp_path / "set") as reader:
         for _ in range(2):
             found = reader.read([(0, 7 * 37)])["x"]
             np.testing.assert_array_equal(found, np.concatenate([X + k for k in range(7)]))
-        assert len(reader._files) == 2
+        assert len(reader._cache.open_files()) == 2
 
 
 def test_names_of_fields(tmp_path: Path, index: Index) -> None:

@@ -1,0 +1,177 @@
+"""A thread-safe LRU cache of open shard files that stays within the process's descriptor limit."""
+
+from __future__ import annotations
+
+import resource
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from threading import Lock
+from weakref import WeakSet
+
+from mpidl.data.storage.shard_file import ShardFile
+
+MAX_OPEN_FILES = 256  # per cache; bounds the memory that HDF5 holds for open files
+DESCRIPTORS_PER_FILE = 2  # one for HDF5, one for direct reads
+MIN_FREE_DESCRIPTORS = 16
+RECOUNT_INTERVAL = 64  # cache misses between two counts of the process's descriptors
+
+
+@dataclass(eq=False, slots=True)
+class CachedShard:
+    """A cache entry. Its file stays open for as long as the entry has users.
+
+    Attributes:
+        users: Number of threads that are opening or reading the file.
+        last_use: Position of the latest use in the process-wide LRU order.
+        file: None until a thread has opened the file.
+        opening: Held while the file is opened, so that only its own users wait for a slow open.
+    """
+
+    index: int
+    users: int = 0
+    last_use: int = 0
+    file: ShardFile | None = None
+    opening: Lock = field(default_factory=Lock)
+
+
+class DescriptorBudget:
+    """The number of shard files that all caches of the process may keep open together.
+
+    Shard files leave a quarter of the soft `RLIMIT_NOFILE` free, after the descriptors that the
+    rest of the process (MPI sockets, logs, user code) has open.
+
+    Attributes:
+        lock: Protects this object and the entries of every cache. It is never held during a call
+            to HDF5 or a read, so a slow file does not block the users of other files.
+        caches: Weak references, so that the files of an abandoned reader are closed with it.
+    """
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self.caches: WeakSet[ShardCache] = WeakSet()
+        self.clock = count()
+        self._capacity = 0
+        self._limit = 0
+        self._misses_until_recount = 0
+
+    def register(self, cache: ShardCache) -> None:
+        """Add a cache, and recount the descriptors at the next miss."""
+        with self.lock:
+            self.caches.add(cache)
+            self._misses_until_recount = 0
+
+    def capacity(self, open_files: int) -> int:
+        """Return how many shard files may be open; `open_files` are open now. Needs `lock`."""
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        self._misses_until_recount -= 1
+        if self._misses_until_recount < 0 or limit != self._limit:
+            self._misses_until_recount, self._limit = RECOUNT_INTERVAL, limit
+            try:
+                in_use = len(list(Path("/proc/self/fd").iterdir()))
+            except FileNotFoundError:  # /proc is not mounted
+                in_use = DESCRIPTORS_PER_FILE * open_files
+            except OSError:  # no descriptor is left for the listing itself
+                in_use = limit
+            spare = limit - max(limit // 4, MIN_FREE_DESCRIPTORS) - in_use
+            self._capacity = open_files + spare // DESCRIPTORS_PER_FILE
+        return self._capacity
+
+
+_budget = DescriptorBudget()
+
+
+class ShardCache:
+    """The open shard files of one reader.
+
+    Any thread may call any method. A file is opened once however many threads request it, and it
+    is never closed between `acquire` and `release`. If every open file is in use, the cache exceeds
+    its capacity instead of waiting: by at most one file per reading thread.
+    """
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[int, CachedShard] = OrderedDict()  # least recently used first
+        _budget.register(self)
+
+    def acquire(self, index: int, open_shard: Callable[[int], ShardFile]) -> CachedShard:
+        """Return the entry of shard `index` with its file open. The caller must `release` it.
+
+        Args:
+            open_shard: Opens a shard by its index; called if the file is not in the cache.
+        """
+        evicted: list[CachedShard] = []
+        with _budget.lock:
+            entry = self._entries.get(index)
+            if entry is None:
+                evicted = self._make_room()
+                entry = self._entries[index] = CachedShard(index)
+            self._entries.move_to_end(index)
+            entry.users += 1
+            entry.last_use = next(_budget.clock)
+        if entry.file is None or evicted:
+            try:
+                _close_files(evicted)
+                with entry.opening:
+                    if entry.file is None:
+                        entry.file = open_shard(index)
+            except BaseException:
+                self.release(entry)
+                raise
+        return entry
+
+    def release(self, entry: CachedShard) -> None:
+        """End one use of an entry. The last user closes a file that `close` had to leave open."""
+        with _budget.lock:
+            entry.users -= 1
+            if entry.users:
+                return
+            if self._entries.get(entry.index) is entry:
+                if entry.file is None:  # the open has failed
+                    del self._entries[entry.index]
+                return
+        _close_files([entry])
+
+    def open_files(self) -> list[ShardFile]:
+        """Return the files that are open now. Another thread may close them at any time."""
+        with _budget.lock:
+            return [entry.file for entry in self._entries.values() if entry.file is not None]
+
+    def close(self) -> None:
+        """Close all files; a file that is in use is closed by its last user."""
+        with _budget.lock:
+            idle = [entry for entry in self._entries.values() if not entry.users]
+            self._entries.clear()
+        _close_files(idle)
+
+    def _make_room(self) -> list[CachedShard]:
+        """Remove idle entries until one more file fits, and return them. Needs the lock."""
+        caches = list(_budget.caches)
+        open_files = sum(len(cache._entries) for cache in caches)
+        excess = open_files + 1 - _budget.capacity(open_files)
+        evicted: list[CachedShard] = []
+        while len(self._entries) >= MAX_OPEN_FILES and (entry := self._evict([self])):
+            evicted.append(entry)
+        while len(evicted) < excess and (entry := self._evict(caches)):
+            evicted.append(entry)
+        return evicted
+
+    @staticmethod
+    def _evict(caches: list[ShardCache]) -> CachedShard | None:
+        """Remove and return the least recently used idle entry of `caches`, if there is one."""
+        candidates = [
+            (entry, cache)
+            for cache in caches
+            if (entry := next((e for e in cache._entries.values() if not e.users), None))
+        ]
+        if not candidates:
+            return None
+        entry, cache = min(candidates, key=lambda candidate: candidate[0].last_use)
+        return cache._entries.pop(entry.index)
+
+
+def _close_files(entries: list[CachedShard]) -> None:
+    for entry in entries:
+        if entry.file is not None:
+            entry.file.close()
