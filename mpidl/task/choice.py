@@ -42,9 +42,9 @@ class TaskConfig(Choice, frozen=True):
             regression; a class for each pixel of a field: segmentation; tokens without a label:
             language_model.
         distill: A trained model to learn from besides the targets, see docs/reference/models.md.
-        best: Metric of the test data that chooses `best.h5` and that `train.patience` goes by, or
+        best: Validation metric that chooses `best.h5` and that `train.patience` goes by, or
             "loss". "auto": that of the task (docs/reference/models.md), but the macro F1 in place
-            of the accuracy where the test data have three times as many samples of one class as of
+            of the accuracy if the validation set has three times as many samples of one class as of
             another.
     """
 

@@ -158,7 +158,9 @@ def texts(models: dict[str, Predictor], windows: Any) -> None:
 def compare(run: Path, data: str | None, args: argparse.Namespace, folder: Path) -> None:
     models = ours(run, folder, init())
     first = models["float32"]
-    with closing(Reader(data or first.config.data.test or "", driver="posix")) as reader:
+    with closing(
+        Reader(data or [*first.config.data.held_out.values()][-1], driver="posix")
+    ) as reader:
         arrays = reader.read([(0, min(args.samples, len(reader)))])
     contenders: dict[str, Logits] = {name: model.outputs for name, model in models.items()}
     contenders |= peers(first, folder)

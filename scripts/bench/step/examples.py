@@ -146,7 +146,7 @@ def theirs(path: Path, settings: list[str]) -> tuple[Evaluation, float]:
 
 def evaluate(parts: Parts, module: torch.nn.Module) -> Evaluation:
     """The task's own metrics of PyTorch's outputs."""
-    task, inputs, reader = parts.task, parts.feed.inputs, parts.data.test
+    task, inputs, reader = parts.task, parts.feed.inputs, next(iter(parts.data.held_out.values()))
     assert reader is not None
     sums = np.zeros(task.sums)
     module.eval()
@@ -171,7 +171,7 @@ def baseline(name: str, config: Config) -> str:
     from sklearn.preprocessing import StandardScaler
 
     parts = []
-    for folder in (config.data.folders[0], str(config.data.test)):
+    for folder in (config.data.folders[0], *config.data.held_out.values()):
         reader = Reader(folder, context=init(), driver="posix")
         arrays = reader.read([(0, len(reader))])
         x = next(array for key, array in arrays.items() if key != "target")
