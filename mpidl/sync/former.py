@@ -12,7 +12,9 @@ from mpidl.compression import Compressor
 from mpidl.compression.choice import CompressionChoice
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
+from mpidl.registry import Registry
 from mpidl.sync import (
+    STRATEGIES,
     AllReduce,
     AsyncGossip,
     AsynchronousStrategy,
@@ -28,6 +30,21 @@ from mpidl.sync.synchronous.buckets import bucket_bytes as bytes_of
 
 MEBI = 1 << 20
 Make = Callable[..., None]
+
+
+class _IndexableRegistry(Registry[Any]):
+    """A view of the strategy registry that also supports indexing: it was a tuple of names."""
+
+    ORIGINAL_ORDER = ("allreduce", "zero", "local_sgd", "gossip", "hogwild", "parameter_server")
+
+    def __getitem__(self, name: str | int | slice) -> Any:
+        if isinstance(name, str):
+            return STRATEGIES[name]
+        return tuple(dict.fromkeys([*self.ORIGINAL_ORDER, *STRATEGIES]))[name]
+
+
+STRATEGY_NAMES = _IndexableRegistry(STRATEGIES.kind, STRATEGIES.setting, {})
+STRATEGY_NAMES.entries = STRATEGIES.entries
 
 
 def _run(parameters: FlatParameters, context: Context, **more: Any) -> RunInfo:

@@ -10,7 +10,7 @@ from mpidl.former.rows import Call, Name, Names
 _BY = "mpidl.former.tables.fleet"
 NAMES: dict[str, Names] = {
     "mpidl.fleet": {
-        "STRATEGIES": Name("mpidl.sync.STRATEGIES", by="mpidl.sync:STRATEGIES"),
+        "STRATEGIES": Name("mpidl.sync.STRATEGIES", by="mpidl.sync.former:STRATEGY_NAMES"),
     },
     "mpidl.fleet:DistributedStrategy": {"others": "options"},
     "mpidl.fleet:DistributedOptimizer": {

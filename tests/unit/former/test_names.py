@@ -233,3 +233,9 @@ def test_results_of_losses_are_made_in_the_former_way() -> None:
     assert (result.count, result.total) == (4, 2)
     with outdated():
         assert result.width == 2
+
+
+def test_strategy_names_of_fleet_can_be_indexed() -> None:
+    with outdated():
+        names = fleet.STRATEGIES
+    assert names[0] == "allreduce" and names[2:4] == ("local_sgd", "gossip") and "gossip" in names
