@@ -6,7 +6,6 @@ import inspect
 from collections.abc import Iterator
 from typing import Any
 
-from mpidl.options import Section
 from tests.interface.facts import Facts, Interface, look_up
 from tests.interface.python import Signature, describe, former_member, former_signature
 from tests.interface.settings import is_taken
@@ -28,7 +27,7 @@ def compare_calls(old: Signature | None, new: Signature | None) -> Iterator[str]
             if "**" not in kinds:
                 yield f"has no parameter {name!r} any more"
         else:
-            yield from _compare_parameter(name, (index, kind, default), now[name], "*" in kinds)
+            yield from _compare_parameter(name, (index, kind, default), now[name])
     known = {name for name, *_ in old}
     for name, kind, *default in new:
         if name not in known and not default and kind not in ("*", "**"):
@@ -39,12 +38,13 @@ def _compare_parameter(
     name: str,
     old: tuple[int, str, list[str]],
     new: tuple[int, str, list[str]],
-    anywhere: bool,
 ) -> Iterator[str]:
     (before, kind, default), (place, now, present) = old, new
-    if kind == "" and now == "k":
+    if kind in ("", "/") and now == "k":
         yield f"takes {name!r} only by name"
-    elif kind == "" and now == "" and place != before and not anywhere:
+    elif kind == "" and now == "/":
+        yield f"takes {name!r} only by position"
+    elif kind in ("", "/") and place != before:
         yield f"{name!r} is number {place + 1}, not {before + 1}"
     if default and not present:
         yield f"{name!r} has no default any more"
@@ -83,9 +83,7 @@ def compare_names(place: str, old: Facts, new: Facts | None) -> Iterator[str]:
     if old["is"] != new["is"] and not {old["is"], new["is"]} <= {"class", "function"}:
         yield f"was a {old['is']}, is a {new['is']}"
         return
-    # sections are made by the names of their keys, which are compared as settings
-    if not (isinstance(thing, type) and issubclass(thing, Section)):
-        yield from _best(old.get("call"), new.get("call"), former_signature(thing))
+    yield from _best(old.get("call"), new.get("call"), former_signature(thing))
     if old["is"] == new["is"] == "class":
         yield from compare_members(thing, old, new)
     gone = set(old.get("keys", ())) - set(new.get("keys", ()))

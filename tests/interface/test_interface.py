@@ -49,6 +49,11 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ): "command mpidl train --auto-resume: gone",
     ("config/sections.py", "    keep_every: ", "    keep_all: "): "checkpoint.keep_every: gone",
     ("config/sections.py", "lr: Rate = 0.05", "lr: Rate = 0.1"): "optim.lr: is 0.1 by default",
+    (  # a new field of a base class moves the positional arguments of its subclasses
+        "registry.py",
+        "    options: Section = NoOptions()\n",
+        "    options: Section = NoOptions()\n    inserted: int = 0\n",
+    ): "config:OptimConfig: 'name' is number 3, not 2",
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
     ("environment.py", '"MPIDL_GUARD", "auto"', '"MPIDL_GUARD", "on"'): "env MPIDL_GUARD: is 'on'",

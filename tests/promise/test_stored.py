@@ -5,6 +5,7 @@ Some of each kind; `make test-promise` opens all.
 
 from __future__ import annotations
 
+import csv
 import json
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.migrations import opening
-from tests.promise.stored import FIRST, RELEASES, SECOND, read_losses, unpack
+from tests.promise.stored import FIRST, RELEASES, SECOND, THIRD, read_losses, unpack
 
 CURRENT = """
 import sys
@@ -67,7 +68,7 @@ def test_runs_give_their_numbers_and_stay_as_they_are(
     expected: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
-    for name in ("vit", "cnn", "resnet1", "col", "seg"):
+    for name in ("vit", "cnn", "resnet1", "col", "seg", "orders", "stations"):
         if name in expected["evaluate"]:
             found, _ = run(capsys, "evaluate", f"runs/{name}")
             assert found["loss"] == pytest.approx(expected["evaluate"][name], rel=2e-3, abs=1e-6)
@@ -113,6 +114,24 @@ def test_runs_are_compared_by_present_settings(
     found, _ = run(capsys, "runs", "runs/vit", "runs/col")
     assert [one["settings"]["model.name"] for one in found["runs"]] == ["vit", "mlp"]
     assert not [name for one in found["runs"] for name in one["settings"] if "options" in name]
+
+
+def read_csv(path: str) -> list[list[str]]:
+    return list(csv.reader(Path(path).read_text().splitlines()))
+
+
+@pytest.mark.parametrize("release", [THIRD], indirect=True)
+def test_stored_reading_plan_gives_the_same_prediction_table(
+    expected: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run(capsys, "predict", "runs/orders", "raw/orders-new.csv", "--out", "new.csv")
+    (header, *rows), (old_header, *old_rows) = map(read_csv, ("new.csv", "orders-predicted.csv"))
+    assert header == old_header
+    for name, column, old in zip(header, np.array(rows).T, np.array(old_rows).T, strict=True):
+        if name.startswith("probability"):
+            np.testing.assert_allclose(column.astype(float), old.astype(float), atol=1e-5)
+        else:
+            np.testing.assert_array_equal(column, old)
 
 
 @pytest.mark.parametrize("release", [SECOND], indirect=True)
