@@ -13,6 +13,7 @@ import subprocess
 import tempfile
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from mpidl.comm.context import Context
@@ -48,7 +49,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
         MpidlError: It cannot be packed or copied; on every rank.
     """
     original = context.on_root(lambda: pack(prefix, packs), "packing the environment", Original)
-    staging = distribute([original], config, context, _check)
+    staging = distribute([original], config, context, lambda folder: partial(_check, folder))
     folder = staging.folders[0]
     with context.fail_together("copying the environment"):
         staging.wait()

@@ -19,12 +19,17 @@ _TICK = 1e-4  # seconds
 
 
 class Collector:
-    """Pauses automatic collections as long as somebody wants that."""
+    """Pauses automatic garbage collection. Any thread may pause and resume it.
+
+    It sets the collection threshold to 0 instead of calling `gc.disable`, which the capture of a
+    CUDA graph uses: a `resume` in the staging thread must not end that pause too.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pauses = 0
         self._was_on = False
+        self._thresholds = gc.get_threshold()
         self._steps = 0
         self._running = threading.Event()
         gc.callbacks.append(self._note)
@@ -35,14 +40,20 @@ class Collector:
         else:
             self._running.clear()
 
+    @property
+    def is_collecting(self) -> bool:
+        """Whether a collection is running, in any thread."""
+        return self._running.is_set()
+
     def pause(self) -> None:
         """Returns when no collection runs, and none will begin by itself."""
         with self._lock:
             self._pauses += 1
             if self._pauses > 1:
                 return
-            self._was_on = gc.isenabled()
-            gc.disable()
+            self._thresholds = gc.get_threshold()
+            self._was_on = gc.isenabled() and self._thresholds[0] > 0
+            gc.set_threshold(0)
             while self._running.is_set():
                 time.sleep(_TICK)
 
@@ -50,8 +61,8 @@ class Collector:
         """The opposite of one `pause`."""
         with self._lock:
             self._pauses -= 1
-            if not self._pauses and self._was_on:
-                gc.enable()
+            if not self._pauses:
+                gc.set_threshold(*self._thresholds)
 
     def step(self) -> None:
         """Collect now and then while collections are paused; not for threads that bring bytes."""

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.data.staging.original import Original
 from mpidl.data.staging.sources import Bytes, FileSource, open_file_source
@@ -68,6 +67,9 @@ Verify = Callable[[int, Path], None]  # number of a file, and where its copy is
 class CopyTask:
     """A copy, and where it comes from.
 
+    Only the staging read thread calls `read`. It and the write thread both call `write`, at
+    explicit offsets; a lock ensures that each complete file is queued for the checksum thread once.
+
     Args:
         node: The name of this node, for messages.
         verify: Raises an error where a complete file is not what it should be.
@@ -90,14 +92,12 @@ class CopyTask:
         spans = [self.copy.stream.covering(i, 0, f.size) for i, f in enumerate(original.files)]
         self._first = np.array([first for first, _ in spans], np.int64)
         self._last = np.array([last for _, last in spans], np.int64)
-        self._missing: NDArray[np.int64] = np.zeros(len(spans), np.int64)
+        self._queued: set[int] = set()  # files that were handed to the checksum thread
+        self._lock = threading.Lock()
 
     def start(self) -> None:
         """Before the first piece: check files that another job has completed, but not checked."""
-        missing = np.r_[0, np.cumsum(self.copy.present == 0)]
-        self._missing = missing[self._last] - missing[self._first]
-        for file in np.flatnonzero((self._missing == 0) & (self.copy.done == 0)).tolist():
-            self._check_later(file)
+        self._queue_complete(np.flatnonzero(self.copy.done == 0).tolist())
 
     def read(self, first: int, last: int, out: Bytes) -> None:
         """Fill `out` with the pieces [first, last), from the copy where it has them.
@@ -129,8 +129,8 @@ class CopyTask:
         new = np.flatnonzero(self.copy.present[first:last] == 0) + first
         if not len(new) or not self.held.fills:
             return
-        at = 0
-        for file, offset, length in self.copy.stream.extents(first, last):
+        at, extents = 0, list(self.copy.stream.extents(first, last))
+        for file, offset, length in extents:
             with open(self._path(file), "rb+", buffering=0) as copied:
                 rest = data[at : at + length].data
                 while rest:
@@ -138,27 +138,25 @@ class CopyTask:
                     rest, offset = rest[count:], offset + count
             at += length
         self.copy.present[new] = 1
-        for piece in new.tolist():
-            self._arrived(piece)
+        self._queue_complete([extent.file for extent in extents])
 
-    def _arrived(self, piece: int) -> None:
-        """Count a piece for the files that it holds parts of; check those that are complete."""
-        low = int(np.searchsorted(self._last, piece, side="right"))
-        for file in range(low, len(self._first)):
-            if self._first[file] > piece:
-                break
-            if self._first[file] <= piece < self._last[file]:
-                self._missing[file] -= 1
-                if not self._missing[file]:
-                    self._check_later(file)
+    def _queue_complete(self, files: Sequence[int]) -> None:
+        """Queue the checks of those files whose pieces are all present.
+
+        Completeness is read from the shared map, not counted here: another thread or job may have
+        written some of the pieces, or the same ones.
+        """
+        with self._lock:
+            for file in files:
+                pieces = self.copy.present[self._first[file] : self._last[file]]
+                if file not in self._queued and pieces.all():
+                    self._queued.add(file)
+                    self._checks.submit(self._check, file)
 
     def _path(self, file: int) -> Path:
         return self.copy.folder / self._original.files[file].name
 
     # --- whole files ---
-    def _check_later(self, file: int) -> None:
-        self._checks.submit(self._check, file)
-
     def _check(self, file: int) -> None:
         """Compare a complete file with its checksum."""
         if self.copy.done[file]:  # another job has

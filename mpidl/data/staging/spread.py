@@ -89,6 +89,9 @@ class RoundPieces(NamedTuple):
 class PieceExchange:
     """Completes the copies of this node, together with the other nodes.
 
+    One thread calls `run` and owns the queue and the group. Buffers pass to and from its read and
+    write threads through futures. Other threads may only set `stopping`.
+
     Args:
         holdings: The data sets, alike on all nodes.
         group: One rank of each node; None: this node alone.

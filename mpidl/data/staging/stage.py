@@ -15,7 +15,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.monitoring import losses
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.garbage import COLLECTOR
-from mpidl.data.staging.holding import CopyTask
+from mpidl.data.staging.holding import CopyTask, Verify
 from mpidl.data.staging.original import Original, describe_original
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.spread import PieceExchange
@@ -29,14 +29,15 @@ _PATIENCE = 60.0  # seconds without a new piece, after which a copy is completed
 _open: list[Staging] = []  # of this process; a run that has lost ranks closes them
 
 
-# The folder of a copy, the number of a file in it, and where that is
-Check = Callable[[Path, int, Path], None]
+# Takes the folder of a copy, and returns the function that verifies its files
+MakeVerifier = Callable[[Path], Verify]
 
 
 class Staging:
     """The copies of a run on this node, which may still be on their way.
 
-    Made by `stage`.
+    Made by `stage`. The staging thread owns the `PieceExchange` and its communicator. The main
+    thread only sets the stop events, and joins the thread before it closes the `CopyTask`s.
 
     Args:
         folders: Folders of the copies on this node, in the order of the data sets.
@@ -163,17 +164,17 @@ def stage(places: Sequence[str], config: StageConfig, context: Context, *, verif
         "looking at the data sets",
         list[Original],
     )
-    return distribute(originals, config, context, partial(_verify, verify))
+    return distribute(originals, config, context, partial(_shard_verifier, verify))
 
 
 def distribute(
-    originals: Sequence[Original], config: StageConfig, context: Context, check: Check
+    originals: Sequence[Original], config: StageConfig, context: Context, verifier: MakeVerifier
 ) -> Staging:
     """Begin to copy files to the nodes of the job. Collective.
 
     Args:
         originals: What is copied, the same on every rank.
-        check: Raises an error where a complete file is not what it should be.
+        verifier: Called once per copy. Its result raises an error if a complete file is damaged.
 
     Raises:
         MpidlError: A node has no room; on every rank.
@@ -184,8 +185,7 @@ def distribute(
             store = Store(config.folder, config.quota_gib)
             for original in originals:
                 held = store.hold(original)
-                own = partial(check, held.copy.folder)
-                holdings.append(CopyTask(held, original, store.node, own))
+                holdings.append(CopyTask(held, original, store.node, verifier(held.copy.folder)))
     spread = _connect(holdings, context)
     mine = (context.node, [str(one.copy.folder) for one in holdings])
     known = dict(
@@ -205,5 +205,8 @@ def _connect(holdings: Sequence[CopyTask], context: Context) -> PieceExchange | 
     return PieceExchange(holdings, Group(comm, name="copying data sets"))
 
 
-def _verify(checksum: bool, folder: Path, file: int, path: Path) -> None:
-    verify_shard(path, load_manifest(folder).shards[file], checksum=checksum)
+def _shard_verifier(checksum: bool, folder: Path) -> Verify:
+    # Read here, not in the checksum thread: while the main thread loads an encrypted checkpoint,
+    # plain files are rejected in every thread.
+    shards = load_manifest(folder).shards
+    return lambda file, path: verify_shard(path, shards[file], checksum=checksum)

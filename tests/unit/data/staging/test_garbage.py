@@ -11,15 +11,21 @@ from mpidl.data.staging import garbage
 from mpidl.data.staging.garbage import Collector
 
 
+def collects_automatically() -> bool:
+    before = gc.get_stats()[0]["collections"]
+    _containers = [[] for _ in range(20_000)]
+    return gc.get_stats()[0]["collections"] > before
+
+
 def test_collections_are_paused_and_resumed() -> None:
     collector = Collector()
     collector.pause()
     collector.pause()
-    assert not gc.isenabled()
+    assert not collects_automatically()
     collector.resume()
-    assert not gc.isenabled()
+    assert not collects_automatically()
     collector.resume()
-    assert gc.isenabled()
+    assert collects_automatically()
     gc.callbacks.remove(collector._note)
 
 
@@ -63,3 +69,16 @@ def test_garbage_is_collected_between_steps(monkeypatch: pytest.MonkeyPatch) -> 
     collector.resume()
     assert done == [1, 1]
     gc.callbacks.remove(collector._note)
+
+
+def test_resume_keeps_collections_off_during_a_cuda_graph_capture() -> None:
+    """The staging thread can finish while the main thread is inside `gc.disable()`."""
+    collector = Collector()
+    collector.pause()
+    gc.disable()
+    try:
+        collector.resume()
+        assert not gc.isenabled()
+    finally:
+        gc.enable()
+        gc.callbacks.remove(collector._note)

@@ -17,6 +17,7 @@ import pytest
 from mpidl.comm.monitoring import losses
 from mpidl.data import Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
+from mpidl.data.staging.holding import CopyTask
 from mpidl.data.staging.original import describe_original
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.sources import LocalSource, RemoteSource
@@ -25,7 +26,9 @@ from mpidl.data.staging.store import Store
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.node_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
+from mpidl.security.sealing.reader import requiring
 from scripts.netns.file_server import FileServer
+from tests.threads import Pause
 from tests.unit.security.sealing.conftest import keys as keys
 
 
@@ -213,6 +216,20 @@ def test_compressed_and_sealed_data(
 ) -> None:
     folder, arrays = make_dataset(500, **options)
     check(begin(folder).folders[0], arrays)
+
+
+def test_plain_data_are_verified_while_an_encrypted_checkpoint_is_loaded(
+    make_dataset: Any, begin: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Resuming an encrypted run forbids plain files in all threads while it reads."""
+    pause = Pause()
+    monkeypatch.setattr(CopyTask, "_check", pause.before(CopyTask._check))
+    staging = begin(make_dataset(300)[0])
+    pause.wait_reached()
+    with requiring(True):
+        pause.resume.set()
+        staging.wait()
+    assert NodeCopy(staging.folders[0]).is_complete
 
 
 def test_a_shard_that_is_missing(make_dataset: Any, begin: Any) -> None:
