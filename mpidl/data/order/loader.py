@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from threading import Lock
+from threading import Event, Lock
 from typing import Any
 
 import numpy as np
@@ -18,8 +18,10 @@ from mpidl.comm.monitoring.spans import Span
 from mpidl.data.order.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, sample_numbers
 from mpidl.data.prepare.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.staging.garbage import COLLECTOR
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
+from mpidl.data.storage.node_copy import cancel_waits_on
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, notice
 from mpidl.former import with_former_names
@@ -86,6 +88,10 @@ class Loader:
     are slices of the window; only later epochs over kept data, and windows in which samples are
     repeated, gather copies.
 
+    One thread iterates and owns the batch buffers. The prefetch threads take windows from the
+    sampler under a lock and read without it. A window's memory has one owner at a time: a prefetch
+    thread, then (through a future) the iterating thread, then the list of spare memory.
+
     Args:
         context: The ranks, where the reader uses MPI.
         keep: Whether data that fit into one window stay in memory.
@@ -116,11 +122,14 @@ class Loader:
             not reader.uses_mpi or (context is not None and context.threads_allowed)
         )
         workers = 1 if reader.uses_mpi else AHEAD
-        self._pool = (
-            ThreadPoolExecutor(workers, thread_name_prefix="mpidl-prefetch") if threads else None
-        )
+        self._closed = Event()
+        self._pool: ThreadPoolExecutor | None = None
+        if threads:
+            # After an error nobody may be staging any more, and `close` would wait forever
+            self._pool = ThreadPoolExecutor(
+                workers, "mpidl-prefetch", initializer=cancel_waits_on, initargs=(self._closed,)
+            )
         self._lock = Lock()
-        self._closed = False
 
     @property
     def steps(self) -> int:
@@ -215,8 +224,9 @@ class Loader:
             future.set_exception(error)
 
     def _read(self, window: EpochWindow, memory: Arrays | None) -> _Held:
-        if self._kept is not None and self._kept.window.pieces == window.pieces:
-            return replace(self._kept, window=window, in_order=False)
+        kept = self._kept
+        if kept is not None and kept.window.pieces == window.pieces:
+            return replace(kept, window=window, in_order=False)
         place = _batch_order(window)
         threads = self._threads if self._waits else 1
         with Span("reading", "read a window"):
@@ -231,8 +241,10 @@ class Loader:
 
     def _give_back(self, ahead: Iterable[_Loaded]) -> None:
         """Keep the memory of windows that were read for an epoch that was left early."""
-        if self._closed:
+        if self._closed.is_set():
             return  # what no thread had begun to read will never come
+        if COLLECTOR.is_collecting:
+            return  # the collector may have interrupted the very read that would be waited for
         for future in ahead:
             if future.exception() is None and (loaded := future.result()) is not None:
                 self._spare.append(loaded.arrays)
@@ -248,8 +260,8 @@ class Loader:
         return batch
 
     def close(self) -> None:
-        """Stop the prefetch thread."""
-        self._closed = True
+        """Stop the prefetch threads."""
+        self._closed.set()
         if self._pool is not None:
             self._pool.shutdown(wait=True, cancel_futures=True)
 

@@ -25,6 +25,8 @@ from mpidl.errors import DataError
 class Mixture:
     """Readers of several data sets, with the interface of one `Reader`.
 
+    As thread-safe as a `Reader`: reading changes no state of the mixture itself.
+
     Args:
         readers: Open, at least one; closed with this.
 

@@ -7,7 +7,10 @@ reads waits for those that it needs, and asks for them.
 from __future__ import annotations
 
 import socket
+import threading
 import time
+from concurrent.futures import CancelledError
+from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -30,6 +33,12 @@ _HEAD = 8  # int64
 _FAILED = 0
 _NAP, _LONGEST_NAP = 0.0005, 0.02  # seconds
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
+_cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default=None)
+
+
+def cancel_waits_on(event: threading.Event) -> None:
+    """Make the calling thread's waits for a copy raise `CancelledError` once `event` is set."""
+    _cancelled.set(event)
 
 
 class CopiedFile(msgspec.Struct, frozen=True):
@@ -67,6 +76,9 @@ class CopyDescription(msgspec.Struct, frozen=True):
 
 class NodeCopy:
     """A copy that is complete or on its way.
+
+    Threads and processes share it without a lock. Each flag is one byte that is set only after the
+    data it stands for are written, and a waiting reader repeats a request that was overwritten.
 
     Args:
         folder: Where it is.
@@ -156,6 +168,8 @@ class NodeCopy:
         self.raise_failure()
         if losses.happened(losses_before):
             raise losses.error()
+        if (cancelled := _cancelled.get()) is not None and cancelled.is_set():
+            raise CancelledError
 
     # --- failures ---
     def fail(self, error: DataError) -> None:
