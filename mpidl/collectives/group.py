@@ -35,6 +35,9 @@ _notice_once = cache(notice)
 class Group(Activity):
     """Ranks that do collectives together; made and freed by all of them together.
 
+    One thread at a time may run collectives on a group: its communicator, plans and scratch
+    buffers have no lock. A thread that communicates concurrently needs its own group.
+
     Args:
         comm: Communicator of the ranks; it is cloned.
         name: Name for messages, such as "world".
@@ -163,8 +166,9 @@ def get_group(comm: MPITypes.Intracomm | Group) -> Group:
         CollectiveError: That is no communicator.
     """
     global _keyval, _latest
-    if comm is _latest[0]:
-        known: Group = _latest[1]
+    latest = _latest  # read once: another thread may replace it
+    if comm is latest[0]:
+        known: Group = latest[1]
         return known
     if isinstance(comm, Group):
         return comm

@@ -41,7 +41,8 @@ class Monitor(threading.Thread):
     """Looks for lost ranks as long as its block lasts.
 
     MPI tells of a loss only who calls it, and ranks that wait in the memory of their node do not:
-    a thread does it for them.
+    a thread does it for them. The thread owns a cloned communicator. It signals other threads only
+    through its events, `losses.STOP`, and by revoking their communicators.
 
     Attributes:
         noticed: Event that is set once ranks are lost.

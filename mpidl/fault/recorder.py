@@ -49,6 +49,9 @@ _pack, LENGTH, KEPT = flight.PHASE.pack_into, flight.PHASE.size, flight.KEPT
 class Recorder:
     """Records from when it is made until `close`. For the main thread, as all signal handlers.
 
+    Each region of the mapped file has one writer: the main thread records phases, and the recorder
+    thread the heartbeat and memory use. The end record is written once, by the first `end` call.
+
     Args:
         folder: Folder for the records of the job; it must exist.
         wall: Seconds since 1970 by the clock of rank 0, since clocks of nodes may differ.

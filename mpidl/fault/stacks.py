@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import faulthandler
 import re
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,6 +36,8 @@ class Stack:
 class Stacks:
     """Writes the stacks of this process, once; after a crash in any case.
 
+    The recorder and watchdog threads call `write` and the main thread calls `close`, under a lock.
+
     Args:
         path: File to create.
 
@@ -45,14 +48,16 @@ class Stacks:
     def __init__(self, path: Path) -> None:
         self._file = path.open("w")
         self._written = False
+        self._lock = threading.Lock()
         self._before = faulthandler.is_enabled()
         faulthandler.enable(self._file)
 
     def write(self) -> None:
         """Write where all threads are now, unless that was done before."""
-        if not self._written:
-            self._written = True
-            faulthandler.dump_traceback(self._file)
+        with self._lock:
+            if not self._written and not self._file.closed:
+                self._written = True
+                faulthandler.dump_traceback(self._file)
 
     def close(self) -> None:
         """Write no more; crashes are told on standard error again, if they were before."""
@@ -60,7 +65,8 @@ class Stacks:
             faulthandler.enable(STDERR)
         else:
             faulthandler.disable()
-        self._file.close()
+        with self._lock:
+            self._file.close()
 
 
 def read(path: Path) -> Stack:

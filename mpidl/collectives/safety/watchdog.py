@@ -22,7 +22,7 @@ import numpy as np
 
 from mpidl.comm import mpi, objects
 from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import Activity, activities, numbers_in_world
+from mpidl.comm.monitoring.activity import Activity, CollectiveCall, activities, numbers_in_world
 from mpidl.comm.startup.patience import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.environment import WATCHDOG
 from mpidl.errors import LOST, notice
@@ -130,7 +130,12 @@ def _has_gone_on(group: Activity, count: int) -> bool:
 
 
 class Watchdog(threading.Thread):
-    """Looks every tenth of the limit, and at least every second."""
+    """Checks for stalled collectives every tenth of the limit, and at least every second.
+
+    The thread owns its communicator and all of its state. It only reads the `Activity` records
+    that other threads keep changing, so it reports a collective only if that same collective is
+    still in progress after the other ranks have answered.
+    """
 
     def __init__(
         self, comm: MPITypes.Intracomm, limit: float, allowed: Callable[[], float]
@@ -146,6 +151,7 @@ class Watchdog(threading.Thread):
         self._since: dict[Any, tuple[int, float]] = {}
         self._ended: set[Any] = set()  # groups whose missing ranks were ended
         self._sends: list[Any] = []
+        self._query = 0  # number of the latest query; answers repeat it
         MPI = mpi.load()
         self.may_talk = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
         self._asked = math.inf  # when others were last asked who waits for this rank, at its end
@@ -191,8 +197,9 @@ class Watchdog(threading.Thread):
             if mpi.is_ending() and self.may_talk:
                 self._look_for_deserted()
             for group in activities():
-                if self._stalled(group):
-                    self._report(group)
+                count, call = group.awaited()
+                if self._stalled(group, count, call):
+                    self._report(group, count, str(call))
 
     def stop(self) -> None:
         """End the thread; nothing is watched any more."""
@@ -237,8 +244,8 @@ class Watchdog(threading.Thread):
         _tell(text, [group.world[group.rank]])
         self._end()
 
-    def _stalled(self, group: Activity) -> bool:
-        (count, call), now = group.awaited(), time.monotonic()
+    def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
+        now = time.monotonic()
         before = self._since.get(group.key)
         if call is None or before is None or before[0] != count:
             self._since[group.key] = (count, now)
@@ -269,9 +276,9 @@ class Watchdog(threading.Thread):
         MPI = mpi.load()
         status = MPI.Status()
         while self.comm.Iprobe(MPI.ANY_SOURCE, ASK, status):
-            key = self._take(ASK, Key, status)
+            query, key = self._take(ASK, tuple[int, Key], status)
             _tell()
-            self._send(self._state(key), status.Get_source(), ANSWER)
+            self._send((query, self._state(key)), status.Get_source(), ANSWER)
         if self.comm.Iprobe(MPI.ANY_SOURCE, END):  # the others go on without this rank
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -281,8 +288,9 @@ class Watchdog(threading.Thread):
         answers: dict[int, RankActivity] = {}
         known = {self._ranks.get(world): rank for rank, world in enumerate(group.world)}
         others = {there: rank for there, rank in known.items() if there not in (None, self.rank)}
+        self._query += 1
         for rank in others:
-            self._send(group.key, rank, ASK)
+            self._send((self._query, group.key), rank, ASK)
         deadline = time.monotonic() + max(2.0, 3 * self.tick)
         while (
             time.monotonic() < deadline and len(answers) < len(others) and not self._over.is_set()
@@ -290,15 +298,14 @@ class Watchdog(threading.Thread):
             self._answer()
             status = MPI.Status()
             if self.comm.Iprobe(MPI.ANY_SOURCE, ANSWER, status):
-                state = self._take(ANSWER, RankActivity, status)
-                answers[others[status.Get_source()]] = state
+                query, state = self._take(ANSWER, tuple[int, RankActivity], status)
+                if query == self._query:  # a late answer to an earlier query is out of date
+                    answers[others[status.Get_source()]] = state
             else:
                 time.sleep(0.01)
         return answers
 
-    def _report(self, group: Activity) -> None:
-        count, awaited = group.awaited()
-        call = str(awaited or "")
+    def _report(self, group: Activity, count: int, call: str) -> None:
         answers = self._ask(group) if self.may_talk else {}
         if _has_gone_on(group, count):
             return

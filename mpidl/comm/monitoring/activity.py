@@ -64,6 +64,9 @@ class CollectiveCall(NamedTuple):
 class Activity:
     """The operations that this rank has begun with the ranks of one communicator.
 
+    Only the thread that runs the operations writes to it. The watchdog and monitor threads read
+    it without a lock, so they must read each attribute once and expect it to change.
+
     Args:
         comm: Communicator of the ranks that do the operations.
         name: Name for messages, such as "world".
@@ -99,7 +102,8 @@ class Activity:
     @property
     def call(self) -> CollectiveCall | None:
         """The operation in progress."""
-        return CollectiveCall(*self.in_progress) if self.in_progress is not None else None
+        fields = self.in_progress
+        return CollectiveCall(*fields) if fields is not None else None
 
     def awaited(self) -> tuple[int, CollectiveCall | None]:
         """What this rank waits in, on the host or on its device: its number, and the call."""

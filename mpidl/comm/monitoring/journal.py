@@ -49,7 +49,10 @@ def algorithm_words(algorithm: Any) -> memoryview:
 
 
 class CollectiveJournal:
-    """A ring of entries. Of threads that begin at the same moment one may overwrite the other's.
+    """A ring buffer of the latest collectives, used only for diagnostics.
+
+    It has no lock, which would slow every collective. If two threads run collectives at once, the
+    round and peer of one may be recorded in the entry of the other.
 
     Args:
         memory: Writable memory of `SIZE` bytes, all zero.

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from mpidl.fault import flight
+from mpidl.fault import flight, stacks
 from mpidl.fault.diagnosis import diagnose
 
 CRASH = """
@@ -27,3 +27,11 @@ def test_a_segmentation_fault_is_told_from_a_kill(tmp_path: Path) -> None:
     assert found.stack.crash == "Segmentation fault" and "in strike" in found.stack.calls[0]
     verdict = diagnose([found])
     assert verdict.what == "crashed" and "Segmentation fault in File" in verdict.sentence
+
+
+def test_write_after_close_does_nothing(tmp_path: Path) -> None:
+    """The watchdog thread can report while the main thread closes the flight recorder."""
+    writer = stacks.Stacks(tmp_path / "rank.stacks")
+    writer.close()
+    writer.write()
+    assert (tmp_path / "rank.stacks").read_text() == ""
