@@ -14,8 +14,11 @@ class CommunicationThread:
 
     `drain` raises the first error; the jobs after it are skipped.
 
+    One thread calls `submit` and `drain`. Whatever a job uses (its bucket, the group, the
+    compressor) belongs to the communication thread from `submit` until `drain` returns.
+
     Args:
-        enter: Called first in the new thread, to select its GPU.
+        enter: Called in the new thread before its first job, to select its GPU.
     """
 
     def __init__(self, enter: Callable[[], None] | None = None) -> None:
@@ -35,9 +38,9 @@ class CommunicationThread:
 
     def drain(self) -> None:
         """Wait until all submitted jobs are done; raise the first error among them."""
-        for _ in range(self._pending):
+        while self._pending:  # counted one by one: Ctrl-C can interrupt the wait
             self._done.acquire()
-        self._pending = 0
+            self._pending -= 1
         if self._error is not None:
             error, self._error = self._error, None
             raise error
@@ -49,11 +52,13 @@ class CommunicationThread:
             self._thread.join(timeout=5)
 
     def _work(self) -> None:
-        if self._enter is not None:
-            self._enter()
+        enter = self._enter
         while (job := self._jobs.get()) is not None:
             try:
                 if self._error is None:
+                    if enter is not None:  # inside the try, so that `drain` raises its error
+                        enter()
+                        enter = None
                     job()
             except BaseException as error:
                 self._error = error
