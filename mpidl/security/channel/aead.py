@@ -19,7 +19,7 @@ from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 
 try:
-    from mpidl._kernels.seal import CipherKey as _Compiled
+    from mpidl._kernels.seal import Key as _Compiled
 except ImportError:  # built without OpenSSL's headers, or its library is not here
     _Compiled = None
 

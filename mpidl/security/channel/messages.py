@@ -116,6 +116,9 @@ class SealedRequest:
 class Messages:
     """Sealed messages among the ranks of a communicator.
 
+    The record counters have no lock: one thread at a time may use a communicator. What different
+    communicators share (keys, nonces, the memory pool) is locked in `Session`.
+
     Args:
         comm: The communicator, which nothing else uses.
         name: 8 bytes that name it among all of the job; alike on its ranks.

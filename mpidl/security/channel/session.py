@@ -80,7 +80,9 @@ class Outbox:
 
 
 class Session:
-    """The keys of one rank.
+    """The keys of one rank, shared by all its communicators and threads.
+
+    The session, its pool, its outbox and each `Sender` have a lock, so no nonce is used twice.
 
     Args:
         rank: This rank in the job.

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from threading import RLock
 from typing import TYPE_CHECKING, Any
 
 from mpidl import environment
@@ -128,6 +129,8 @@ class FileKeys:
 class Keyring:
     """The private keys of a folder of identities, or of one identity.
 
+    Any thread may call `unwrap`: a process-wide lock protects the keys that are loaded on demand.
+
     Args:
         folder: With sealing.pem, or with folders that have one.
 
@@ -196,7 +199,9 @@ class Keyring:
         invalid = load_extra("cryptography.exceptions", ACTIVITY).InvalidTag
         keywrap = crypto("keywrap")
         try:
-            data = keywrap.aes_key_unwrap(self._key_encryption_key(header, where), header.data_key)
+            with _keys_lock:
+                key = self._key_encryption_key(header, where)
+            data = keywrap.aes_key_unwrap(key, header.data_key)
         except (invalid, keywrap.InvalidUnwrap, ValueError) as error:
             raise damaged_file(where, "its header is damaged") from error
         return FileKeys.derive(data, header)
@@ -243,13 +248,15 @@ class Keyring:
 
 _chosen: list[Path] = []
 _known: dict[bytes, bytes] = {}  # wrapped key-encryption keys -> those of this process
+_keys_lock = RLock()  # for `_known` and the private keys of every `Keyring`
 
 
 def _remember(wrapped: bytes, key: bytes) -> None:
     """Keep a key-encryption key: it opens many files, and what this process has sealed."""
-    while len(_known) >= MOST_KNOWN:
-        del _known[next(iter(_known))]
-    _known[wrapped] = key
+    with _keys_lock:
+        while len(_known) >= MOST_KNOWN:
+            del _known[next(iter(_known))]
+        _known[wrapped] = key
 
 
 def use(folder: Path | str) -> None:

@@ -48,7 +48,10 @@ def require(sealed: bool) -> None:
 
 @contextmanager
 def requiring(sealed: bool) -> Iterator[None]:
-    """A block in which files have to be sealed; False: as before."""
+    """Reject unencrypted files during a block, in all threads; does nothing if `sealed` is False.
+
+    It is process-wide because the server enters the block in one thread and loads in another.
+    """
     if not sealed:
         yield
         return
@@ -126,7 +129,8 @@ class Cipher:
 class SealedFile(io.RawIOBase):
     """A sealed file, open for reading: a file object over its plaintext.
 
-    Several threads may call `read_into` at once.
+    Several threads may call `read_into` at once. The file position (`seek`, `readinto`) belongs to
+    one thread at a time; h5py's global lock ensures that for HDF5.
 
     Args:
         descriptor: It, already open, to be closed by this object; -1: it is opened.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import random
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -60,6 +62,26 @@ def test_vectors(suite: str, maker: Any) -> None:
     out[0] ^= 1
     assert not opening.run(nonce, aad, out, back) and not back.any(), "wiped"
     assert not opening.run(nonce, aad + b"x", np.frombuffer(sealed, np.uint8), back)
+
+
+def test_the_compiled_cipher_is_available_if_it_was_built() -> None:
+    built = importlib.util.find_spec("mpidl._kernels.seal") is not None
+    assert len(aead.available()) == 1 + built
+
+
+@pytest.mark.parametrize("maker", aead.available())
+@pytest.mark.parametrize("suite", SUITES)
+def test_threads_can_share_a_key(suite: str, maker: Any) -> None:
+    shared, plain = maker(suite, SECRET, True), np.arange(1 << 18).astype(np.uint8)
+
+    def encrypt(key: Any, number: int) -> bytes:
+        out = np.empty(plain.size + TAG, np.uint8)
+        key.run(number.to_bytes(12, "big"), b"", plain, out)
+        return out[-TAG:].tobytes()
+
+    with ThreadPoolExecutor(4) as pool:
+        tags = list(pool.map(encrypt, [shared] * 64, range(64)))
+    assert tags == [encrypt(maker(suite, SECRET, True), number) for number in range(64)]
 
 
 def test_keys_refuse_what_does_not_fit() -> None:
