@@ -122,6 +122,9 @@ class Handle:
 class Channel:
     """Runs the asynchronous operations of a group in submission order.
 
+    Any thread may submit and wait. The worker thread owns the group, the fusion buffer, and the
+    arrays of an operation until its handle is done; it sets the result before it marks the handle.
+
     Args:
         group: For these operations only.
         thread: Whether in a thread; where MPI does not allow several, they run at submission.

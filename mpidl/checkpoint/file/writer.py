@@ -35,6 +35,9 @@ Tasks = Generator[Task, Any, None]
 class Writing:
     """A checkpoint on its way to the disk.
 
+    The main thread makes all MPI calls. The background thread runs one file system task at a time
+    on a private copy of the state, and returns its result through a future.
+
     Args:
         background: Work in a thread; else in `advance`.
     """

@@ -151,6 +151,9 @@ def list_snapshots(folder: Path | None) -> dict[SnapshotKey, Path]:
 class NodeStore:
     """Keeps the last two states of a run on its nodes. All ranks make one; methods are collective.
 
+    The writer thread owns the snapshot copy that it is given. `is_ready` and `clear` wait for the
+    thread before the main thread changes anything that it uses.
+
     Args:
         run: The output folder of the run, which has begun. A new run in it has other states.
         local: A folder on a disk of each node; "": the memory of the node.
