@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.extras import load_extra
 from mpidl.files import read_error
+from mpidl.former import provide_former_names
 
 Bytes = NDArray[np.uint8]
 _RANGE = 1 << 20  # bytes of one request; several are under way at once
@@ -182,3 +183,6 @@ def has_secret(place: str) -> bool:
 def open_file_source(place: str) -> FileSource:
     """The files of the folder or URL `place`."""
     return RemoteSource(place) if is_remote(place) else LocalSource(Path(place))
+
+
+provide_former_names(__name__)
