@@ -13,10 +13,10 @@ import subprocess
 import tempfile
 import time
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from mpidl.comm.context import Context
+from mpidl.data.staging.holding import Verify
 from mpidl.data.staging.original import Original
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.stage import distribute
@@ -49,7 +49,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
         MpidlError: It cannot be packed or copied; on every rank.
     """
     original = context.on_root(lambda: pack(prefix, packs), "packing the environment", Original)
-    staging = distribute([original], config, context, lambda folder: partial(_check, folder))
+    staging = distribute([original], config, context, _verifier)
     folder = staging.folders[0]
     with context.fail_together("copying the environment"):
         staging.wait()
@@ -202,13 +202,16 @@ def _own_names(prefix: Path, unpacked: Path) -> re.Pattern[bytes]:
     return re.compile(b"|".join(map(re.escape, [str(prefix).encode(), *made])))
 
 
-def _check(folder: Path, file: int, path: Path) -> None:
-    if _sha256(path) != (folder / DIGEST).read_text():
-        raise DataError(
-            "the packed environment is damaged",
-            where=str(path),
-            remedy="delete the folder of packed environments, and start again",
-        )
+def _verifier(folder: Path) -> Verify:
+    def verify(file: int, path: Path) -> None:
+        if _sha256(path) != (folder / DIGEST).read_text():
+            raise DataError(
+                "the packed environment is damaged",
+                where=str(path),
+                remedy="delete the folder of packed environments, and start again",
+            )
+
+    return verify
 
 
 def _sha256(path: Path) -> str:
