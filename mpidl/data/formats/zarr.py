@@ -102,6 +102,8 @@ def _labeled(
             )
         except Exception as error:
             raise unusable(error, path, _REMEDY) from error
+        # Zarr lists arrays concurrently, so their order would differ between ranks and runs.
+        found = found[sorted(found.variables)]
         opened.append(found)
         notes += _keep_zeros(found, group) if path == paths[0] else []
         notes += _missing(group)

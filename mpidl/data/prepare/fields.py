@@ -23,6 +23,7 @@ from mpidl.errors import DataError
 # Labels with more classes must use a tenth of them, or they are something else: years, postcodes
 SPARSE_CLASSES = 1000
 MANY = 20_000  # different labels that a rank counts and sends to the others
+MAX_SEGMENTS = 1024  # bounds the moments that ranks exchange
 Note = Callable[[str], None]
 
 
@@ -31,7 +32,9 @@ class Tally:
     """What one rank learns of a field while it writes its samples.
 
     Attributes:
-        moments: Mean and variance so far, of a field that has statistics.
+        moments: Mean and variance of the current segment, if the field has statistics.
+        segments: Moments of the finished segments by their numbers. They are merged in this order,
+            so that rounding does not depend on which rank read which segment.
         missing: Values that are NaN.
         lowest: Smallest whole number of a label, or 0.
         highest: Largest whole number of a label; -1: there is none yet.
@@ -45,6 +48,7 @@ class Tally:
     highest: int = -1
     values: set[int] = dataclasses.field(default_factory=set)
     extent: tuple[float, float] = (np.inf, -np.inf)
+    segments: dict[int, Moments] = dataclasses.field(default_factory=dict)
 
     @classmethod
     def of(cls, field: Field) -> Tally:
@@ -64,6 +68,12 @@ class Tally:
             if len(self.values) <= MANY:
                 self.values.update(np.unique(array)[: MANY + 1].tolist())
 
+    def finish_segment(self, number: int) -> None:
+        """Store the moments of the samples that were added since the previous call."""
+        if self.moments is not None:
+            self.segments[number] = self.moments
+            self.moments = Moments.empty(len(self.moments.mean))
+
     def _widen(self, array: NDArray[Any]) -> None:
         """Count some more numbers in `extent`."""
         assert self.moments is not None
@@ -73,6 +83,20 @@ class Tally:
             found = np.array([plain.min(initial=np.inf), plain.max(initial=-np.inf)], np.float64)
         low, high = found.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
+
+
+def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, tuple[int, int]]:
+    """Partition samples independently of the number of ranks, and return one rank's segments.
+
+    Args:
+        step: Samples that are read at a time. Segments are at least about this long.
+
+    Returns:
+        Segment number -> its samples [start, stop).
+    """
+    count = min(-(-samples // step), MAX_SEGMENTS)
+    numbers = range(count * rank // ranks, count * (rank + 1) // ranks)
+    return {n: (n * samples // count, (n + 1) * samples // count) for n in numbers}
 
 
 def has_statistics(field: Field) -> bool:
@@ -147,7 +171,7 @@ def complete_fields(
             classes = _count_classes(name, field, tallies, samples, note)
             names = field.class_names if classes else None
             field = msgspec.structs.replace(field, classes=classes, class_names=names)
-        counted = [tally for tally in tallies if tally.moments is not None]
+        counted = [tally for tally in tallies if tally.segments]
         if counted:
             field = _with_statistics(name, field, counted, note, missing=missing)
             if not of_table:
@@ -172,7 +196,8 @@ def _with_statistics(
     name: str, field: Field, tallies: Sequence[Tally], note: Note, *, missing: bool
 ) -> Field:
     """A field with its statistics, and with its means for missing values where these are wanted."""
-    moments = [tally.moments for tally in tallies if tally.moments is not None]
+    segments = {number: part for tally in tallies for number, part in tally.segments.items()}
+    moments = [segments[number] for number in sorted(segments)]
     elements = sum(each.count for each in moments)
     if not np.all(elements):
         _report_empty(name, field, elements, note)

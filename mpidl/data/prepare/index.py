@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.data.conventions.axes import of_samples, seems_first
-from mpidl.data.prepare.fields import Note, Tally, absent_classes, complete_fields, has_statistics
+from mpidl.data.prepare.fields import (
+    Note,
+    Tally,
+    absent_classes,
+    complete_fields,
+    has_statistics,
+    local_segments,
+)
 from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
 from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
@@ -256,6 +263,14 @@ def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
     return slow
 
 
+def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> Pieces:
+    """Return the ranges of rows [start, stop) of `rows` evenly spaced among all samples."""
+    if rows == samples:
+        return [(start, stop)]
+    chosen = [index * samples // rows for index in range(start, stop)]
+    return [(sample, sample + 1) for sample in chosen]
+
+
 class _Pass:
     """Reads the samples of an unfinished data set once, ranks dividing them; see `index_files`."""
 
@@ -303,15 +318,21 @@ class _Pass:
         reader = Reader(self.folder, context=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:
             memory: Arrays | None = None
-            for pieces in self._pieces(reader, rows):
-                memory = reader.read(pieces, memory)
-                numbers = np.concatenate([np.arange(*piece) for piece in pieces])
-                for name, array in memory.items():
-                    fill, role = reader.fields[name].fill, reader.fields[name].role
-                    good = own[name].add(array, fill, numbers)
-                    gaps = self._may_lack(name)
-                    tallies[name].add(with_nan(array, fill) if gaps else good, role)
-                self.progress(sum(stop - start for start, stop in pieces), self.total)
+            step = max(1, READ_BYTES // sum(field.sample_bytes for field in reader.fields.values()))
+            segments = local_segments(rows, step, self.context.rank, self.context.size)
+            for segment, (low, high) in segments.items():
+                for start in range(low, high, step):
+                    pieces = _evenly_spaced(start, min(start + step, high), rows, len(reader))
+                    memory = reader.read(pieces, memory)
+                    numbers = np.concatenate([np.arange(*piece) for piece in pieces])
+                    for name, array in memory.items():
+                        fill, role = reader.fields[name].fill, reader.fields[name].role
+                        good = own[name].add(array, fill, numbers)
+                        gaps = self._may_lack(name)
+                        tallies[name].add(with_nan(array, fill) if gaps else good, role)
+                    self.progress(len(numbers), self.total)
+                for name in names:
+                    tallies[name].finish_segment(segment)
         everywhere = self.context.allgather_object(own, dict[str, MissingValues])
         found = {name: MissingValues() for name in names}
         for part in everywhere:
@@ -321,20 +342,6 @@ class _Pass:
     def _may_lack(self, name: str) -> bool:
         """Whether a field may lack values: one that has statistics."""
         return self.options.missing and has_statistics(self.plan.manifest.fields[name])
-
-    def _pieces(self, reader: Reader, rows: int) -> Iterator[Pieces]:
-        """This rank's share of `rows` evenly spaced samples, in amounts that fit in memory."""
-        rank, size = self.context.rank, self.context.size
-        samples = len(reader)
-        low, high = rank * rows // size, (rank + 1) * rows // size
-        step = max(1, READ_BYTES // sum(field.sample_bytes for field in reader.fields.values()))
-        for start in range(low, high, step):
-            stop = min(start + step, high)
-            if rows == samples:
-                yield [(start, stop)]
-            else:
-                chosen = [index * samples // rows for index in range(start, stop)]
-                yield [(sample, sample + 1) for sample in chosen]
 
     def _complete(
         self, tallies: dict[str, Tally], missing: Mapping[str, MissingValues], note: Note

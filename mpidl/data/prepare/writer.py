@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,6 +25,7 @@ from mpidl.data.prepare.fields import (
     complete_fields,
     has_statistics,
     infer_fields,
+    local_segments,
 )
 from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, save_manifest
@@ -245,7 +246,7 @@ class _Writer:
     def describe(self, writers: Mapping[str, _Writer], note: Note) -> Manifest:
         """The manifest, after all writers wrote: its classes are those of all. Collective."""
         others = [
-            {name: replace(tally, moments=None) for name, tally in part.items()}
+            {name: replace(tally, segments={}) for name, tally in part.items()}
             for writer in writers.values()
             if writer is not self
             for part in writer.everywhere
@@ -298,7 +299,7 @@ class _Writer:
             with hdf5.open_file(path, "w", seal=self.seal) as file:
                 self._create(file, stop - start)
                 file.flush()  # what HDF5 knows of the chunks: a sealed file writes it once
-                self._fill(file, start, (start, stop))
+                self._fill(file, start, index, (start, stop))
             sync(path)
         return _describe(path, stop - start)
 
@@ -314,9 +315,11 @@ class _Writer:
         file = hdf5.open_file(path, "r+", comm=self.context.comm) if parallel else None
         with self.context.fail_together(f"writing {path}"), writing(path):
             if self.context.rank < writers:
-                own = _share(self.source.samples, self.context.rank, writers)
+                rank, samples = self.context.rank, self.source.samples
+                segments = local_segments(samples, self._step, rank, writers)
                 with nullcontext(file) if parallel else hdf5.open_file(path, "r+") as target:
-                    self._fill(target, 0, own)
+                    for number, segment in segments.items():
+                        self._fill(target, 0, number, segment)
         if file is not None:
             file.close()
         with self.context.fail_together("checking the shared file"), writing(path):
@@ -345,19 +348,27 @@ class _Writer:
             shape, chunks = (samples, *field.shape), (chunk, *field.shape)
             file.create_dataset(name, shape, field.dtype, chunks=chunks, **options)
 
-    def _fill(self, file: Any, first: int, samples: tuple[int, int]) -> None:
-        """Copy samples [start, stop) of the source into a file whose row 0 is sample `first`."""
-        for low, high in self._pieces(*samples):
+    def _fill(self, file: Any, first: int, segment: int, samples: tuple[int, int]) -> None:
+        """Copy samples [start, stop) of the source into a file whose row 0 is sample `first`.
+
+        Args:
+            segment: Position of these samples among all ranges that are written, see `Tally`.
+        """
+        start, stop = samples
+        for low in range(start, stop, self._step):
+            high = min(low + self._step, stop)
             for name, array in self._read(low, high).items():
                 file[name][low - first : high - first] = array
             hdf5.check_written(file)
             self.progress(high - low)
+        for tally in self.tallies.values():
+            tally.finish_segment(segment)
 
-    def _pieces(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+    @property
+    def _step(self) -> int:
+        """The number of samples that are read at a time."""
         sample_bytes = sum(field.sample_bytes for field in self.fields.values())
-        step = max(1, READ_BYTES // max(1, sample_bytes))
-        for low in range(start, stop, step):
-            yield low, min(low + step, stop)
+        return max(1, READ_BYTES // max(1, sample_bytes))
 
     def _read(self, low: int, high: int) -> Arrays:
         """Samples of the source, checked and counted."""

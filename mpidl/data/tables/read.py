@@ -200,12 +200,9 @@ class SampleKeys(Sequence[str]):
 
 
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:
-    """The texts of the column that tells samples apart, if there is one. Collective.
-
-    Predictions show them; where these are not made, they are left out if they were not kept.
-    """
+    """Return the strings of the key column, which only predictions need. Collective."""
     name = layout.key
-    if name is None or (name not in kept and not table.roles.known):
+    if name is None or not table.roles.known:
         return ()
     with table.together("reading the names of samples"):
         pieces = kept.get(name) or [
@@ -237,7 +234,13 @@ def _wanted(
 ) -> list[WantedColumn]:
     """The columns whose cells must be seen."""
     return [
-        WantedColumn(name, said, name in choice.labels, (*roles.plan.missing, *said.missing))
+        WantedColumn(
+            name,
+            said,
+            is_label=name in choice.labels,
+            gaps=(*roles.plan.missing, *said.missing),
+            names_series=name in choice.series,
+        )
         for name, said in ((name, choice.of(name)) for name in names)
         if choice.needs(name) and name not in arrays
     ]

@@ -33,17 +33,20 @@ class WantedColumn(NamedTuple):
         name: In the file.
         is_label: Whether it is a label.
         gaps: Texts that stand for no value, besides the usual ones.
+        names_series: Whether it identifies or orders time series, which needs all of its values.
     """
 
     name: str
     said: ColumnPlan
     is_label: bool = False
     gaps: tuple[str, ...] = ()
+    names_series: bool = False
 
     def profile(self) -> Profile:
         """An empty one."""
         counted = self.is_label or self.said.kind in ("word", "class")
-        return Profile(limit=MAX_CLASSES if self.is_label else 1000, counted=counted)
+        complete = self.is_label or self.names_series
+        return Profile(limit=MAX_CLASSES if complete else 1000, counted=counted)
 
 
 class Scan(msgspec.Struct):

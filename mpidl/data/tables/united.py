@@ -147,7 +147,7 @@ def _read_columns(part: OwnTable, names: Mapping[str, str], roles: Roles) -> dic
     pieces = [piece.batch for piece in file.pieces([column.name for column in wanted], {})]
     rows = arrow.Table.from_batches(pieces).combine_chunks()
     found = {names.get(name, name): arrow.nulls(scan.rows) for name in file.names}
-    for name, said, _, gaps in wanted:
+    for name, said, _, gaps, _ in wanted:
         cells = rows.column(name).combine_chunks()
         about = Column(name, scan.profiles[name], said, where=str(part.path), comma=comma)
         found[names.get(name, name)] = _typed(cells, about, gaps, file)

@@ -41,7 +41,8 @@ class Profile(msgspec.Struct):
         pointed: Those in texts with a point that does not.
         marks: Numbers of `mpidl.data.conventions.marks` at the ends of their range -> cells.
         values: Different ones, if they are counted.
-        texts: Different texts -> cells; more than `limit`: not all of them.
+        texts: Distinct strings -> their counts. Holds at most the `limit` + 1 that sort last, so
+            that neither strings nor counts depend on how the rows were partitioned.
         written: Numbers as people write them, see `numbers`.
         points: What their commas and points are -> cells, see `Written.marks`.
         units: Their units -> cells.
@@ -175,16 +176,24 @@ class Profile(msgspec.Struct):
         self._see_text("gap", missing, texts, column, place)
         texts, counts = texts.filter(to_arrow(~missing)), counts[~missing]
         known = self.words == self.cells > 0 and len(texts) <= len(self.texts) <= self.limit
-        held = texts[: self.limit + 1].to_pylist()
-        known = known and all(text in self.texts for text in held)
-        if len(self.texts) <= self.limit:
-            for text, count in zip(held, counts.tolist(), strict=False):
-                self.texts[text] = self.texts.get(text, 0) + count
+        known = known and all(text in self.texts for text in texts.to_pylist())
+        self._count_texts(texts, counts)
         rest = np.ones(len(texts), np.bool_) if known else self._count(texts, counts, column, place)
         self.words += int(counts[rest].sum())
         lengths = to_numpy(compute.utf8_length(texts))
         self.length += int((lengths * counts)[rest].sum())
         self._see_text("word", rest, texts, column, place)
+
+    def _count_texts(self, texts: Any, counts: NDArray[np.int64]) -> None:
+        """Add strings and their counts to `texts`."""
+        if len(texts) > self.limit + 1:
+            distinct = compute.unique(texts)  # trimming may have made some strings equal
+            last = distinct.take(compute.top_k_unstable(distinct, self.limit + 1))
+            selected = compute.is_in(texts, last)
+            texts, counts = texts.filter(selected), counts[to_numpy(selected)]
+        for text, count in zip(texts.to_pylist(), counts.tolist(), strict=True):
+            self.texts[text] = self.texts.get(text, 0) + count
+        self.texts = _keep_last(self.texts, self.limit + 1)
 
     def _count(
         self, texts: Any, counts: NDArray[np.int64], column: Any, place: Place
@@ -244,6 +253,11 @@ def _at(place: Place, rows: NDArray[np.int64], row: int) -> str:
     return place(int(rows[row]))
 
 
+def _keep_last(counts: dict[str, int], limit: int) -> dict[str, int]:
+    """Return the `limit` entries whose strings sort last."""
+    return counts if len(counts) <= limit else dict(sorted(counts.items())[-limit:])
+
+
 def merge(profiles: Sequence[Profile]) -> Profile:
     """The profile of a column whose parts, at least one, were counted one by one."""
     return reduce(_merge, profiles)
@@ -258,6 +272,7 @@ def _merge(one: Profile, other: Profile) -> Profile:
     found |= {
         name: dict(Counter(getattr(one, name)) + Counter(getattr(other, name))) for name in counts
     }
+    found["texts"] = _keep_last(found["texts"], one.limit + 1)
     return Profile(
         limit=one.limit,
         counted=one.counted,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import IO, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -94,17 +94,22 @@ class TextRows:
     lines: int = 0
 
     def read(self, start: int, stop: int | None) -> Iterator[WholeRows]:
-        """Whole rows between two bytes.
+        """Yield the rows between two byte offsets in blocks.
+
+        A block ends with the last row before a multiple of `BLOCK`, counted from the first row of
+        the file. The blocks therefore do not depend on which rank reads them.
 
         Raises:
-            Malformed: A quote is missing or one too many.
+            MalformedRow: A quote is unmatched.
         """
         with self.text.open(start) as file:
             left = b""
             while True:
-                room = BLOCK if stop is None else min(BLOCK, stop - start - len(left))
+                position = start + len(left)
+                full = BLOCK - (position - self.start) % BLOCK
+                room = full if stop is None else min(full, stop - position)
                 piece = read_up_to(file, room) if room > 0 else b""
-                data, final = left + piece, len(piece) < BLOCK
+                data, final = left + piece, len(piece) < full
                 if not data:
                     return
                 size, usual = self._cut(data, start, final=final)
@@ -113,6 +118,36 @@ class TextRows:
                 elif final or len(data) > LONGEST:
                     raise _quote(start, 1, "unexpected end of data")
                 start, left = start + size, data[size:]
+
+    def partition(self, rank: int, ranks: int) -> tuple[int, int]:
+        """Return a rank's byte range [start, stop) of an uncompressed file, in units of `BLOCK`."""
+        end = self.text.size or 0
+        blocks = -(-(end - self.start) // BLOCK)
+        low, high = (self.start + blocks * part // ranks * BLOCK for part in (rank, rank + 1))
+        return low, min(high, end)
+
+    def block_start(self, offset: int, *, inside: bool) -> int | None:
+        """Return the end of the last row before `offset`, where `read` starts a block.
+
+        Args:
+            offset: The start of a range from `partition`.
+            inside: Whether the number of quotes before `offset` is odd.
+
+        Returns:
+            None if no row ends within `BLOCK` bytes before `offset`.
+        """
+        if offset == self.start:
+            return offset
+        with self.text.open(offset - BLOCK) as file:
+            data = read_up_to(file, BLOCK)
+        quoted = inside
+        end = len(data)
+        while (newline := data.rfind(b"\n", 0, end)) >= 0:
+            quoted ^= data.count(b'"', newline, end) % 2 == 1
+            if not quoted:
+                return offset - BLOCK + newline + 1
+            end = newline
+        return None
 
     def _cut(self, data: bytes, start: int, *, final: bool) -> tuple[int, bool]:
         """Bytes of whole rows, and whether pyarrow can read them."""
@@ -289,21 +324,3 @@ def count_lines(data: bytes) -> int:
     """Lines, which end as those of Unix, Windows or old Macs; the last one may have no end."""
     lines = data.count(b"\n") + (not data.endswith((b"\n", b"\r")))
     return lines + data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else lines
-
-
-def find_start(file: IO[bytes], *, inside: bool) -> int | None:
-    """Bytes up to the first row that begins behind a byte; None: there is none.
-
-    Args:
-        file: The text, open at this byte.
-        inside: Whether it is within quotes.
-    """
-    passed, quotes = 0, int(inside)
-    while piece := read_up_to(file, BLOCK // 16):
-        letters = np.frombuffer(piece, np.uint8)
-        marks, ends = (np.flatnonzero(letters == ord(letter)) for letter in '"\n')
-        outside = (np.searchsorted(marks, ends) + quotes) % 2 == 0
-        if outside.any():
-            return passed + int(ends[outside.argmax()]) + 1
-        passed, quotes = passed + len(piece), quotes + len(marks)
-    return None

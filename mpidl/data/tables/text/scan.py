@@ -14,7 +14,6 @@ from mpidl.data.tables.text.blocks import (
     RowBlock,
     TextRows,
     WholeRows,
-    find_start,
 )
 from mpidl.data.tables.text.content import read_up_to
 from mpidl.data.tables.text.opening import (
@@ -110,7 +109,7 @@ def _in_parts(rows: TextRows, context: Context) -> list[ScannedRows] | None:
     """
     found = _from_places(rows, context, inside=False)
     if found is None or any(one.quotes % 2 or one.problem for one in found):
-        low, high = _part(rows, context)
+        low, high = rows.partition(context.rank, context.size)
         with context.fail_together("counting quotes"):
             quotes = _count_quotes(rows, low, high)
         before = sum(context.allgather_object(quotes, int)[: context.rank])
@@ -118,15 +117,8 @@ def _in_parts(rows: TextRows, context: Context) -> list[ScannedRows] | None:
     return found
 
 
-def _part(rows: TextRows, context: Context) -> tuple[int, int]:
-    """The bytes [start, stop) of this rank, of equally many for each."""
-    first, end, rank = rows.start, rows.text.size or 0, context.rank
-    low, high = (first + (end - first) * one // context.size for one in (rank, rank + 1))
-    return low, high
-
-
 def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[ScannedRows] | None:
-    """Read the rows that begin in the parts of the ranks; None: they overlap. Collective.
+    """Scan each rank's blocks. Return None if a rank cannot find its first row. Collective.
 
     Args:
         rows: The rows of the file.
@@ -135,29 +127,13 @@ def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[Scan
     """
     end = rows.text.size or 0
     with context.fail_together("finding rows"):
-        low = _part(rows, context)[0]
-        start = low if context.rank == 0 else _find_row(rows, low, inside=inside)
-    starts = [*context.allgather_object(start, int), end]
+        start = rows.block_start(rows.partition(context.rank, context.size)[0], inside=inside)
+    starts = [*context.allgather_object(-1 if start is None else start, int), end]
     if starts != sorted(starts):
         return None
     with context.fail_together("reading rows"):
-        found = examine(rows, start, starts[context.rank + 1])
+        found = examine(rows, starts[context.rank], starts[context.rank + 1])
     return context.allgather_object(found, ScannedRows)
-
-
-def _find_row(rows: TextRows, place: int, *, inside: bool) -> int:
-    """The first byte from `place` on where a row begins, or the end of the file.
-
-    Args:
-        rows: The rows of the file.
-        place: A byte behind the first one.
-        inside: Whether there is an odd number of quotes before it.
-    """
-    with rows.text.open(place - 1) as file:
-        if read_up_to(file, 1) == b"\n" and not inside:
-            return place
-        passed = find_start(file, inside=inside)
-    return place + passed if passed is not None else rows.text.size or 0
 
 
 def _count_quotes(rows: TextRows, low: int, high: int) -> int:

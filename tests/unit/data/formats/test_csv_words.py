@@ -75,6 +75,6 @@ def test_ids_are_kept_and_no_features(table: Path, first: str) -> None:
     if first == "7":
         assert source.read(0, 2)["id"].tolist() == [7, 8]
     else:
-        assert tuple(source.keys) == (first, "8")
+        assert tuple(open_source([table], known={"x": {}}).keys) == (first, "8")
     named = open_source([table], "kind", features=["id"] if first == "7" else ["x"])
     assert named.read(0, 2)["features"].shape == (2, 1)

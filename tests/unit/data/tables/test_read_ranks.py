@@ -40,7 +40,6 @@ def test_any_number_of_ranks_reads_the_same(path: Path) -> None:
         assert source.fields == alone.fields
         assert source.fields["features"].columns == ("size", "price", "soil=clay", "soil=sand")
         assert source.plan == alone.plan and source.notes == alone.notes
-        assert list(source.keys) == list(alone.keys)
         for low, high in ((0, 60), (19, 41), (60, 60)):
             found = source.read(low, high)
             for name, array in alone.read(low, high).items():

@@ -1,0 +1,20 @@
+"""A pool rank (see `tests.jobs.pool`) with tiny block sizes, so small files have many blocks."""
+
+import sys
+from pathlib import Path
+
+from mpidl.cli.main import main
+from mpidl.data.prepare import index, writer
+from mpidl.data.sources import text_tokens
+from mpidl.data.tables import scan, stored
+from mpidl.data.tables.text import blocks
+from mpidl.data.tables.text import scan as text_scan
+from tests.jobs.pool import serve
+
+if __name__ == "__main__":
+    blocks.BLOCK, text_scan._SMALL = 1024, 2048
+    scan.SAMPLE, scan.TEXT_BYTES = 20, 1024
+    stored.ROWS = 32
+    text_tokens.PIECE = 256
+    index.READ_BYTES = writer.READ_BYTES = 1024
+    serve(Path(sys.argv[1]), main)
