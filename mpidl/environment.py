@@ -20,6 +20,8 @@ RANK_VARIABLES = (
     "FLUX_TASK_RANK",
     "JSM_NAMESPACE_RANK",
 )
+# In which schedulers report the id of a batch job
+JOB_ID_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "FLUX_ENCLOSING_ID", "FLUX_JOB_ID")
 # What launchers tell the ranks of one job begins so; settings of the user begin otherwise
 _JOB_PREFIXES = (
     *("OMPI_COMM", "OMPI_UNIVERSE", "OMPI_WORLD", "OMPI_NUM", "OMPI_ARGV", "OMPI_FIRST_RANKS"),
@@ -70,7 +72,12 @@ class Variable:
 
 
 BACKENDS = ("auto", "numpy", "cupy")
-BACKEND = Variable("MPIDL_BACKEND", "auto", '`numpy` or `cupy` in place of `backend.name = "auto"`')
+BACKEND = Variable(
+    "MPIDL_BACKEND",
+    "auto",
+    '`numpy` or `cupy` in place of `backend.name = "auto"`; `mpidl submit` sets `cupy` for a run '
+    "that requests GPUs",
+)
 BIND = Variable(
     "MPIDL_BIND",
     "auto",

@@ -12,6 +12,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.api.progress import Teller
 from mpidl.api.settings import Tree, build, write_settings
 from mpidl.api.words import NEEDLESS, in_python
+from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
@@ -117,12 +118,14 @@ def check_output(output: str | None, start: StartingPoint) -> None:
 
     Raises:
         ConfigError: It has one, or none is named where one has to be.
+        RunLockError: Another job is training in it.
     """
     if output is None:
         if start.overwrite or start.auto_resume:
             what = "overwrite and resume are for a run whose folder is named"
             raise ConfigError(what, where="mpidl.fit", remedy='add output="runs/NAME"')
         return
+    check_unlocked(Path(output))  # before the samples are stored
     checkpoints = Path(output) / "checkpoints"
     earlier = ckpt.list_checkpoints(checkpoints) or (checkpoints / ckpt.BEST).exists()
     if earlier and not (start.overwrite or start.auto_resume):

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, keep_usable, say_dropped
 from mpidl.comm.context import Context
@@ -72,6 +73,7 @@ class LoopCheckpoints:
         self.shared = shared
         self.sync = sync
         self.arrays = RunArrays(model, optimizer, strategy, self.context)
+        self.lock = LoopLock()
 
     # --- saving ---
     def state(self) -> RunState:
@@ -116,6 +118,8 @@ class LoopCheckpoints:
         held = selected if on_host else selected.copy(self.model.ops.to_host)
         single = target.suffix == SUFFIX
         path = target if single else ckpt.checkpoint_path(_home(target), step)
+        if not single:
+            self.lock.before_save(path.parent, self.context)
         finish = (lambda: None) if single else partial(_tidy, path, step, keep)
         seal_for = site_security(self.context).seal_for
         ckpt.begin_writing(path, held, self.context, finish, seal_for=seal_for).finish()
@@ -166,6 +170,9 @@ class LoopCheckpoints:
             checkpoint yet.
         """
         place = self.context.on_root(lambda: _find(source), f"looking into {source}", str)
+        if Path(place or source).suffix != SUFFIX:
+            # A folder with checkpoints may be the common starting point of several jobs.
+            self.lock.before_restore(Path(place or source), self.context, will_save=not place)
         if not place:
             return None
         gate = Admission.of_site()

@@ -10,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, distribute_pieces
 from mpidl.comm import context as job
 from mpidl.comm.context import Context
@@ -36,6 +37,9 @@ class State:
     A file is complete, with checksums, or it is not there. Rank 0's values are saved, and reach all
     ranks; random numbers are those of each rank.
 
+    The folder is locked from the first optimizer step after `restore`, or from the first `commit`,
+    until this object is deleted or the process ends. A second job stops at that point.
+
     Args:
         folder: Where the files are.
         keep: How many of the newest ones stay; 0: all.
@@ -48,6 +52,12 @@ class State:
         self._parts = {name: one for name, one in parts.items() if hasattr(one, "load_state_dict")}
         self._values = [name for name in parts if name not in self._parts]
         self._commits = 0
+        self._lock = lock = LoopLock()
+        for part in self._parts.values():
+            if isinstance(part, torch.optim.Optimizer) and hasattr(
+                part, "_optimizer_step_pre_hooks"
+            ):
+                part.register_step_pre_hook(lambda *_: lock.before_step())
         for name, one in parts.items():
             setattr(self, name, one)
 
@@ -67,8 +77,10 @@ class State:
         Raises:
             CheckpointError: It could not be written, or a value is of no kind that can be; on all
                 ranks.
+            RunLockError: Another job is training in the folder; on all ranks.
         """
         context = self._context
+        self._lock.before_save(self._folder, context)
         self._commits = step = self._commits + 1 if step is None else step
         arrays: list[NDArray[Any]] = []
         state = RunState()
@@ -101,9 +113,6 @@ class State:
             if self._keep:
                 ckpt.retain(path, keep=self._keep)
 
-        context.on_root(
-            lambda: self._folder.mkdir(parents=True, exist_ok=True), f"making {self._folder}"
-        )
         selected = ckpt.select(meta, {}, state, context)
         seal_for = site_security(context).seal_for
         ckpt.begin_writing(path, selected, context, finish, seal_for=seal_for).finish()
@@ -119,6 +128,7 @@ class State:
             CheckpointError: It belongs to another program; on all ranks.
         """
         context, folder = self._context, self._folder
+        self._lock.before_restore(folder, context, will_save=True)
         found = context.on_root(
             lambda: folder.is_dir() and bool(ckpt.list_checkpoints(folder)),
             f"looking into {folder}",

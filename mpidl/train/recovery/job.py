@@ -11,6 +11,7 @@ from typing import Generic, Protocol, TypeVar
 from msgspec.structs import replace
 
 from mpidl.checkpoint import Snapshot
+from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.stores.complete import SnapshotKey
 from mpidl.checkpoint.stores.partner import PartnerStore, hand_over
 from mpidl.collectives.safety import watchdog
@@ -89,13 +90,25 @@ class TrainingJob(Generic[T]):
         self._held: list[Snapshot] = []  # what this rank has of the state of all, after a loss
         self._losses = 0
         self._begun = False
+        # Outlives the trainers, so that no other job gets in while ranks recover from a failure.
+        self._lock = RunLock(Path(config.train.output))
 
     def run(self, context: Context) -> T | None:
         """Train to the end. Collective.
 
         Returns:
             What `finish` has; None on a spare rank that nobody needed.
+
+        Raises:
+            RunLockError: Another job is training in the output directory.
         """
+        try:
+            self._lock.acquire(context)  # with the spares: any of them may become rank 0
+            return self._run_locked(context)
+        finally:
+            self._lock.release()
+
+    def _run_locked(self, context: Context) -> T | None:
         if self._config.fault.mode == "off":
             return self.train(context, None)
         fault, parallel = self._config.fault, self._config.parallel
@@ -139,6 +152,7 @@ class TrainingJob(Generic[T]):
         """Begin, or go on after a loss."""
         if loss is not None:
             close_stagings()
+            self._lock.acquire(context)
         config = self._config if loss is None else self._config_after(loss)
         phases.enter("setup", 0)
         start_watchdog(config.sync.watchdog, Path(config.train.output), context)

@@ -1,0 +1,365 @@
+"""The lock file of a directory: exclusive creation, heartbeat, and takeover of a stale lock.
+
+Nothing here uses MPI or compares the clocks of two nodes. A lock is stale if its holder is known to
+have ended, or if the file does not change for `STALE_SECONDS` on the clock of the waiting process.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import threading
+import time
+from contextlib import suppress
+from itertools import takewhile
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from mpidl.checkpoint.lock.holder import LockHolder, flock_directory
+from mpidl.errors import CheckpointError, notice
+
+LOCK_NAME = ".mpidl.lock"
+HEARTBEAT_SECONDS = 2.0
+STALE_SECONDS = 30.0
+POLL_SECONDS = 0.2
+MAX_BYTES = 1 << 16
+
+_locks: dict[Path, LockFile] = {}  # held by this process, by resolved directory
+_registry_mutex = threading.RLock()  # reentrant: the garbage collector may release a lock
+_known_stale: dict[Path, bytes] = {}  # so that a check followed by an acquisition waits only once
+
+
+class RunLockError(CheckpointError):
+    """Another job holds the lock of a run directory, or has taken it over."""
+
+
+class LockFile:
+    """A lock that this process holds; use `acquire_lock` to get one.
+
+    Args:
+        directory: A resolved path. It is created if it is missing.
+        launch: See `LockHolder`. A lock with the same value is taken over at once.
+    """
+
+    def __init__(self, directory: Path, launch: str) -> None:
+        self.directory = directory
+        self.users = 0
+        self._path = directory / LOCK_NAME
+        self._created = list(takewhile(_is_missing, (directory, *directory.parents)))
+        self._mutex = threading.RLock()
+        self._released = threading.Event()
+        self._flock: int | None = None
+        self._lost_to = ""
+        try:
+            self._holder = _claim(directory, launch)
+        except BaseException:
+            self._remove_created()
+            raise
+        _known_stale.pop(directory, None)
+        with suppress(OSError):
+            self._flock = flock_directory(directory)
+        self._holder = replace(self._holder, flocked=self._flock is not None)
+        self._confirmed = time.monotonic()
+        self._refresh()
+        threading.Thread(target=self._beat, name="mpidl-lock", daemon=True).start()
+
+    def _beat(self) -> None:
+        while not self._lost_to and not self._released.wait(HEARTBEAT_SECONDS):
+            self._refresh()
+
+    def _refresh(self) -> None:
+        """Write a heartbeat if the lock file is still ours; otherwise record the loss."""
+        # An I/O error says nothing about who owns the lock, and must not end the training.
+        with suppress(OSError):
+            with self._mutex:
+                if self._lost_to or self._released.is_set():
+                    return
+                descriptor = self._write_heartbeat()
+            if descriptor is not None:
+                try:
+                    os.fdatasync(descriptor)  # can be slow, so `verify` must not wait for it
+                finally:
+                    os.close(descriptor)
+
+    def _write_heartbeat(self) -> int | None:
+        """Return the descriptor that was written to, or None if the file is not ours."""
+        now = time.monotonic()
+        try:
+            descriptor = os.open(self._path, os.O_RDWR | os.O_NOFOLLOW)
+        except (FileNotFoundError, PermissionError):
+            self._check_owner(_read(self._path), now)
+            return None
+        try:
+            if self._check_owner(os.pread(descriptor, MAX_BYTES, 0), now):
+                self._holder = replace(self._holder, heartbeat=self._holder.heartbeat + 1)
+                # In place: after a takeover this descriptor refers to the replaced file, whereas a
+                # rename would overwrite the lock of the successor.
+                content = _encode(self._holder)
+                os.pwrite(descriptor, content.ljust(os.fstat(descriptor).st_size), 0)
+                return os.dup(descriptor)
+            return None
+        finally:
+            os.close(descriptor)
+
+    def _check_owner(self, content: bytes | None, now: float) -> bool:
+        """Return whether the lock file is ours, and record a loss.
+
+        Args:
+            content: Content of the lock file; None if it is missing.
+            now: A time before the content was read.
+        """
+        holder = LockHolder.parse(content or b"")
+        is_ours = holder is not None and holder.token == self._holder.token
+        # A successor removes the file when it ends. If we were never silent for long enough to
+        # have one, the user has deleted the file, perhaps with the whole directory.
+        is_deleted = content is None and time.monotonic() - self._confirmed < STALE_SECONDS
+        if is_ours or is_deleted:
+            self._confirmed = now
+        else:
+            self._lost_to = _describe(holder)
+        return is_ours
+
+    def is_lost(self, *, cached: bool = False) -> bool:
+        """Return whether another job has taken over the lock.
+
+        Args:
+            cached: Do not read the file if a recent heartbeat rules out a takeover.
+        """
+        now = time.monotonic()
+        if not self._lost_to and not (cached and now - self._confirmed < STALE_SECONDS / 2):
+            with self._mutex, suppress(OSError):
+                if not self._check_owner(_read(self._path), now) and not self._lost_to:
+                    self._restore()
+        return bool(self._lost_to)
+
+    def _restore(self) -> None:
+        """Create the lock file again after the user has deleted it."""
+        self._holder = replace(self._holder, inode=self.directory.stat().st_ino, flocked=False)
+        if not _create(self._path, _encode(self._holder)):
+            self._lost_to = _describe(None)
+
+    def verify(self, *, cached: bool = False) -> None:
+        """Check that this process may still write to the directory; see `is_lost`.
+
+        Raises:
+            RunLockError: Another job has taken over the lock.
+        """
+        if self.is_lost(cached=cached):
+            raise RunLockError(
+                f"this job must stop: {self._lost_to} has taken over the directory, which happens "
+                f"when a job is suspended or cut off for more than {STALE_SECONDS:g} s",
+                where=str(self.directory),
+                remedy="let the other job continue the run; if it has ended, resume the run",
+            )
+
+    def release(self) -> None:
+        """Give up one use of the lock; the last release removes the lock file."""
+        with _registry_mutex:
+            self.users -= 1
+            if self.users or self._released.is_set():
+                return
+            if _locks.get(self.directory) is self:
+                del _locks[self.directory]
+            with self._mutex, suppress(OSError):
+                self._released.set()
+                if self._check_owner(_read(self._path), time.monotonic()):
+                    self._path.unlink()
+            self._close_flock()
+            self._remove_created()
+
+    def disown(self) -> None:
+        """Forget the lock in a forked child, which must neither keep it alive nor remove it."""
+        self._released = threading.Event()  # the parent's may be locked by its heartbeat thread
+        self._released.set()
+        self._close_flock()
+
+    def _close_flock(self) -> None:
+        if self._flock is not None:
+            os.close(self._flock)
+            self._flock = None
+
+    def _remove_created(self) -> None:
+        """Remove the directories that were created for the lock, if they are still empty."""
+        for directory in self._created:
+            with suppress(OSError):
+                directory.rmdir()
+
+
+def acquire_lock(directory: Path, launch: str) -> LockFile:
+    """Lock a directory for this process. Each call must be matched by `LockFile.release`.
+
+    The lock is reentrant: a process never excludes itself.
+
+    Args:
+        launch: See `LockFile`.
+
+    Raises:
+        RunLockError: Another job holds the lock. Nothing was written.
+        OSError: The directory or the lock file cannot be created.
+    """
+    directory = _resolve(directory)
+    with _registry_mutex:
+        lock = _locks.get(directory)
+        if lock is None or lock.is_lost():
+            lock = _locks[directory] = LockFile(directory, launch)
+        lock.users += 1
+        return lock
+
+
+def check_unlocked(directory: Path) -> None:
+    """Check that no other process holds the lock of a directory, without writing anything.
+
+    Raises:
+        RunLockError: Another job holds the lock.
+    """
+    directory = _resolve(directory)
+    lock = _locks.get(directory)
+    if lock is None or lock.is_lost():
+        _wait_until_stale(directory, launch="")
+
+
+def verify_lock(path: Path) -> None:
+    """Check that this process has not lost the lock of the directory that `path` belongs to.
+
+    Args:
+        path: A file in a locked directory or in one of its subdirectories, such as a checkpoint.
+            Nothing is checked if this process has not locked that directory.
+
+    Raises:
+        RunLockError: Another job has taken over the lock.
+    """
+    for directory in map(_resolve, path.absolute().parents[:2] if _locks else ()):
+        if (lock := _locks.get(directory)) is not None:
+            lock.verify()
+            return
+
+
+def has_lost_lock(directory: Path) -> bool:
+    """Return whether this process had locked a directory, and another job has taken it over."""
+    lock = _locks.get(_resolve(directory))
+    return lock is not None and lock.is_lost()
+
+
+def _claim(directory: Path, launch: str) -> LockHolder:
+    """Create the lock file, or replace a stale one."""
+    path, blocked_since = directory / LOCK_NAME, time.monotonic()
+    while True:
+        stale = _wait_until_stale(directory, launch)
+        directory.mkdir(parents=True, exist_ok=True)
+        holder = LockHolder.of_this_process(directory, launch)
+        if stale is None:
+            if _create(path, _encode(holder)):
+                return holder
+            continue
+        # Several jobs may find the same stale lock. They derive the same name from it, and only
+        # the job that creates this file may replace the lock.
+        takeover = directory / f"{LOCK_NAME}.{hashlib.sha256(stale).hexdigest()[:16]}"
+        if _create(takeover, _encode(holder)):
+            if _read(path) == stale:
+                takeover.replace(path)
+                return holder
+            takeover.unlink()
+        elif time.monotonic() - blocked_since > 2 * STALE_SECONDS:  # its creator was killed
+            takeover.unlink(missing_ok=True)
+            blocked_since = time.monotonic()
+        else:
+            time.sleep(POLL_SECONDS)
+
+
+def _wait_until_stale(directory: Path, launch: str) -> bytes | None:
+    """Return the content of a stale lock file, or None if there is no lock file.
+
+    Raises:
+        RunLockError: The holder is running.
+    """
+    path = directory / LOCK_NAME
+    first, since, announced = _read(path), time.monotonic(), False
+    while (content := _read(path)) is not None and content != _known_stale.get(directory):
+        holder = LockHolder.parse(content)
+        if holder is not None:
+            is_active = holder.launch != launch and holder.is_active(directory)
+            if is_active is False:
+                break
+            if is_active or content != first:
+                raise _locked_error(directory, holder)
+        if content != first:
+            first, since = content, time.monotonic()
+        waited = time.monotonic() - since
+        if waited > STALE_SECONDS:
+            # Read again: this process may have been suspended since the last read.
+            if _read(path) == content:
+                _known_stale[directory] = content
+        elif waited > 2 * HEARTBEAT_SECONDS and not announced:
+            announced = True
+            notice(
+                f"{directory} is locked by {_describe(holder)}, which shows no heartbeat; taking "
+                f"over the lock in {STALE_SECONDS - waited:.0f} s unless it does"
+            )
+        time.sleep(POLL_SECONDS)
+    return content
+
+
+def _locked_error(directory: Path, holder: LockHolder) -> RunLockError:
+    return RunLockError(
+        f"the directory is locked: {holder.describe()} is training in it",
+        where=str(directory),
+        remedy="wait for that job to end or cancel it, or choose another output directory",
+    )
+
+
+def _describe(holder: LockHolder | None) -> str:
+    return "another job" if holder is None else holder.describe()
+
+
+def _encode(holder: LockHolder) -> bytes:
+    return msgspec.json.encode(holder) + b"\n"
+
+
+def _read(path: Path) -> bytes | None:
+    """Return the content of a lock file, or None if it is missing.
+
+    The file is opened each time, because NFS revalidates its cache only then.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    try:
+        return os.read(descriptor, MAX_BYTES)
+    finally:
+        os.close(descriptor)
+
+
+def _create(path: Path, content: bytes) -> bool:
+    """Create a file atomically; return False if it exists."""
+    try:
+        file = path.open("xb")
+    except FileExistsError:
+        return False
+    try:
+        with file:
+            file.write(content)
+    except OSError:
+        path.unlink()
+        raise
+    return True
+
+
+def _is_missing(path: Path) -> bool:
+    return not os.path.lexists(path)
+
+
+def _resolve(directory: Path) -> Path:
+    return Path(os.path.realpath(directory))
+
+
+def _disown_all() -> None:
+    global _registry_mutex
+    _registry_mutex = threading.RLock()
+    while _locks:
+        _locks.popitem()[1].disown()
+
+
+os.register_at_fork(after_in_child=_disown_all)
