@@ -10,6 +10,7 @@ import errno
 import os
 import re
 import sys
+import traceback
 from collections.abc import Iterable
 from typing import Self
 
@@ -19,6 +20,10 @@ import msgspec
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
 LOST = 76  # exit status of a job whose ranks have waited in vain for others
+
+# Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
+_LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
+_RULE = "=" * 78
 
 # What each exit status of `mpidl` means; docs/reference/commands.md lists them
 STATUSES = {
@@ -178,13 +183,45 @@ def as_unicode(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def notice(text: str, kind: str = "note") -> None:
+def notice(text: str, kind: str = "note", *, framed: bool = False) -> None:
     """Print a message for people on stderr; stdout is for results.
 
     Args:
-        kind: "note", "error" or "error on rank 3".
+        kind: "note", "warning", "error" or "error on rank 3".
+        framed: Print it between two rules. Errors under a launcher are always framed.
     """
-    print(f"mpidl: {kind}: {text}", file=sys.stderr, flush=True)
+    message = f"mpidl: {kind}: {text}\n"
+    if framed:
+        message = _frame(message)
+    elif kind.startswith("error"):
+        message = highlight_error(message)
+    _write(message)
+
+
+def highlight_error(message: str) -> str:
+    """Frame the lines of an error message if a launcher will print its own report below them.
+
+    A rank cannot turn that report off without losing its nonzero exit status.
+    """
+    return _frame(message) if any(name in os.environ for name in _LAUNCHED) else message
+
+
+def print_traceback(error: BaseException) -> None:
+    """Print an exception as Python does, with its message highlighted; see `highlight_error`."""
+    text = "".join(traceback.format_exception(error))
+    message = "".join(traceback.format_exception_only(error))
+    if text.endswith(message):  # not for exception groups
+        text = text.removesuffix(message) + highlight_error(message)
+    _write(text)
+
+
+def _frame(lines: str) -> str:
+    return f"\n{_RULE}\n{lines}{_RULE}\n\n"
+
+
+def _write(text: str) -> None:
+    """Write to stderr in one call, so that lines of other ranks do not get in between."""
+    print(text, end="", file=sys.stderr, flush=True)
 
 
 FEWER_SAMPLES = (

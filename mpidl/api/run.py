@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.api.copy_once import copy_run_once
 from mpidl.api.inputs.labels import LABEL
 from mpidl.api.inputs.samples import Pair
 from mpidl.api.progress import notebook
 from mpidl.api.saved import About, copy_run, look_at, read_records, wait_for_copy
 from mpidl.api.training import Records
 from mpidl.api.words import speaking_python
-from mpidl.comm import mpi
-from mpidl.comm.context import Context, current, init
+from mpidl.checkpoint.lock.file import check_unlocked
+from mpidl.comm.context import current, single_rank
+from mpidl.comm.startup import launcher
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot, plot_run
@@ -30,14 +32,6 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr", "split"}  # of a record, what is no metric
-
-
-def alone() -> Context:
-    """This rank by itself: other ranks need not do the same."""
-    context = current()
-    if context is not None:
-        return context.alone()
-    return init(mpi.initialize().COMM_SELF)
 
 
 class Run:
@@ -103,7 +97,7 @@ class Run:
         if self._trained is None:
             from mpidl.api.trained import Trained
 
-            self._trained = Trained(self.path, alone())
+            self._trained = Trained(self.path, single_rank())
         return self._trained
 
     @property
@@ -223,10 +217,15 @@ class Run:
 
         Raises:
             ConfigError: There is something already.
+            RunLockError: A job is training in that folder.
         """
         target, context = Path(path), current()
         with speaking_python(alone=True):
             if context is None or context.is_root:
+                check_unlocked(target)
+            if context is None and launcher.size() > 1:
+                copy_run_once(self.path, target, self._about, overwrite=overwrite)
+            elif context is None or context.is_root:
                 copy_run(self.path, target, self._about, overwrite=overwrite)
             else:
                 wait_for_copy(self.path, target, self._about)

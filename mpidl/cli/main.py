@@ -14,7 +14,6 @@ import json
 import os
 import sys
 import time
-import traceback
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -22,9 +21,9 @@ import mpidl
 from mpidl.cli.command import Command, describe_command
 from mpidl.cli.completion import SHELLS, PrintCompletion
 from mpidl.cli.duties import perform
-from mpidl.comm.startup import launcher
+from mpidl.comm.startup import allocation, launcher
 from mpidl.comm.startup.own_environment import hold_environment
-from mpidl.errors import MpidlError, nearest, notice, wrap
+from mpidl.errors import MpidlError, highlight_error, nearest, notice, print_traceback, wrap
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
@@ -69,6 +68,10 @@ COMMANDS = {  # name -> help; `mpidl/cli/NAME.py` has the command
     "keys": "keys and certificates of people, services, nodes and jobs",
     "policy": "who may do what: explain a decision, sign the policy",
 }
+# Commands that divide their work among ranks, and so warn if a job runs them without a launcher
+PARALLEL_COMMANDS = frozenset(
+    {"train", "compare", "reproduce", "evaluate", "predict", "shard", "index", "tune"}
+)
 
 
 def load_command(name: str) -> type[Command]:
@@ -111,7 +114,8 @@ class _Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         if launcher.rank() == 0:
-            super().error(message)
+            self.print_usage(sys.stderr)
+            self.exit(2, highlight_error(f"{self.prog}: error: {message}\n"))
         time.sleep(HEAD_START)
         sys.exit(2)
 
@@ -199,6 +203,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         name, command = parse(argv)
         hold_environment()
+        allocation.set_parallel(name in PARALLEL_COMMANDS)
         result = perform(name, command)
     except MpidlError as error:
         return _fail(error)
@@ -209,8 +214,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _fail(wrap(error, f"running mpidl {name}"))
     except KeyboardInterrupt:
         return 130
-    except Exception:
-        traceback.print_exc()
+    except Exception as error:
+        print_traceback(error)
         if (context := _ranks()) is not None:
             context.abort(1)
         return 1
@@ -245,17 +250,20 @@ def _fail(error: MpidlError) -> int:
     An error that all ranks know of ends each of them in order; any other one aborts the job.
     """
     context = _ranks()
-    alone = context is None or context.size == 1
-    if alone or error.agreed:
-        prints = (
-            context.is_root if context is not None else launcher.rank() == 0 or not error.agreed
-        )
-        if prints:
-            notice(str(error), "error")
-        elif context is None:
+    if context is None:
+        # Without MPI the ranks cannot compare errors. If rank 0 fails too, mpirun ends the others
+        # while they wait.
+        if launcher.rank():
             time.sleep(HEAD_START)
+        if not (launcher.rank() and error.agreed):
+            notice(str(error), "error")
+        return 1
+    from mpidl.comm.same_error import all_fail_with
+
+    if context.size == 1 or error.agreed or all_fail_with(str(error), context):
+        if context.is_root:
+            notice(str(error), "error")
         _wait_for_root()
         return 1
-    assert context is not None
     notice(str(error), f"error on rank {context.rank}")
     context.abort(1)

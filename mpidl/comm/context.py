@@ -15,13 +15,13 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.channels import CHANNELS
 from mpidl.comm.monitoring.activity import Activity, watched
 from mpidl.comm.objects import ErrorRecord
-from mpidl.comm.startup import binding, launcher
+from mpidl.comm.startup import allocation, binding, launcher
 from mpidl.comm.startup.arrival import meet
 from mpidl.comm.startup.binding import Cores
 from mpidl.comm.startup.own_environment import hold_environment
 from mpidl.comm.startup.patience import ABORT_LIMIT, ends_process, set_limit
 from mpidl.environment import CHANNEL
-from mpidl.errors import ConfigError, MpidlError, SecurityError, notice, wrap
+from mpidl.errors import ConfigError, MpidlError, SecurityError, notice, print_traceback, wrap
 from mpidl.former import with_former_names
 
 if TYPE_CHECKING:
@@ -203,11 +203,39 @@ def init(comm: MPITypes.Intracomm | None = None, *, patience: float | None = Non
         context = CHANNELS["tls-like"].from_environment().open(context)
     if context.is_root and (problem := context.cores.problem()):
         notice(str(problem))
+    is_first_and_single = _context is None and mpi.load().COMM_WORLD.Get_size() == 1
+    if is_first_and_single and (warning := allocation.missing_launcher_warning()):
+        notice(warning, "warning", framed=True)
     if _context is None or comm is None:
         _context = context
         if mpi.load().COMM_WORLD.Get_size() > 1:
             sys.excepthook = _abort_job
     return context
+
+
+def single_rank() -> Context:
+    """Return a context of this process alone, for work that other ranks need not take part in.
+
+    Unlike `init(COMM_SELF)`, it neither becomes the context of the job nor binds the process to
+    cores, so a later `init` still finds all ranks and all their cores.
+    """
+    if _context is not None:
+        return _context.alone()
+    hold_environment()
+    MPI = mpi.initialize(set_limit(None))
+    cores, threads = binding.bind(0, [binding.allowed_cores()], pin=False)
+    return Context(
+        comm=MPI.COMM_SELF,
+        rank=0,
+        size=1,
+        local_rank=0,
+        local_size=1,
+        node=0,
+        nodes=1,
+        threads=threads,
+        cores=cores,
+        thread_level=MPI.Query_thread(),
+    )
 
 
 def renew(comm: MPITypes.Intracomm) -> Context:
@@ -304,7 +332,7 @@ def _abort_job(
     agreed = isinstance(error, MpidlError) and error.agreed
     prints = not agreed or _context is None or _context.is_root  # rank 0 what all ranks raise
     if prints:
-        sys.__excepthook__(kind, error, trace)
+        print_traceback(error)
     if _context is None:
         return
     sys.stdout.flush()
@@ -314,5 +342,5 @@ def _abort_job(
             mpi.finalize()
         os._exit(1)  # as `abort` does: nothing of the program runs any more
     if not prints:  # rank 0 may have caught it
-        sys.__excepthook__(kind, error, trace)
+        print_traceback(error)
     _context.abort(1)

@@ -125,7 +125,9 @@ def _with_others(
     return place, [mine] * size
 
 
-def bind(local_rank: int, allowed: Sequence[tuple[int, ...]]) -> tuple[Cores, int]:
+def bind(
+    local_rank: int, allowed: Sequence[tuple[int, ...]], *, pin: bool = True
+) -> tuple[Cores, int]:
     """Bind all threads of this process to its share of cores and limit BLAS to it.
 
     MPIDL_BIND=none leaves affinity alone. It is also left to the operating system where ranks
@@ -136,6 +138,7 @@ def bind(local_rank: int, allowed: Sequence[tuple[int, ...]]) -> tuple[Cores, in
     Args:
         local_rank: The rank within the node.
         allowed: The allowed cores of every local rank.
+        pin: False limits the BLAS threads only, and leaves the affinity unchanged.
 
     Returns:
         The cores, and the number of BLAS threads, see `choose_threads`.
@@ -146,7 +149,7 @@ def bind(local_rank: int, allowed: Sequence[tuple[int, ...]]) -> tuple[Cores, in
     slurm = slurm_cores(local_size) or len(share)
     sharing = sum(cores == allowed[local_rank] for cores in allowed)
     oversubscribed = sharing > len(allowed[local_rank])
-    if BIND.value != "none" and not oversubscribed and len(share) <= slurm:
+    if pin and BIND.value != "none" and not oversubscribed and len(share) <= slurm:
         _set_affinity(share)
     cores = Cores(min(len(share), slurm), allotted_cores(local_size, len(share)))
     threads = choose_threads(share, cores.used)
