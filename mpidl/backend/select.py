@@ -8,11 +8,13 @@ from functools import cache
 from typing import Any
 
 from mpidl import environment
-from mpidl.backend.cuda.checks.problems import explain, find_problem
+from mpidl.backend.cuda.checks.problems import CupyMissingError, explain, find_problem
+from mpidl.backend.gpu_presence import has_allocated_gpus, has_gpus
 from mpidl.backend.ops import Ops
 from mpidl.errors import BackendError, notice
 
 BACKENDS = environment.BACKENDS
+CPU_SELECTED = f"backend.name or {environment.BACKEND.name} selects 'numpy'"
 
 
 @dataclass(frozen=True)
@@ -24,12 +26,16 @@ class ChosenBackend:
         problem: Why no GPU is used; empty where one is, or where nobody expects one.
         remedy: What to do about it.
         unused: Ways that its GPU leaves aside, and why.
+        wastes_gpus: Whether the job has GPUs that stay idle because of the problem.
+        is_expected: Whether the problem needs no message: there is neither CuPy nor a GPU.
     """
 
     backend: str
     problem: str = ""
     remedy: str = ""
     unused: dict[str, str] = field(default_factory=dict)
+    wastes_gpus: bool = False
+    is_expected: bool = False
 
 
 def backend_name(name: str) -> str:
@@ -59,8 +65,9 @@ def choose(name: str, local_rank: int = 0) -> ChosenBackend:
             f"unknown backend {name!r}", remedy=f"choose one of {', '.join(BACKENDS)}"
         )
     if name == "numpy":
-        return ChosenBackend("numpy")
+        return ChosenBackend("numpy", wastes_gpus=has_allocated_gpus())
     error = find_problem()
+    wastes_gpus = error is None or has_gpus()
     if error is None:
         try:
             return _try_gpu(local_rank)
@@ -69,7 +76,10 @@ def choose(name: str, local_rank: int = 0) -> ChosenBackend:
             error = (
                 caught if isinstance(caught, BackendError) else BackendError(what, remedy=remedy)
             )
-    return ChosenBackend("numpy", error.what, error.remedy)
+    is_expected = isinstance(error, CupyMissingError) and not wastes_gpus
+    return ChosenBackend(
+        "numpy", error.what, error.remedy, wastes_gpus=wastes_gpus, is_expected=is_expected
+    )
 
 
 def _try_gpu(local_rank: int) -> ChosenBackend:
@@ -86,7 +96,8 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
     verdict = prove(device)
     if verdict.problem:
         remedy = "see 'mpidl doctor --gpu'; MPIDL_GPU_TRIALS=off uses it all the same"
-        return ChosenBackend("numpy", f"GPU {device} cannot be used: {verdict.problem}", remedy)
+        problem = f"GPU {device} cannot be used: {verdict.problem}"
+        return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
     take_ways(device, verdict.unused)
     return ChosenBackend("cupy", unused=verdict.unused)
 
@@ -103,7 +114,7 @@ def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
     """
     without = [rank for rank, choice in enumerate(choices) if choice.backend == "numpy"]
     if len(without) == len(choices):
-        return choices[0]
+        return max(choices, key=lambda choice: (choice.wastes_gpus, not choice.is_expected))
     unused: dict[str, str] = {}
     for choice in choices:
         unused = choice.unused | unused
@@ -111,7 +122,9 @@ def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
         return ChosenBackend("cupy", unused=unused)
     first, more = choices[without[0]], len(without) - 1
     who = f"rank {without[0]}" + (f" and {more} more" if more else "")
-    return ChosenBackend("cupy", f"{who}: {first.problem}", first.remedy, unused)
+    wastes_gpus = any(choice.wastes_gpus for choice in choices)
+    problem = f"{who}: {first.problem or CPU_SELECTED}"
+    return ChosenBackend("cupy", problem, first.remedy, unused, wastes_gpus)
 
 
 def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
@@ -129,17 +142,32 @@ def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
         BackendError: "cupy" was asked for and cannot run.
     """
     if backend_name(name) == "cupy" and choice.problem:
+        what = "the cupy backend was asked for"
+        if name == "auto":
+            what = f"this job must use its GPUs ({environment.BACKEND.name}=cupy)"
         raise BackendError(
-            f"the cupy backend was asked for, but {choice.problem}",
+            f"{what}, but {choice.problem}",
             remedy=f"{choice.remedy}; or use backend.name = 'numpy'",
         )
-    # A job without any CuPy is meant for CPUs
-    expected = choice.backend == "cupy" or "not installed" not in choice.problem
-    if speaks and choice.problem and expected:
-        notice(f"computing on the CPU: {choice.problem}; {choice.remedy}")
+    if speaks:
+        _report_cpu(choice)
     for way, reason in choice.unused.items() if speaks else ():
         notice(f"the GPU is used without {way}: {reason}")
     return choice.backend
+
+
+def _report_cpu(choice: ChosenBackend) -> None:
+    """Report why ranks compute on CPUs, if that may surprise the user."""
+    if choice.wastes_gpus:
+        remedy = choice.remedy or "remove that setting, or request no GPUs"
+        notice(
+            f"this job has GPUs but is computing on the CPU: {choice.problem or CPU_SELECTED}\n"
+            f"  what to do: {remedy}",
+            "warning",
+            framed=True,
+        )
+    elif choice.problem and not choice.is_expected:
+        notice(f"computing on the CPU: {choice.problem}; {choice.remedy}")
 
 
 def create_ops(
@@ -156,8 +184,10 @@ def create_ops(
     Raises:
         BackendError: "cupy" was asked for and cannot run.
     """
-    choice = choose(name, local_rank)
-    return build_ops(settle(name, choice, speaks=local_rank == 0), local_rank, threads, tf32=tf32)
+    # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
+    speaks = local_rank == 0 and name != "numpy"
+    backend = settle(name, choose(name, local_rank), speaks=speaks)
+    return build_ops(backend, local_rank, threads, tf32=tf32)
 
 
 def build_ops(backend: str, local_rank: int, threads: int, *, tf32: bool = False) -> Ops:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from mpidl.backend.select import backend_name
 from mpidl.cluster.checks import check_fault, check_limits, check_run, check_space
 from mpidl.cluster.mpirun import check_mpirun
 from mpidl.cluster.profile import ClusterConfig, ClusterProfile
@@ -26,12 +27,18 @@ from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, size_job
 from mpidl.cluster.sweep import overrides
 from mpidl.config import Config, load_config
 from mpidl.config.beside import check_inputs
+from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.grammar import parse
 
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
 REFUSED = "correct what it names; 'mpidl submit ... --dry-run' shows the script"
+# A variable, not a setting: checkpoints store the settings, and must stay usable on CPUs.
+REQUIRE_GPUS = (
+    "# The job requests GPUs: fail instead of computing on CPUs, unless the run selects 'numpy'.",
+    f'[ "${{{BACKEND.name}:-auto}}" != auto ] || export {BACKEND.name}=cupy',
+)
 Note = Callable[[str], None]
 
 
@@ -77,6 +84,8 @@ def plan_job(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJo
         [wish.config, *_set(wish.overrides), *faults],
         [_set(overrides(own)) for own in wish.sweep],
     )
+    if on_gpus and any(backend_name(config.backend.name) == "auto" for config in configs):
+        arguments = [*REQUIRE_GPUS, *arguments]
     outputs = tuple(config.train.output for config in configs)
     submission = new_submission(wish, scheduler, outputs)
     return write_job(scheduler, request, submission, arguments, profile.cluster)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from mpidl.backend import create_ops, select
+from mpidl.backend import create_ops, gpu_presence, select
 from mpidl.backend.select import ChosenBackend, join
 from mpidl.errors import BackendError
 from mpidl.nn import Dense, Model
@@ -16,8 +18,11 @@ from tests.standin.settings import configured
 
 
 @pytest.fixture(autouse=True)
-def no_choice_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("MPIDL_BACKEND", raising=False)
+def no_choice_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    gpus = "CUDA_VISIBLE_DEVICES", "SLURM_GPUS_ON_NODE", "SLURM_JOB_GPUS", "SLURM_STEP_GPUS"
+    for name in ("MPIDL_BACKEND", *gpus):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(gpu_presence, "DEVICES", tmp_path)
 
 
 def problem(monkeypatch: Any, what: str) -> None:
@@ -39,10 +44,61 @@ def test_cupy_without_a_driver_falls_back_and_says_so_once_a_node(
 
 
 def test_no_cupy_is_nothing_to_speak_of(monkeypatch: Any, capsys: Any) -> None:
-    problem(monkeypatch, "CuPy is not installed (No module named 'cupy')")
+    monkeypatch.setitem(sys.modules, "cupy", None)
     assert create_ops("auto").name == "numpy" and capsys.readouterr().err == ""
     with pytest.raises(BackendError, match="not installed"):
         create_ops("cupy")
+
+
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [
+        ("raise ImportError('libcudart.so.12: not installed')", "libcudart.so.12"),
+        ("import fastrlock_of_cupy", "fastrlock_of_cupy"),
+        ("import cupy._core", "cupy._core"),
+        ("raise ImportError('=====\\nadvice') from OSError('libnvrtc.so')", "libnvrtc.so"),
+    ],
+)
+def test_a_broken_cupy_is_reported_with_its_cause(source, cause, tmp_path, monkeypatch, capsys):
+    (tmp_path / "cupy").mkdir()
+    (tmp_path / "cupy" / "__init__.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "cupy"]:
+        monkeypatch.delitem(sys.modules, name)
+    assert create_ops("auto").name == "numpy"
+    message = capsys.readouterr().err
+    assert "cannot be imported" in message and cause in message
+
+
+@pytest.mark.parametrize(
+    ("variables", "has_device", "warns"),
+    [
+        ({"SLURM_GPUS_ON_NODE": "4"}, False, True),
+        ({"SLURM_JOB_GPUS": "0"}, False, True),
+        ({"CUDA_VISIBLE_DEVICES": "0"}, False, True),
+        ({}, True, True),
+        ({"CUDA_VISIBLE_DEVICES": ""}, True, False),
+        ({"SLURM_GPUS_ON_NODE": "0", "CUDA_VISIBLE_DEVICES": "NoDevFiles"}, True, False),
+    ],
+)
+def test_idle_gpus_get_a_warning(variables, has_device, warns, tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "cupy", None)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    if has_device:
+        (tmp_path / "nvidia0").touch()
+    assert create_ops("auto").name == "numpy"
+    message = capsys.readouterr().err
+    assert ("warning" in message and "CuPy is not installed" in message) if warns else not message
+
+
+def test_a_job_that_selects_the_cpu_is_warned_of_allocated_gpus(monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "4")
+    create_ops("numpy")
+    assert capsys.readouterr().err == ""
+    monkeypatch.setenv("MPIDL_BACKEND", "numpy")
+    create_ops("auto")
+    assert "MPIDL_BACKEND" in capsys.readouterr().err
 
 
 class CudaError(RuntimeError):
@@ -120,6 +176,8 @@ def test_a_job_knows_who_has_no_gpu() -> None:
     assert join([gpu, none]) == ChosenBackend("cupy", "rank 1: CuPy finds no GPU", "ask for one")
     assert join([none, gpu, none]).problem == "rank 0 and 1 more: CuPy finds no GPU"
     assert join([none, none]) == none
+    idle = ChosenBackend("numpy", "CuPy is not installed", wastes_gpus=True)
+    assert join([none, idle]) == idle and join([gpu, idle]).wastes_gpus
 
 
 def test_an_unsupported_dtype_is_refused() -> None:

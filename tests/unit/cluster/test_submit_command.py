@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import threading
 from pathlib import Path
 
@@ -68,6 +69,29 @@ def test_ranks_and_cores_follow_the_gpus(
     assert main(["submit", "run.toml", "--partition=gpu", "--dry-run"]) == 0
     text = capsys.readouterr().out
     assert "--ntasks-per-node=2\n#SBATCH --cpus-per-task=4\n#SBATCH --gpus-per-node=2" in text
+
+
+@pytest.mark.parametrize(
+    ("options", "in_job", "expected"),
+    [
+        (["--partition=gpu"], "", "cupy"),
+        (["--partition=gpu"], "numpy", "numpy"),
+        (["--partition=gpu", "--gpus-per-node=2", "--set", "backend.name=numpy"], "", ""),
+        ([], "", ""),
+    ],
+)
+def test_a_run_that_requests_gpus_must_use_them(
+    folder, capsys, monkeypatch, options, in_job, expected
+):
+    monkeypatch.setattr("mpidl.cluster.sizing.has_cupy", lambda: True)
+    monkeypatch.delenv("MPIDL_BACKEND", raising=False)
+    assert main(["submit", "run.toml", "--dry-run", *options]) == 0
+    head = capsys.readouterr().out.partition("\nset -- ")[0]
+    lines = [line for line in head.splitlines() if "MPIDL_BACKEND" in line]
+    script = "\n".join([*lines, "printenv MPIDL_BACKEND"])
+    variables = os.environ | {"MPIDL_BACKEND": in_job}
+    printed = subprocess.check_output(["bash", "-c", script], env=variables, text=True)
+    assert printed.strip() == expected
 
 
 def test_float16_is_for_jobs_with_gpus(

@@ -39,6 +39,10 @@ _RUNTIME = {
 _OLD_DRIVER = 35
 
 
+class CupyMissingError(BackendError):
+    """CuPy is not installed, which is normal on a machine without GPUs."""
+
+
 def explain(error: Exception) -> tuple[str, str]:
     """What an error of CuPy means, and what to do about it.
 
@@ -84,10 +88,7 @@ def find_problem() -> BackendError | None:
     try:
         import cupy
     except Exception as error:
-        return BackendError(
-            f"CuPy is not installed ({_first(error)})",
-            remedy=pip_install(_fitting_extra()),
-        )
+        return _explain_import(error)
     try:
         count = int(cupy.cuda.runtime.getDeviceCount())
     except Exception as error:
@@ -96,6 +97,20 @@ def find_problem() -> BackendError | None:
     if not count:
         return BackendError("CuPy finds no GPU", remedy=_RUNTIME[100][1])
     return _missing_library(cupy)
+
+
+def _explain_import(error: Exception) -> BackendError:
+    """Return the error for a failed import of CuPy."""
+    install = pip_install(_fitting_extra())
+    if isinstance(error, ModuleNotFoundError) and error.name == "cupy":
+        return CupyMissingError("CuPy is not installed", remedy=install)
+    # CuPy wraps the loader's error in a page of general advice.
+    cause = error.__cause__ if isinstance(error.__cause__, Exception) else error
+    lines = [line.strip() for line in str(cause).splitlines() if line.strip("= ")]
+    return BackendError(
+        f"CuPy is installed but cannot be imported ({type(cause).__name__}: {' '.join(lines)})",
+        remedy=f"load the CUDA libraries in the job (module load cuda), or reinstall: {install}",
+    )
 
 
 def _missing_library(cupy: Any) -> BackendError | None:
