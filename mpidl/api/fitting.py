@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
@@ -27,9 +27,11 @@ from mpidl.api.settings import (
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
 from mpidl.api.words import NEEDLESS, in_python, speaking_python
 from mpidl.comm.context import Context, init
+from mpidl.config.moved import make_relative
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError
 from mpidl.options import Place
+from mpidl.paths import expand_path
 from mpidl.security.channel.section import open_channel
 from mpidl.security.section import SecurityConfig, site_security
 
@@ -125,6 +127,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
     """
     context = init()
     with speaking_python(alone=context.size == 1):
+        call = _expand_paths(call, context)
         sections, options, context = _begin(call, context)
         tell = Teller(context, verbose=call.verbose)
         start = StartingPoint(auto_resume=options.resume, overwrite=options.overwrite)
@@ -148,6 +151,20 @@ def go_on(call: FitCall, path: Path) -> FinishedRun:
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
         tell = Teller(context, verbose=call.verbose)
         return _train(tree, StartingPoint(resume=True), context, tell)
+
+
+def _expand_paths(call: FitCall, context: Context) -> FitCall:
+    """Expand `~` and environment variables in the arguments that are paths. Collective."""
+
+    def expand(value: Any, name: str) -> Any:
+        return expand_path(str(value), name) if isinstance(value, str | Path) else value
+
+    with context.fail_together("reading the arguments"):
+        paths = {name: expand(getattr(call, name), name) for name in ("x", "test", "output")}
+        given = dict(call.given)
+        if "validation" in given:
+            given["validation"] = expand(given["validation"], "validation")
+    return replace(call, given=given, **paths)
 
 
 def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
@@ -201,6 +218,8 @@ def _choose(
         if stored.task:
             sections = {"task": {"name": stored.task}} | sections
         tree = choose_settings([stored.train], stored.test, sections, ranks, stored.validation)
+    if not call.folder.is_absolute():  # like the run directory, so that both can be moved
+        tree = make_relative(tree)
     build(tree)  # what is wrong is refused before there is a folder
     tree["train"]["output"] = choose_folder(call.output, tree["model"].get("name", "cnn"))
     return tree

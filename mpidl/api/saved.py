@@ -13,6 +13,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.api.settings import Tree, essential, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, write_file
 from mpidl.observe.metrics import read_metrics
@@ -59,7 +60,7 @@ def look_at(path: Path) -> About:
         meta = read_meta(held, file)
     epoch = meta.epoch + (meta.epoch_step > 0)
     complete = meta.epoch >= meta.config["train"]["epochs"]
-    return About(essential(meta.config), meta.step, epoch, complete)
+    return About(essential(stored_settings(meta, file)), meta.step, epoch, complete)
 
 
 def read_records(folder: Path) -> Records:
@@ -88,6 +89,9 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     for name in COPIED:
         if (source / name).is_file():
             shutil.copyfile(source / name, partial / name)
+    for code in (source / "code").glob("*.py"):
+        (partial / "code").mkdir(exist_ok=True)
+        shutil.copyfile(code, partial / "code" / code.name)
     tree = {name: dict(section) for name, section in about.settings.items()}
     tree["train"]["output"] = str(target)
     write_file(partial / SETTINGS, write_settings(tree, target / SETTINGS).encode())

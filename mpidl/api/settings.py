@@ -12,10 +12,12 @@ import numpy as np
 from mpidl.assembly.own_model import is_module, name_model
 from mpidl.comm.startup.binding import allowed_cores
 from mpidl.config import Config, build_config
+from mpidl.config.beside import EXPANDED
 from mpidl.config.suggest import Block, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect
 from mpidl.config.suggest.facts import Setting
 from mpidl.errors import ConfigError, nearest
+from mpidl.paths import expand_settings
 from mpidl.task import AUTO
 
 Tree = dict[str, Any]
@@ -106,7 +108,7 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
             unfolded = {"strategy" if name == "sync" else "name": value}
             tree = value if isinstance(value, Mapping) else unfolded
             sections.setdefault(name, {}).update(_plain(tree))
-    return sections, FitOptions(**options)
+    return expand_settings(sections, EXPANDED), FitOptions(**options)
 
 
 def _meant(name: str, known: Sequence[str]) -> str:

@@ -116,11 +116,16 @@ def _configure(
 def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     """The configuration of then, up to its step; the site's security holds, not that of then."""
     from mpidl.config import build_config
+    from mpidl.config.beside import EXPANDED
     from mpidl.config.load import override
+    from mpidl.own.allowed import distrust
+    from mpidl.paths import expand_settings
 
     chosen = provenance.chosen
-    tree = {key: value for key, value in chosen.configuration.items() if key != "security"}
+    tree = distrust(chosen.configuration)
+    tree.pop("security", None)
     given = {override(tree, text): text for text in args.overrides}
+    tree = expand_settings(tree, (setting for setting in EXPANDED if setting in given))
     train = dict(tree.get("train", {}))
     tree["train"] = train | {"output": args.output, "max_steps": chosen.step}
     return build_config(tree, str(args.bundle), given)

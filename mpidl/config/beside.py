@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 from mpidl.data.staging.sources import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
+from mpidl.paths import map_settings
+from mpidl.security.section import SECURITY_PATHS
 
 if TYPE_CHECKING:
     from mpidl.config.load import Config
@@ -24,7 +26,9 @@ INPUTS = (
 CODE = "model.name", "loss.name"  # files only where they name code
 PEOPLE = "security.trusted", "security.seal_for", "security.identity"  # files only as this:
 PEM = ".pem"
-SHORT = ["name"], ["run"]  # keys that a text in place of their section stands for
+# Settings in which `~` and variables are expanded. stage.folder and checkpoint.local are not among
+# them: each node expands these itself.
+EXPANDED = tuple(dict.fromkeys((*INPUTS, "train.output", *SECURITY_PATHS)))
 
 
 def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -> dict[str, Any]:
@@ -44,7 +48,7 @@ def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -
         return tree
     folder, moved = _folder(path), []
     for setting in INPUTS:
-        changed = _replace(tree, setting.split("."), partial(_find, setting=setting, folder=folder))
+        changed = map_settings(tree, [setting], partial(_find, folder=folder))
         if changed != tree:
             moved.append(setting)
             tree = changed
@@ -129,14 +133,3 @@ def _find(text: str, setting: str, folder: Path) -> str:
     if not _is_relative(source) or _exists(source) or not _exists(folder / source):
         return text
     return f"{folder}{os.sep}{text}"
-
-
-def _replace(tree: Any, keys: list[str], change: Callable[[str], str]) -> Any:
-    """A copy of a tree with other texts in one setting; what is no tree or text stays as it is."""
-    if isinstance(tree, str):
-        return change(tree) if not keys or keys in SHORT else tree
-    if isinstance(tree, list) and not keys:
-        return [_replace(one, keys, change) for one in tree]
-    if not keys or not isinstance(tree, dict) or keys[0] not in tree:
-        return tree
-    return {**tree, keys[0]: _replace(tree[keys[0]], keys[1:], change)}

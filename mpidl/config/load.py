@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
-from mpidl.config.beside import check_inputs, find_beside
+from mpidl.config.beside import EXPANDED, check_inputs, find_beside
+from mpidl.config.moved import locate_inputs
 from mpidl.config.sections import (
     BackendConfig,
     CheckpointConfig,
@@ -37,8 +38,9 @@ from mpidl.hub import find_file
 from mpidl.models.added import add_former_defaults, add_new_defaults
 from mpidl.models.weights import check_model, read_settings
 from mpidl.options import Place, Section
-from mpidl.own.allowed import agreed, guarded
+from mpidl.own.allowed import agreed, distrust, guarded
 from mpidl.parallel.section import ParallelConfig
+from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.security.channel.section import open_channel
 from mpidl.security.section import SecurityConfig, site_security
@@ -221,7 +223,7 @@ def load_config(
     Args:
         overrides: Settings of the form "section.key=value" that win over the file.
             Relative paths of inputs, of both, are looked for in the working directory, and then
-            beside the file.
+            beside the file. `~` and environment variables in paths are expanded.
         note: Told of settings that have no effect.
 
     Raises:
@@ -233,8 +235,10 @@ def load_config(
 
         note(f"{path} has settings of mpidl 0.1.0 ({', '.join(found)}): they mean what they meant")
         tree = settings_1.migrate(tree)
+    if (Path(path).parent / "checkpoints").is_dir():  # the run.toml of a run, which may have moved
+        tree = locate_inputs(tree, Path(path).parent, cwd_first=True)
     given = {override(tree, text): text for text in overrides or []}
-    tree = find_beside(_rename_former(tree), Path(path), note)
+    tree = find_beside(expand_settings(_rename_former(tree), EXPANDED), Path(path), note)
     _follow_weights(tree, note)
     _follow_parts(tree)
     return build_config(tree, str(path), given, note=note)
@@ -295,7 +299,9 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
     path = find_file(weights, "model.safetensors", beside="config.json")
-    told = read_settings(path)
+    told = distrust({"model": read_settings(path)})["model"]
+    if "name" in given:
+        told.pop("code", None)  # the user names the code, as it is now
     kind = str(told.get("name", ""))
     name = str(given.get("name", kind))
     if name.rstrip(DIGITS) == kind.rstrip(DIGITS):  # resnet18 is a resnet

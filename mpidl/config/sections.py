@@ -24,6 +24,7 @@ from mpidl.options import (
     Rate,
     Section,
 )
+from mpidl.own.code import is_code
 from mpidl.own.registry import OpenChoice
 from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
@@ -160,6 +161,7 @@ class ModelConfig(OpenChoice, frozen=True):
     size: str = ""
     weights: str | None = None
     frozen: tuple[str, ...] = ()
+    code: str = ""
 
     def check(self, place: Place) -> None:
         """Note what is frozen without having learned anything."""
@@ -178,6 +180,8 @@ class ModelConfig(OpenChoice, frozen=True):
         """As `Choice.read`, with the options of the size where none are given."""
         name, size = tree.get("name", "cnn"), tree.get("size", "")
         if size and name in MODELS:
+            if is_code(name):  # the presets are part of the code, which must be allowed first
+                MODELS.find(name, str(tree.get("code", "")))
             sizes = MODELS[name].sizes
             if size not in sizes:
                 what = f"{place.name('size')} is {size!r}: there is no such size of {name!r}"
@@ -203,6 +207,7 @@ class LossConfig(OpenChoice, frozen=True):
     NONE: ClassVar[str] = AUTO
 
     name: Annotated[str, OneOf(LOSSES, AUTO)] = AUTO
+    code: str = ""
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:

@@ -6,9 +6,6 @@ A file is read once: what is compared with a checksum is what runs.
 from __future__ import annotations
 
 import hashlib
-import importlib
-import importlib.util
-import sys
 import types
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -20,6 +17,7 @@ from typing import Any
 from mpidl.errors import ConfigError, nearest
 from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
+from mpidl.own.modules import execute_file, execute_module, find_module
 
 SUFFIX = ".py"
 Guard = Callable[[Path], AbstractContextManager[None]]
@@ -37,11 +35,14 @@ class Code:
 
     Attributes:
         name: The code as settings name it, "FILE.py:NAME" or "MODULE:NAME".
+        original: The file that the user trained with, if `path` may be a run's copy of it. Modules
+            are imported from next to the original, never from a run directory.
     """
 
     name: str
     path: Path
     content: bytes
+    original: Path | None = None
 
     @property
     def sha256(self) -> str:
@@ -73,7 +74,7 @@ class Code:
             ConfigError: The file cannot be executed, or has nothing of that name.
         """
         source, _, attribute = self.name.rpartition(":")
-        module = _execute(source, self.path, self.content)
+        module = _execute(source, self.path, self.content, self.original or self.path)
         found = getattr(module, attribute, None)
         if callable(found):
             return found
@@ -89,26 +90,37 @@ class Code:
         )
 
 
-def read_code(name: str, setting: str, guard: Guard) -> Code:
+def split_name(name: str, setting: str) -> tuple[str, str]:
+    """Split "net.py:Net" into the file or module and the name of the class or function.
+
+    Raises:
+        ConfigError: One of the two is missing.
+    """
+    source, _, attribute = name.rpartition(":")
+    if not source or not attribute.isidentifier():
+        example = f"{source or name.strip(':')}:Net"
+        raise ConfigError(
+            f"{setting} is {name!r}: it does not say what to take from that file",
+            where=setting,
+            remedy=f'write the name of the class or function after a colon: "{example}"',
+        )
+    return source, attribute
+
+
+def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = False) -> Code:
     """Find and read the file that a setting names.
 
     Args:
         name: "file.py:name", relative to the working directory, or "package.module:name".
         setting: Setting that error messages name.
         guard: A block in which a file may be read.
+        import_packages: See `mpidl.own.modules.find_module`.
 
     Raises:
         ConfigError: There is no such file.
     """
-    source, _, attribute = name.rpartition(":")
-    if not source or not attribute:
-        example = f"{name.strip(':')}:Net"
-        raise ConfigError(
-            f"{setting} is {name!r}: it does not say what to take from that file",
-            where=setting,
-            remedy=f'write the name of the class or function after a colon: "{example}"',
-        )
-    path = Path(source) if source.endswith(SUFFIX) else _find_module(source)
+    source, _ = split_name(name, setting)
+    path = Path(source) if source.endswith(SUFFIX) else find_module(source, import_packages)
     if path is None or not path.is_file():
         kind = "file" if source.endswith(SUFFIX) else "Python module"
         raise ConfigError(
@@ -126,32 +138,14 @@ def read_file(name: str, path: Path, guard: Guard) -> Code:
         return Code(name, path, path.read_bytes())
 
 
-def _find_module(name: str) -> Path | None:
-    """The file of a module, which is not executed; the packages around it are."""
-    try:
-        spec = importlib.util.find_spec(name)
-    except (ImportError, ValueError):
-        return None
-    return Path(spec.origin) if spec is not None and spec.origin else None
-
-
 @cache
-def _execute(source: str, path: Path, content: bytes) -> types.ModuleType:
-    """Run a file as Python imports it."""
+def _execute(source: str, path: Path, content: bytes, original: Path) -> types.ModuleType:
+    """Execute `content`, which was read from `path`, as the file or module `source`."""
+    _files.add(path)
     try:
-        if not source.endswith(SUFFIX):
-            return importlib.import_module(source)
-        # as for a script: modules beside it, and where the program runs, can be imported
-        for folder in (str(path.parent.absolute()), str(Path.cwd())):
-            if folder not in sys.path:
-                sys.path.append(folder)
-        name = path.stem if path.stem not in sys.modules else f"{path.stem}_{len(sys.modules)}"
-        module = types.ModuleType(name)
-        module.__file__ = str(path.absolute())
-        sys.modules[name] = module
-        _files.add(path)
-        exec(compile(content, str(path), "exec"), vars(module))
-        return module
+        if source.endswith(SUFFIX):
+            return execute_file(path, content, original)
+        return execute_module(source, path, content, original)
     except Exception as error:
         raise ConfigError(
             f"cannot be executed: {explain(error, path)}",

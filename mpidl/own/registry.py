@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import re
 from collections.abc import Mapping
-from typing import Any, ClassVar, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+
+from msgspec.structs import force_setattr
 
 from mpidl.errors import ConfigError, nearest
-from mpidl.options import Place
+from mpidl.options import Place, fields_of
 from mpidl.own.allowed import find_code
 from mpidl.own.code import Code, is_code
 from mpidl.registry import Choice, Registry
@@ -25,13 +28,14 @@ class OpenRegistry(Registry[T]):
         adapter: "package.module:name" of what makes an implementation of a `Code`.
 
     Attributes:
-        codes: What was read of them, by name.
+        codes: The most recently read version of each name.
     """
 
     def __init__(self, kind: str, setting: str, entries: Mapping[str, str], adapter: str) -> None:
         super().__init__(kind, setting, entries)
         self._adapter = adapter
         self.codes: dict[str, Code] = {}
+        self._versions: dict[tuple[str, str], Code] = {}
         self._adapted: dict[Code, T] = {}
 
     def find(self, name: str, sha256: str = "") -> Code:
@@ -45,13 +49,21 @@ class OpenRegistry(Registry[T]):
             ConfigError: It may not run, see `find_code`.
         """
         code = self.codes[name] = find_code(name, sha256, self.setting)
+        self._versions[name, code.sha256] = code
         return code
+
+    def version(self, name: str, sha256: str) -> Code:
+        """Return one version of some code: a server or a teacher may use several of one name."""
+        return self._versions.get((name, sha256)) or self.find(name, sha256)
 
     def __getitem__(self, name: str) -> T:
         """As `Registry`; code is executed here, once."""
         if not is_code(name):
             return super().__getitem__(name)
-        code = self.codes.get(name) or self.find(name)
+        return self.adapt(self.codes.get(name) or self.find(name))
+
+    def adapt(self, code: Code) -> T:
+        """Return the implementation that some code defines, executing the code once."""
         if code not in self._adapted:
             module, _, attribute = self._adapter.partition(":")
             adapt = getattr(importlib.import_module(module), attribute)
@@ -77,7 +89,26 @@ class OpenChoice(Choice, frozen=True):
 
     SECTION: ClassVar[str]
 
-    code: str = ""
+    if TYPE_CHECKING:  # subclasses declare it last, to keep their positional arguments
+        code: str = ""
+
+    def __post_init__(self) -> None:
+        """Accept the positional arguments of 0.3.0, which had `code` before the name."""
+        if not re.fullmatch("([0-9a-f]{64})?", str(getattr(self, self.KEY))):
+            return
+        fields = fields_of(type(self))[1:]  # after `options`: the name, ..., `code`
+        values = [getattr(self, field.name) for field in fields]
+        for field, shifted in zip(fields, [*fields[1:], fields[0]], strict=True):
+            value = values[fields.index(shifted)]
+            force_setattr(self, field.name, field.default if value == shifted.default else value)
+
+    @property
+    def chosen(self) -> Any:
+        """Return the implementation, in the version that this section has the checksum of."""
+        code, registry = self.found(), self.REGISTRY
+        if code is not None and isinstance(registry, OpenRegistry):
+            return registry.adapt(code)
+        return registry[getattr(self, self.KEY)]
 
     def check_same(self, before: Mapping[str, Any], where: str) -> None:
         """Refuse to go on with a run whose code was another one.
@@ -121,10 +152,10 @@ class OpenChoice(Choice, frozen=True):
 
     def found(self) -> Code | None:
         """The code as it was read; None: something registered is chosen."""
-        registry = self.REGISTRY
-        if not self.code or not isinstance(registry, OpenRegistry):
+        name, registry = getattr(self, self.KEY), self.REGISTRY
+        if not (self.code and is_code(name) and isinstance(registry, OpenRegistry)):
             return None
-        return registry.codes[getattr(self, self.KEY)]
+        return registry.version(name, self.code)
 
     def to_tree(self) -> dict[str, Any]:
         """As `Choice.to_tree`."""

@@ -9,8 +9,9 @@ from typing import Any
 from mpidl.config import build_config
 from mpidl.config.load import WRITER
 from mpidl.errors import MpidlError
-from mpidl.models import MODELS
 from mpidl.options import full_names
+from mpidl.own.allowed import distrust
+from mpidl.own.code import is_code
 
 # Settings that choose which others there are
 CHOICES = ("optim.name", "sync.strategy", "loss.name", "task.name")
@@ -22,9 +23,8 @@ def changed_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     Args:
         settings: All of a run, by name.
     """
-    names = [name for name in CHOICES if isinstance(settings.get(name), str)]
-    if settings.get("model.name") in MODELS:  # no code of a user is run for this
-        names.append("model.name")
+    names = [name for name in (*CHOICES, "model.name") if isinstance(settings.get(name), str)]
+    names = [name for name in names if not is_code(settings[name])]  # a report runs no user code
     usual = _defaults({name: settings[name] for name in names}) | _defaults({}, CHOICES)
     found = {}
     for name, value in settings.items():
@@ -42,7 +42,7 @@ def _defaults(chosen: Mapping[str, str], wanted: Collection[str] = ()) -> dict[s
         section, _, key = name.partition(".")
         tree.setdefault(section, {})[key] = value
     try:
-        found = dict(full_names(build_config(tree, "defaults").to_tree()))
+        found = dict(full_names(build_config(distrust(tree), "defaults").to_tree()))
     except MpidlError:  # chosen in a release that knew other names
         return {}
     return {name: value for name, value in found.items() if not wanted or name in wanted}

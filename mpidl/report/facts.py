@@ -175,7 +175,7 @@ def read_facts(folder: Path, how: str = "") -> RunFacts:
     Raises:
         DataError: It is no folder of a run.
     """
-    settings = read_run_settings(folder)
+    settings = read_run_settings(folder, locate=True)
     history = _read_history(folder)
     metric, best = choose_best(settings, history.records)
     flights, found = _read_flights(folder, wait=not how)

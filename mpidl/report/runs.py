@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 
 from mpidl.config.load import WRITER
+from mpidl.config.moved import locate_inputs
 from mpidl.errors import DataError
 from mpidl.observe.metrics import read_metrics
 from mpidl.options import full_names
@@ -58,11 +59,12 @@ def total_seconds(records: Sequence[Record]) -> float:
     return float(sum(time for time, later in pairs if later < time))
 
 
-def read_run_settings(folder: Path) -> dict[str, Any]:
+def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     """The settings of a run by their names, as "optim.lr".
 
     Args:
         folder: Its output folder.
+        locate: Replace the paths of inputs that are no longer valid, see `locate_inputs`.
     """
     try:
         raw = (folder / "config.json").read_bytes()
@@ -77,7 +79,7 @@ def read_run_settings(folder: Path) -> dict[str, Any]:
         from mpidl.migrations import settings_1  # for runs of 0.1.0
 
         config = settings_1.migrate_all(config)
-    return dict(full_names(config))
+    return dict(full_names(locate_inputs(config, folder, cwd_first=True) if locate else config))
 
 
 def choose_best(

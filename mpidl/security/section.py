@@ -14,11 +14,20 @@ from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files import read_toml
 from mpidl.options import SET, Place, Positive, Section
+from mpidl.paths import expand_settings
 from mpidl.security.channel.section import ChannelConfig
 
 if TYPE_CHECKING:
     from mpidl.security.signing.signer import Signer
     from mpidl.security.signing.trusted import TrustedSigners
+
+SECURITY_PATHS = tuple(
+    f"security.{key}"
+    for key in (
+        *("key_folder", "seal_for", "trusted", "identity"),
+        *("audit.folder", "audit.heads", "channel.certificate"),
+    )
+)
 
 
 class AuditConfig(Section, frozen=True):
@@ -201,4 +210,4 @@ def site_security(context: Context | None = None) -> SecurityConfig:
         raise place.error(
             "has to be one section [security]", "trusted", remedy="move all settings into it"
         )
-    return SecurityConfig.read(tree["security"], place)
+    return SecurityConfig.read(expand_settings(tree, SECURITY_PATHS)["security"], place)

@@ -13,8 +13,9 @@ from mpidl.assembly.build import build_for_data
 from mpidl.assembly.inputs import Inputs, Scale
 from mpidl.backend import Array, Ops
 from mpidl.checkpoint.file.format import compute_digest
+from mpidl.checkpoint.settings import read_stored_config
 from mpidl.comm.context import Context
-from mpidl.config import TrainConfig, build_config
+from mpidl.config import TrainConfig
 from mpidl.data import Reader
 from mpidl.data.admission import Admission, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
@@ -44,7 +45,7 @@ class Teacher:
 
     def __init__(self, saved: ckpt.Checkpoint, precision: str, task: Task, model: Model) -> None:
         where = str(saved.path)
-        self.config = build_config(saved.meta.config, where)
+        self.config = read_stored_config(saved.meta, saved.path)
         spec = ckpt.read_input_spec(saved.meta, where)
         _check(spec, task.spec, where)
         own = self.config.task.create(spec)

@@ -1,0 +1,31 @@
+"""Reads the settings stored in a checkpoint, which are not the user's own and are not trusted."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from mpidl.checkpoint.file.format import Meta
+from mpidl.config.load import Config, build_config
+from mpidl.config.moved import locate_inputs, run_directory
+from mpidl.own.allowed import distrust, offer_copies
+
+
+def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
+    """Return the settings tree of a checkpoint, with the inputs at their current locations.
+
+    Code that the tree names runs only with the user's consent, see `mpidl.own.allowed`.
+    """
+    run = run_directory(checkpoint)
+    offer_copies(run / "code")
+    trained_on = meta.origins[-1].data if meta.origins else ()
+    return locate_inputs(distrust(meta.config), run, trained_on)
+
+
+def read_stored_config(meta: Meta, checkpoint: Path) -> Config:
+    """Build the configuration of a checkpoint from `stored_settings`.
+
+    Raises:
+        ConfigError: The settings are invalid, or name code that the user has not allowed.
+    """
+    return build_config(stored_settings(meta, checkpoint), str(checkpoint))

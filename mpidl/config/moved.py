@@ -1,0 +1,75 @@
+"""Finds the inputs of a run that was moved, or that is opened from another directory."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from mpidl.data.staging.sources import is_remote
+from mpidl.paths import map_settings
+
+DATASETS = "data.train", "data.validation", "data.test"
+MOVABLE = (*DATASETS, "model.weights", "task.distill.run")
+# `mpidl.fit` names stored samples by their content and keeps them next to the run directory
+_STORED_SAMPLES = re.compile(r"/(data/[0-9a-f]{12}/(?:train|validation|test))$")
+
+
+def run_directory(checkpoint: Path) -> Path:
+    """Return the run directory that holds a checkpoint file."""
+    folder = checkpoint.parent
+    return folder.parent if folder.name == "checkpoints" else folder
+
+
+def locate_inputs(
+    tree: dict[str, Any], run: Path, trained_on: Iterable[str] = (), *, cwd_first: bool = False
+) -> dict[str, Any]:
+    """Return the stored settings of a run with input paths that are valid in this process.
+
+    The stored `train.output` gives the position of each input relative to the run directory, so
+    an input is found if it was moved together with the run. Paths that are not found are kept.
+
+    Args:
+        run: The directory in which the run is now.
+        trained_on: The absolute paths of its datasets during training, for a run that was moved
+            without them.
+        cwd_first: Keep a relative path that exists from the working directory. By default it is
+            the last choice, because it may belong to another project.
+    """
+    train = tree.get("train")
+    output = train.get("output") if isinstance(train, dict) else None
+    if not isinstance(output, str):
+        return tree
+    places = list(trained_on)
+    in_place = os.path.realpath(output) == os.path.realpath(run) and not Path(output).is_absolute()
+
+    def locate(path: str, setting: str) -> str:
+        if not path or is_remote(path):
+            return path
+        preferred = [path] if cwd_first or in_place or Path(path).is_absolute() else []
+        candidates = chain(preferred, _candidates(path, output, run, places))
+        return next(filter(os.path.exists, candidates), path)
+
+    return map_settings(tree, MOVABLE, locate)
+
+
+def _candidates(path: str, output: str, run: Path, places: list[str]) -> Iterator[str]:
+    if Path(path).is_absolute() == Path(output).is_absolute():
+        yield os.path.normpath(run / os.path.relpath(path, output))
+    elif samples := _STORED_SAMPLES.search(path):  # 0.3.0 stored these with an absolute path
+        yield os.path.normpath(run / os.pardir / samples[1])
+    parts = Path(path).parts
+    yield from (place for place in places if Path(place).parts[-len(parts) :] == parts)
+
+
+def make_relative(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return settings whose inputs below the working directory have relative paths."""
+    cwd = Path.cwd()
+
+    def shorten(path: str, setting: str) -> str:
+        return str(Path(path).relative_to(cwd)) if Path(path).is_relative_to(cwd) else path
+
+    return map_settings(tree, MOVABLE, shorten)
