@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from mpidl.backend import StepRate
+from mpidl.former import provide_former_names
 from mpidl.optim.optimizer import Optimizer
 from mpidl.options import Fraction, Rate
 
@@ -69,3 +70,6 @@ class AdamW(Adam):
 
     options: Options
     decoupled = True
+
+
+provide_former_names(__name__)

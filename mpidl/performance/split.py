@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.former import provide_former_names
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES
 from mpidl.parallel.pipeline.simulate import Timeline, simulate
@@ -327,3 +328,6 @@ class _Plan:
                 sent[axis] += REAL * self.links.sent(axis, "sum", elements)
             every.append(sent)
         return max(every, key=lambda sent: sum(sent.values()))
+
+
+provide_former_names(__name__)

@@ -18,6 +18,7 @@ from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases
 from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
+from mpidl.former import provide_former_names
 from mpidl.optim import RunState
 from mpidl.security.channel.section import check_open
 from mpidl.security.section import site_security
@@ -410,3 +411,6 @@ class Trainer:
             epsilon=private.epsilon(self.at.step, self.context) if private else None,
             delta=private.mechanism.delta if private else None,
         )
+
+
+provide_former_names(__name__)
