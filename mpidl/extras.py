@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -105,18 +106,31 @@ def _read_extras(path: Path) -> dict[str, list[str]]:
     return {}
 
 
+class _ImportBlocker(threading.local):
+    """An entry of `sys.meta_path` that rejects the modules that the current thread has hidden."""
+
+    modules: frozenset[str] = frozenset()
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        """Raise for a hidden module; leave all others to the next finder."""
+        if name in self.modules:
+            raise ModuleNotFoundError(f"{name} is hidden from this thread", name=name)
+
+
+_blocker = _ImportBlocker()
+
+
 @contextmanager
 def hidden(module: str) -> Iterator[None]:
-    """Let imports of `module` fail meanwhile, unless it is imported already.
+    """Make imports of `module` fail in this thread, unless it is imported already.
 
-    For packages that import it where it is installed, for uses that we have not: PyTorch takes
-    seconds.
+    For packages that import it only for features that mpidl does not use: PyTorch takes seconds.
     """
-    if module in sys.modules:
-        yield
-        return
-    sys.modules[module] = None  # type: ignore[assignment]
+    if _blocker not in sys.meta_path:
+        sys.meta_path.insert(0, _blocker)  # never removed: another thread may be iterating the list
+    before = _blocker.modules
+    _blocker.modules = before | {module}
     try:
         yield
     finally:
-        del sys.modules[module]
+        _blocker.modules = before

@@ -109,7 +109,8 @@ __device__ inline void find(const Row &row, unsigned key, u64 ties, i64 *out) {
 }
 
 // how (rows, 5): seed, number of the token in its text, temperature, top_k, top_p; temperature and
-// top_p as the bits of a double. top_p 0: nothing is wanted.
+// top_p as the bits of a double. top_p 0: nothing is wanted. The token is -1 if a logit is NaN or
+// +infinity.
 extern "C" __global__ void draw_tokens(const REAL *logits, const i64 *how, i64 *out, i64 rows,
                                        i64 cols) {
     __shared__ u64 held[BLOCK / WARP];
@@ -122,7 +123,15 @@ extern "C" __global__ void draw_tokens(const REAL *logits, const i64 *how, i64 *
     if (threadIdx.x == 0) *out = 0;
     if (share == 0) return;
     Row row = {logits + (idx)blockIdx.x * (idx)cols, (int)cols, float(-3e38), held};
-    for (int i = threadIdx.x; i < row.cols; i += BLOCK) row.top = fmaxf(row.top, float(row.x[i]));
+    u64 invalid = 0;
+    for (int i = threadIdx.x; i < row.cols; i += BLOCK) {
+        row.top = fmaxf(row.top, float(row.x[i]));
+        invalid += !(float(row.x[i]) < float(3e38));
+    }
+    if (block_sum(invalid, held)) {
+        if (threadIdx.x == 0) *out = -1;
+        return;
+    }
     for (int offset = WARP / 2; offset > 0; offset /= 2)
         row.top = fmaxf(row.top, __shfl_xor_sync(FULL, row.top, offset));
     if (threadIdx.x % WARP == 0) tops[threadIdx.x / WARP] = row.top;

@@ -41,6 +41,7 @@ class DividedForward(Forward):
         self.neighbors = division.neighbors(model.ops)
         self.lending = division.lend(model)
         self._space = model.ops.workspace()
+        self._interrupted: tuple[Array | None, list[int], list[tuple[int, int]]] | None = None
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
         """See `Model.forward`; collective in the replica, whose ranks all have the samples `x`.
@@ -70,19 +71,33 @@ class DividedForward(Forward):
         if self.lending.outdated:
             self.lending.renew()
         edges = self._cut(len(outputs))
-        last = chunks * stages.size - 1
-        for what, index, chunk in gpipe(stages.rank, stages.size, len(edges) - 1, chunks):
-            if what != "forward":
-                break
-            low, high = edges[index : index + 2]
-            stage = chunk * stages.size + stages.rank
-            held = self._take(x, (low, high), stage, stage * len(edges) + index)
-            found, _ = self.model.forward(held, chunk=chunk)
-            if stage < last:
-                number = (stage + 1) * len(edges) + index
-                self.neighbors.send(found, (stage + 1) % stages.size, ACTIVATIONS, number)
-            else:
-                outputs[low:high] = found
+        schedule = gpipe(stages.rank, stages.size, len(edges) - 1, chunks)
+        steps = [(index, chunk) for what, index, chunk in schedule if what == "forward"]
+        for position, (index, chunk) in enumerate(steps):
+            inputs = self._take(x, edges, index, chunk)
+            try:
+                activations, _ = self.model.forward(inputs, chunk=chunk)
+            except Exception:
+                self._interrupted = x, edges, steps[position:]
+                raise
+            if not self._send(activations, edges, index, chunk):
+                outputs[edges[index] : edges[index + 1]] = activations
+        self.neighbors.finish()
+
+    def drain(self) -> None:
+        """Complete the messages of a `run` in which a layer raised, with zeros as activations.
+
+        The other pipeline stages then finish their pass, and all ranks can agree on the error.
+        """
+        if self._interrupted is None:
+            return
+        (x, edges, steps), self._interrupted = self._interrupted, None
+        for position, (index, chunk) in enumerate(steps):
+            if position:  # the failed step has received its inputs already
+                self._take(x, edges, index, chunk)
+            shape = (edges[index + 1] - edges[index], *self.samples.output_shapes[chunk])
+            zeros = self.model.ops.xp.zeros(shape, self.model.parameters.compute_dtype)
+            self._send(zeros, edges, index, chunk)
         self.neighbors.finish()
 
     def _cut(self, count: int) -> list[int]:
@@ -90,15 +105,26 @@ class DividedForward(Forward):
         pieces = max(1, min(count, self.pieces))
         return [count * index // pieces for index in range(pieces + 1)]
 
-    def _take(self, x: Array | None, rows: tuple[int, int], stage: int, number: int) -> Array:
-        """What a stage gets of some samples: inputs, or the activations of the stage before."""
-        low, high = rows
+    def _send(self, activations: Array, edges: list[int], index: int, chunk: int) -> bool:
+        """Send a micro-batch to the next stage. Return False in the last stage."""
+        stages = self.division.stages
+        following = chunk * stages.size + stages.rank + 1
+        if following == len(self.model.chunks) * stages.size:
+            return False
+        number = following * len(edges) + index
+        self.neighbors.send(activations, following % stages.size, ACTIVATIONS, number)
+        return True
+
+    def _take(self, x: Array | None, edges: list[int], index: int, chunk: int) -> Array:
+        """Return a stage's inputs for a micro-batch: samples, or the previous stage's outputs."""
+        stages = self.division.stages
+        low, high = edges[index : index + 2]
+        stage = chunk * stages.size + stages.rank
         if stage == 0:
             if x is None:
                 raise BackendError("the ranks of the first stage need the samples")
             return self.samples.take_inputs(x[low:high])
-        stages = self.division.stages
-        shape = self.samples.input_shapes[stage // stages.size]
+        shape, number = self.samples.input_shapes[chunk], stage * len(edges) + index
         held = self._space.get("input", (high - low, *shape), self.model.parameters.compute_dtype)
         return self.neighbors.take(held, (stage - 1) % stages.size, ACTIVATIONS, number)
 

@@ -18,18 +18,22 @@ class RankSamples:
 
     Attributes:
         input_shapes: What each chunk of this rank gets of a sample.
+        output_shapes: Per-sample shape of this rank's outputs of each chunk.
     """
 
     def __init__(self, model: Model, division: Division) -> None:
         self.ops = model.ops
         self.divided = division.samples
         self.input_shapes = [chunk.input_shape for chunk in model.chunks]
+        self.output_shapes = [chunk.output_shape for chunk in model.chunks]
         self._rows = self.own_outputs(model.ends.output_shape)[:1]
         if self.divided is not None:
             places = {id(layer): place for place, layer in enumerate(self.divided.layers)}
             for index, chunk in enumerate(model.chunks):
                 place = places[id(model.layers[chunk.layers[0]])]
                 self.input_shapes[index] = self.divided.own_shape(place, chunk.input_shape)
+                end = place + chunk.layers[1] - chunk.layers[0]
+                self.output_shapes[index] = self.divided.own_shape(end, chunk.output_shape)
                 model.accept(self.input_shapes[index])
 
     @property

@@ -159,6 +159,8 @@ class DistributedOptimizer:
         Raises:
             ConfigError: Some of the `micro_batches` are missing.
         """
+        if "_checkpoints" in vars(self):  # created by `resume`
+            self._checkpoints.lock.before_step()
         self._passes.finish(count)
         if not self._step and self.context.is_root:
             self._say_uncounted()

@@ -10,7 +10,10 @@ from collections.abc import Mapping
 from typing import Any
 
 # Model -> its options since 0.3.0, with the values that it had before
-ADDED: Mapping[str, Mapping[str, Any]] = {"fno": {"coordinates": False}}
+ADDED: Mapping[str, Mapping[str, Any]] = {
+    "fno": {"coordinates": False},
+    "gpt": {"context": 0, "eos_token_id": ()},
+}
 
 
 # What runs begin with where their files do not say it; programs that build models keep the former
@@ -34,4 +37,13 @@ def add_former_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
 def shorten(model: Mapping[str, Any]) -> dict[str, Any]:
     """The section [model] for a file: the opposite of `add_former_defaults`."""
     added = ADDED.get(str(model.get("name")), {})
-    return {key: value for key, value in model.items() if key not in added or value != added[key]}
+    return {
+        key: value
+        for key, value in model.items()
+        if key not in added or as_option(value) != added[key]
+    }
+
+
+def as_option(value: Any) -> Any:
+    """Convert a stored setting to the type of its option: a JSON or TOML array becomes a tuple."""
+    return tuple(value) if isinstance(value, list) else value

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from mpidl.errors import ShapeError
 from mpidl.models.base import model
 from mpidl.nn import (
@@ -42,7 +46,7 @@ def _blocks(
 
 
 @model(samples="any", tiny={"width": 64, "depth": 2, "heads": 4})
-def gpt(
+def gpt(  # noqa: PLR0913 (the keyword arguments are the settings of [model])
     input_shape: tuple[int, ...],
     outputs: int,
     *,
@@ -52,6 +56,8 @@ def gpt(
     dropout: Share = 0.0,
     recompute: bool = False,
     tied: bool = False,
+    context: Annotated[int, Meta(ge=0, le=1 << 20)] = 0,
+    eos_token_id: tuple[int, ...] = (),
 ) -> list[Layer]:
     """GPT-2 (Radford et al., 2019): tokens (t,) to logits (t, outputs) of the next token.
 
@@ -62,11 +68,17 @@ def gpt(
         dropout: Dropout rate of attention and feed-forward outputs.
         recompute: Recompute activations in the backward pass to save memory.
         tied: The output layer uses the token embeddings, as GPT-2 does, and has no weights itself.
+        context: Context length for generation, if it exceeds the window of the training data.
+            Pretrained weights set it.
+        eos_token_id: End-of-text tokens, at which generation stops. Pretrained weights set them.
     """
+    if not all(0 <= token < outputs for token in eos_token_id):
+        raise ValueError(f"eos_token_id must be in [0, {outputs}), got {list(eos_token_id)}")
     blocks = _blocks(
         width, depth, heads, causal=True, gelu="gelu_tanh", dropout=dropout, recompute=recompute
     )
-    tokens = Embedding(outputs, width, positions=True)
+    extra_positions = max(0, context - input_shape[0])
+    tokens = Embedding(outputs, width, positions=True, extra_positions=extra_positions)
     logits = Dense(outputs, bias=False, init="small_normal", tied=tokens if tied else None)
     return [tokens, *blocks, LayerNorm(), logits]
 

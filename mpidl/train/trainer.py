@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from mpidl.assembly.build import fill_model
 from mpidl.assembly.evaluate import EpochAverage, step_metrics
 from mpidl.checkpoint import Snapshot
+from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases
 from mpidl.config import Config
@@ -74,6 +75,8 @@ class Trainer:
         self.config = config
         self._say = say
         self.output = Path(config.train.output)
+        self._lock = RunLock(self.output)
+        self._lock.acquire(context)
         usual = default_observers(config, context, say) if observers is None else observers
         self.observers = [*usual, *security_observers(config, context)]
         with self._closing_if_failed():
@@ -119,6 +122,7 @@ class Trainer:
         strategy = self.parts.strategy
         state: RunState | None = None
         with self._closing_if_failed():
+            self._lock.acquire(self.context)
             if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
                 self.at, state = self.saver.restore(resume_from)
             else:
@@ -142,12 +146,18 @@ class Trainer:
         try:
             yield
         except BaseException:
-            for observer in self.observers:
-                observer.close()
+            self._close_observers()
             raise
+
+    def _close_observers(self) -> None:
+        """Close the observers, which may still write, and then unlock the run directory."""
+        for observer in self.observers:
+            observer.close()
+        self._lock.release()
 
     def close(self) -> None:
         """Close the data sets. Collective: all ranks close files that are open through mpio."""
+        self._lock.release()
         self.parts.data.close()
 
     # --- the loop ---
@@ -170,6 +180,7 @@ class Trainer:
             self.parts.strategy.quarantined,
         )
         try:
+            self._lock.acquire(self.context)
             for observer in self.observers:
                 observer.run_started(start)
             # not before: observers import packages and open files
@@ -177,6 +188,7 @@ class Trainer:
             with self.saver.to_the_end():
                 stopped = self._run_epochs()
             phases.enter("finish")
+            self._lock.verify()
             result = self._result(sampler.seen(self.at.step) - sampler.seen(first), stopped)
             if not stopped:
                 test = run_final_test(self.parts.evaluator, self.saver, self.at.step)
@@ -185,8 +197,7 @@ class Trainer:
                 observer.run_finished(result)
         finally:
             self.parts.feed.loader.close()
-            for observer in self.observers:
-                observer.close()
+            self._close_observers()
         return result
 
     def _run_epochs(self) -> bool:
@@ -297,6 +308,7 @@ class Trainer:
             sums: Sums over the ranks that have met in the step.
             samples: About how many samples all ranks together had in the step.
         """
+        self._lock.verify()
         count, loss = max(sums.count, 1), sums.mean_loss
         if sums.count:
             first = (step - 1) % self._steps == 0
@@ -342,6 +354,7 @@ class Trainer:
         found = parts.evaluator.run()
         self.at.add(found, step, warming=self._is_warming(step))
         parts.rate.observe(found, step)
+        self._lock.verify()
         epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs
         split = self.config.data.selection_split
         record = EvaluationRecord(step, epoch, epochs, found, self._totals(step), split)

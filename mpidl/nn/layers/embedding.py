@@ -17,14 +17,18 @@ class Positions(Layer, base=True):
 
     Attributes:
         choose: Which positions this rank has of samples of a length; None: all.
+        extra_positions: Rows of the table beyond the sample length. Only generation uses them.
     """
 
     choose: Callable[[int], Sequence[slice]] | None = None
+    extra_positions = 0
     defers_gradients = True
 
     def add_positions(self, name: str, x: Array, y: Array) -> None:
         """y (n, t, width) = x + table."""
         table = self.value(name)
+        if self.extra_positions:
+            table = table[: -self.extra_positions]
         if self.choose is not None:
             table = self.ops.xp.concatenate([table[block] for block in self.choose(len(table))])
         self.ops.xp.add(x, table, out=y)
@@ -32,6 +36,9 @@ class Positions(Layer, base=True):
     def sum_positions(self, name: str, dy: Array) -> None:
         """Write the gradient of the table, from that of the output."""
         gradient = self.gradient(name)
+        if self.extra_positions:
+            gradient[-self.extra_positions :] = 0
+            gradient = gradient[: -self.extra_positions]
         rows = dy.reshape(len(dy), math.prod(dy.shape[1:]))  # also where there are none
         if self.choose is None:
             self.ops.column_sums(rows, gradient.reshape(-1))
@@ -54,6 +61,7 @@ class Embedding(Positions):
         width: Size of each embedding.
         positions: Add a learned positional embedding (Radford et al., 2019).
         padding: A token whose embedding is not trained; None: all are.
+        extra_positions: Positional embeddings to keep beyond the sample length, for generation.
     """
 
     kind = "embedding"
@@ -61,13 +69,20 @@ class Embedding(Positions):
     takes_ids = True
 
     def __init__(
-        self, rows: int, width: int, *, positions: bool = False, padding: int | None = None
+        self,
+        rows: int,
+        width: int,
+        *,
+        positions: bool = False,
+        padding: int | None = None,
+        extra_positions: int = 0,
     ) -> None:
         super().__init__()
         self.rows = rows
         self.width = width
         self.positions = positions
         self.padding = padding
+        self.extra_positions = extra_positions
 
     def output_shape(self, shape: Shape) -> Shape:
         return (*shape, self.width)
@@ -76,6 +91,8 @@ class Embedding(Positions):
         table = ParameterSpec("weight", (self.rows, self.width), "small_normal")
         if not self.positions:
             return [table]
+        if self.extra_positions:
+            shape = (shape[0] + self.extra_positions, *shape[1:])
         return [table, ParameterSpec("positions", (*shape, self.width), "small_normal")]
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.comm.monitoring import losses
 from mpidl.errors import PlatformError, notice, wrap
 from mpidl.observe.metrics import MetricsLog, read_metrics
@@ -97,7 +98,8 @@ class MetricsObserver(Observer):
 
     def close(self) -> None:
         """Close the files."""
-        self._write_step()
+        if not has_lost_lock(self._folder):
+            self._write_step()
         if self._log is not None:
             self._log.close()
 

@@ -72,9 +72,9 @@ class ResumeHint(Observer):
 
     def close(self) -> None:
         """Close the file."""
-        if self._out is not None:
-            os.close(self._out)
-            self._out = None
+        descriptor, self._out = self._out, None  # first: a signal handler may call `tell`
+        if descriptor is not None:
+            os.close(descriptor)
 
 
 def resuming(arguments: Sequence[str], ranks: int) -> list[str]:

@@ -16,7 +16,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError
-from mpidl.models.added import ADDED
+from mpidl.models.added import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.toml import write_value
 from mpidl.train.feed.batches import Feed
@@ -47,7 +47,8 @@ def follow_checkpoint(
     look = partial(_find_added, config, resumes=resumes, file=file)
     found = context.on_root(look, "looking for checkpoints", dict[str, Any])
     now = asdict(config.model.options)
-    changed = {key: value for key, value in found.items() if now[key] != value}
+    stored = {key: as_option(value) for key, value in found.items()}
+    changed = {key: value for key, value in stored.items() if now[key] != value}
     if not changed:
         return config
     written = ", ".join(f"model.{key} = {write_value(value)}" for key, value in changed.items())

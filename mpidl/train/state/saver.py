@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace as replace_fields
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, say_dropped
 from mpidl.checkpoint.stores.file import FileStore
@@ -255,7 +256,7 @@ class Saver:
 
     def _ended_in_order(self) -> None:
         """No rank was lost: the next start is no further attempt after a crash."""
-        if self.context.is_root:
+        if self.context.is_root and not has_lost_lock(self.output):
             ckpt.forget_attempts(self.files.folder)
 
     def proven(self) -> None:

@@ -155,20 +155,20 @@ def test_no_package_is_imported_before_consent():
 def test_the_checked_copy_of_a_module_runs_and_not_its_edited_file(imported, listed, monkeypatch):
     name = package()
     expected = train(f"{name}.net:net")
-    write(f"{name}/net.py", "GELU")
+    write(f"{name}/net.py", "Softmax")
     if not imported:
         forget(name)
     if listed:
         monkeypatch.setenv("XDG_CONFIG_HOME", "another-account")
         monkeypatch.setenv("MPIDL_CODE", "runs/mine/code/net.py")
     np.testing.assert_array_equal(mpidl.load("runs/mine").predict_proba(X), expected)
-    assert "GELU" not in Path("ran").read_text()
+    assert "Softmax" not in Path("ran").read_text()
 
 
 def test_the_copy_in_a_run_needs_consent_too(monkeypatch):
     write()
     train()
-    write(activation="GELU")
+    write(activation="Softmax")
     monkeypatch.setenv("XDG_CONFIG_HOME", "another-account")
     with pytest.raises(ConfigError, match="MPIDL_CODE"):
         mpidl.load("runs/mine")
@@ -178,11 +178,11 @@ def test_the_copy_in_a_run_needs_consent_too(monkeypatch):
 def test_two_versions_of_one_file_stay_apart():
     write()
     expected = train()
-    write(activation="GELU")
+    write(activation="Softmax")
     train(output="runs/edited")
     first, second = Predictor("runs/mine"), Predictor("runs/edited")
     kinds = [[layer.kind for layer in p.config.model.chosen((3,), 2)] for p in (first, second)]
-    assert "relu" in kinds[0] and "gelu" in kinds[1]
+    assert "relu" in kinds[0] and "softmax" in kinds[1]
     saved = mpidl.load("runs/mine").save("kept")
     Path("runs/mine/code/net.py").unlink()
     np.testing.assert_array_equal(mpidl.load(saved).predict_proba(X), expected)

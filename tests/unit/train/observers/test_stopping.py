@@ -48,3 +48,20 @@ def test_a_parent_that_is_no_launcher_is_left_alone(tmp_path: Path) -> None:
 def test_the_command_of_a_script_is_kept() -> None:
     found = resuming(["fit.py", "--lr", "1"], 4)
     assert found == "mpirun -n 4 python fit.py --lr 1".split()  # noqa: SIM905
+
+
+def test_a_signal_during_close_does_not_use_the_closed_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stopping, "_open_errors", lambda process: os.open(os.devnull, os.O_WRONLY))
+    hint, close, closed = ResumeHint(tmp_path, 1), os.close, []
+
+    def close_then_signal(descriptor: int) -> None:
+        closed.append(descriptor)
+        close(descriptor)
+        hint.tell()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", close_then_signal)
+        hint.close()
+    assert len(closed) == 1
