@@ -299,15 +299,11 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
     path = find_file(weights, "model.safetensors", beside="config.json")
-<<<<<<< ours
+    if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token
+        find_file(weights, "model.safetensors", beside="generation_config.json")
     told = distrust({"model": read_settings(path)})["model"]
     if "name" in given:
         told.pop("code", None)  # the user names the code, as it is now
-=======
-    if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token
-        find_file(weights, "model.safetensors", beside="generation_config.json")
-    told = read_settings(path)
->>>>>>> theirs
     kind = str(told.get("name", ""))
     name = str(given.get("name", kind))
     if name.rstrip(DIGITS) == kind.rstrip(DIGITS):  # resnet18 is a resnet
