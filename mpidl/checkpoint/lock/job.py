@@ -92,7 +92,7 @@ class LoopLock:
         except RunLockError as error:
             self._conflict = directory, error
             if context.is_root:
-                notice(f"{directory}: {error.what}; this program can read it, but not train on")
+                notice(f"{directory}: {error.what}; reading is allowed, training is not")
 
     def before_step(self) -> None:
         """Stop a second job before its first optimizer step. Not collective.
