@@ -168,8 +168,8 @@ class NumpyOps(Ops):
         b: Array,
         out: Array,
         bias: Array | None = None,
-        *,
         relu: bool = False,
+        *,
         accumulate: bool = False,
     ) -> None:
         """By a kernel of our own: unlike a BLAS its sums do not depend on the rows or threads."""
