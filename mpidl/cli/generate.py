@@ -31,8 +31,9 @@ class GenerateCommand(Command, frozen=True):
     Attributes:
         prompt: The beginning of a text; may be given several times.
         prompts: A file with one prompt a line.
-        tokenizer: The tokenizer of the data (default: tokens are bytes).
-        max_tokens: Tokens to write.
+        tokenizer: The tokenizer of the training data: a file, a folder, or a model on the Hugging
+            Face hub (default: tokens are bytes).
+        max_tokens: Maximum number of tokens to generate.
         temperature: Divides the logits; 0: always the most probable token.
         top_k: Draw from so many tokens; 0: from all.
         top_p: Draw from the most probable tokens of this probability.
@@ -40,6 +41,8 @@ class GenerateCommand(Command, frozen=True):
         texts: Texts for each prompt.
         stop: A text of one token that ends a text.
         cache: How keys and values are kept; int8: in a quarter of the memory.
+        repetition_penalty: Values above 1 make tokens that have already occurred less likely.
+        ignore_eos: Continue past the end-of-text token instead of stopping there.
     """
 
     DUTY = Duty(("checkpoint",), model="checkpoint", ranks=True)
@@ -59,6 +62,8 @@ class GenerateCommand(Command, frozen=True):
     cache: Literal["float", "int8"] = "float"
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
+    repetition_penalty: float = 1.0
+    ignore_eos: bool = False
 
     def run(self) -> JsonObject:
         """Generate. Collective."""
@@ -68,6 +73,7 @@ class GenerateCommand(Command, frozen=True):
 
 def _generate(args: GenerateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
     from mpidl.generation import Engine
+    from mpidl.generation.eos import model_eos_tokens
     from mpidl.generation.text import Coder
 
     task = args.audit
@@ -75,8 +81,8 @@ def _generate(args: GenerateCommand, predictor: Predictor, context: Context) -> 
     with context.fail_together("reading the prompts"):
         _check_task(predictor, args.checkpoint)
         spec = predictor.spec
-        known = spec.features[0].reference
-        coder = Coder(spec.target.classes or 0, args.tokenizer, known=known)
+        known, eos = spec.features[0].reference, model_eos_tokens(predictor.config.model)
+        coder = Coder(spec.target.classes or 0, args.tokenizer, known=known, eos=eos)
         prompts = _prompts(args)
         requests = _requests(args, coder, prompts)
         make = predictor.make_decoder
@@ -137,7 +143,7 @@ def _prompts(args: GenerateCommand) -> list[str]:
 def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[Request]:
     from mpidl.generation import Request, Sampling
 
-    stop = []
+    stop = [] if args.ignore_eos else list(coder.eos)
     for text in args.stop:
         tokens = coder.encode(text)
         if len(tokens) != 1:
@@ -152,7 +158,11 @@ def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[R
             coder.encode(prompt),
             args.max_tokens,
             Sampling(
-                args.temperature, args.top_k, args.top_p, args.seed + index * args.texts + number
+                args.temperature,
+                args.top_k,
+                args.top_p,
+                args.seed + index * args.texts + number,
+                args.repetition_penalty,
             ),
             frozenset(stop),
         )

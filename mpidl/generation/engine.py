@@ -30,7 +30,8 @@ from mpidl.generation.decoder import (
 )
 from mpidl.generation.passes import DecodingPasses, DevicePasses, HostPasses, WantedToken
 from mpidl.generation.sampling import Sampling
-from mpidl.nn import Model
+from mpidl.nn import Embedding, Model
+from mpidl.parallel.layers.vocabulary import DividedVocabulary
 
 BLOCK = 16  # tokens
 MakeDecoder = Callable[[int, int, CacheKind], PassesTokens]
@@ -99,6 +100,13 @@ class _Sequence:
         return 0 if kind == "written" and of_prompt else len(self.tokens) - self.computed
 
 
+def context_length(model: Model) -> int:
+    """Return the number of tokens that a language model can attend to in generation."""
+    layers = (each.layer if isinstance(each, DividedVocabulary) else each for each in model.walk())
+    extra = (layer.extra_positions for layer in layers if isinstance(layer, Embedding))
+    return int(model.ends.input_shape[0]) + max(extra, default=0)
+
+
 class Engine:
     """Generates texts for many requests at once.
 
@@ -108,6 +116,11 @@ class Engine:
         cache: See `Cache`.
         make_decoder: Makes what passes tokens through the model, from the number of blocks, the
             tokens of a block and `cache`; None: `Decoder`, on this rank.
+        on_error: Called with the number of a request that fails and its error. The other requests
+            of the batch continue. If None, `step` raises the error.
+
+    Attributes:
+        length: The context length, in tokens.
 
     Raises:
         ConfigError: The model does not generate tokens, or the cache cannot hold one sequence.
@@ -120,8 +133,10 @@ class Engine:
         blocks: int = 0,
         cache: CacheKind = "float",
         make_decoder: MakeDecoder | None = None,
+        on_error: Callable[[int, Exception], None] | None = None,
     ) -> None:
-        self.length = int(model.ends.input_shape[0])
+        self.length = context_length(model)
+        self._on_error = on_error
         columns = -(-self.length // BLOCK)
         blocks = blocks or 16 * columns
         if blocks < columns:
@@ -165,12 +180,18 @@ class Engine:
         prompt = [int(token) for token in request.prompt]
         tokens = [*prompt, *(int(token) for token in request.written)]
         check_tokens(tokens, self.vocabulary)
-        if not prompt or len(tokens) > self.length or request.max_tokens <= len(request.written):
+        if not 1 <= len(prompt) <= len(tokens) <= self.length:
             raise ConfigError(
-                f"a prompt of {len(tokens)} token(s) and {request.max_tokens} to be written",
+                f"the prompt must have 1 to {self.length} tokens (the context length of the "
+                f"model), got {len(tokens)}",
                 where="prompt",
-                remedy=f"give 1 to {self.length} tokens, the context of the model, and let at "
-                "least one be written",
+                remedy="shorten the prompt" if prompt else "give a prompt that is not empty",
+            )
+        if request.max_tokens <= len(request.written):
+            raise ConfigError(
+                f"max_tokens must be at least {len(request.written) + 1}, got {request.max_tokens}",
+                where="max_tokens",
+                remedy="raise max_tokens",
             )
         number = next(self._numbers)
         self._waiting.append(_Sequence(number, request, tokens))
@@ -199,8 +220,13 @@ class Engine:
         planned = self._plan()
         if not planned:
             return [], []
-        chosen = iter(self._passes.run(self._rows(planned), self._ask(planned)))
-        self.passes += 1
+        try:
+            tokens = self._run_pass(planned)
+        except Exception:
+            if self._on_error is None:
+                raise
+            planned, tokens = self._run_separately(planned, self._on_error)
+        chosen = iter(tokens)
         written: list[tuple[int, int]] = []
         ended: list[Finished] = []
         for sequence, count in planned:
@@ -217,6 +243,30 @@ class Engine:
                 self._running.remove(sequence)
                 ended.append(Finished(sequence.number, tuple(sequence.written), reason))
         return written, ended
+
+    def _run_pass(self, planned: Sequence[tuple[_Sequence, int]]) -> list[int]:
+        """Run one forward pass and return the sampled tokens. No sequence is advanced."""
+        self.passes += 1
+        return self._passes.run(self._rows(planned), self._ask(planned))
+
+    def _run_separately(
+        self, planned: Sequence[tuple[_Sequence, int]], on_error: Callable[[int, Exception], None]
+    ) -> tuple[list[tuple[_Sequence, int]], list[int]]:
+        """Repeat a failed pass for one sequence at a time, and drop the sequences that fail.
+
+        Returns:
+            The remaining entries of `planned`, and their sampled tokens.
+        """
+        remaining, tokens = [], []
+        for entry in planned:
+            try:
+                tokens += self._run_pass([entry])
+            except Exception as error:
+                self.cancel(entry[0].number)
+                on_error(entry[0].number, error)
+            else:
+                remaining.append(entry)
+        return remaining, tokens
 
     def _end(self, sequence: _Sequence, token: int) -> Reason | None:
         """Why a sequence ends with this token; None: it goes on."""
@@ -309,7 +359,7 @@ class Engine:
         """For the next token of each sequence that is computed to its end."""
         ends = itertools.accumulate(count for _, count in planned)
         return [
-            WantedToken(end - 1, sequence.request.sampling, len(sequence.written))
+            WantedToken(end - 1, sequence.request.sampling, len(sequence.written), sequence.tokens)
             for (sequence, count), end in zip(planned, ends, strict=True)
             if sequence.computed + count == len(sequence.tokens)
         ]

@@ -27,7 +27,7 @@ from mpidl.generation.decoder import (
     find_spans,
     rows_on,
 )
-from mpidl.generation.sampling import Sampling
+from mpidl.generation.sampling import Sampling, non_finite_logits
 
 LONG = 512  # rows of a pass over prompts
 HOW = 5  # numbers that say how a token is drawn
@@ -40,11 +40,13 @@ class WantedToken(NamedTuple):
     Attributes:
         row: Row of the pass from whose output it is chosen.
         number: How many tokens of its text have been drawn before.
+        previous: The prompt and the tokens generated so far.
     """
 
     row: int
     sampling: Sampling
     number: int
+    previous: Sequence[int] = ()
 
 
 class DecodingPasses(Protocol):
@@ -85,7 +87,7 @@ class HostPasses:
             places = [*range(len(asked))]
         logits = self._decoder.logits(rows_on(self._decoder.ops, rows))
         return [
-            one.sampling.choose(logits[place], one.number)
+            one.sampling.choose(logits[place], one.number, one.previous)
             for place, one in zip(places, asked, strict=True)
         ]
 
@@ -107,6 +109,7 @@ class _Shape:
         tokens: (ROWS,) int64, what was drawn.
         launch: Does the pass again; None: it has to be captured.
         allocations: Number of allocations of the backend when it was captured.
+        logits: (ROWS, vocabulary), the buffer that the pass writes its logits to.
     """
 
     numbers: Array
@@ -116,6 +119,7 @@ class _Shape:
     tokens: Array
     launch: Callable[[], None] | None = None
     allocations: int = -1
+    logits: Array = None
 
     @classmethod
     def make(cls, ops: Ops, rows: Host) -> _Shape:
@@ -162,8 +166,15 @@ class DevicePasses:
             shape.allocations = ops.allocations
         else:
             shape.launch()
-        found: NDArray[Any] = ops.to_host(shape.tokens)
-        return [int(token) for token in found[: len(asked)]]
+        drawn: NDArray[Any] = ops.to_host(shape.tokens)
+        tokens = [int(token) for token in drawn[: len(asked)]]
+        if min(tokens, default=0) < 0:
+            raise non_finite_logits()
+        for index, wanted in enumerate(asked):
+            if wanted.sampling.repetition_penalty != 1:  # the kernel does not see earlier tokens
+                logits = np.asarray(ops.to_host(shape.logits[index]))
+                tokens[index] = wanted.sampling.choose(logits, wanted.number, wanted.previous)
+        return tokens
 
     def _pass(self, shape: _Shape, rows: TokenRows) -> None:
         decoder, x = self._decoder, rows.tokens
@@ -171,6 +182,7 @@ class DevicePasses:
             if index == self._last:
                 x = x[shape.wanted]
             x = decoder.step(layer, x, rows)
+        shape.logits = x
         decoder.ops.launch("draw_tokens", x, shape.how, shape.tokens, *x.shape)
 
 

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError
+
+
+def non_finite_logits() -> MpidlError:
+    """Return the error for logits from which no token can be sampled."""
+    return MpidlError(
+        "cannot generate: the model produced logits that are not finite",
+        remedy="check that training did not diverge, or use an earlier checkpoint",
+    )
 
 
 @dataclass(frozen=True)
@@ -21,19 +30,24 @@ class Sampling:
         top_p: Only the most probable tokens that together have this probability are drawn (Holtzman
             et al., 2020).
         seed: The same tokens are drawn for a seed, whatever else is generated at the same time.
+        repetition_penalty: Divides the positive logits, and multiplies the negative logits, of
+            tokens that occur in the prompt or the completion (Keskar et al., 2019). 1 disables it.
     """
 
     temperature: float = 1.0
     top_k: int = 0
     top_p: float = 1.0
     seed: int = 0
+    repetition_penalty: float = 1.0
 
     def __post_init__(self) -> None:
+        penalty = self.repetition_penalty
         limits: dict[str, tuple[Any, bool, str]] = {
             "temperature": (self.temperature, 0 <= self.temperature <= 100, "from 0 to 100"),
             "top_k": (self.top_k, 0 <= self.top_k < 1 << 31, "0 (any) or a number of tokens"),
             "top_p": (self.top_p, 0 < self.top_p <= 1, "above 0 and up to 1"),
             "seed": (self.seed, 0 <= self.seed < 1 << 64, "from 0 to 2^64 - 1"),
+            "repetition_penalty": (penalty, 0.01 <= penalty <= 100, "from 0.01 to 100"),
         }
         for name, (value, fits, wanted) in limits.items():
             if not fits:
@@ -43,13 +57,24 @@ class Sampling:
                     remedy="correct that value",
                 )
 
-    def choose(self, logits: NDArray[Any], number: int) -> int:
-        """The next token.
+    def choose(self, logits: NDArray[Any], number: int, previous: Sequence[int] = ()) -> int:
+        """Sample the next token.
 
         Args:
             logits: (vocabulary,) of the last token.
             number: How many tokens of this sequence have been drawn before.
+            previous: The prompt and the tokens generated so far, for `repetition_penalty`.
+
+        Raises:
+            MpidlError: A logit is NaN or +infinity, or all logits are -infinity.
         """
+        if not np.isfinite(logits.max()):
+            raise non_finite_logits()
+        if self.repetition_penalty != 1:
+            logits = logits.astype(np.promote_types(logits.dtype, np.float32))
+            seen = np.asarray(previous, np.int64)
+            scores, penalty = logits[seen], self.repetition_penalty
+            logits[seen] = np.where(scores < 0, scores * penalty, scores / penalty)
         if self.temperature == 0:
             return int(logits.argmax())
         exact = logits.astype(np.float64) / self.temperature

@@ -11,6 +11,7 @@ from mpidl.data.formats.text import load_tokenizer
 from mpidl.data.schema.meaning import Reference
 from mpidl.data.sources.text_tokens import name_vocabulary
 from mpidl.errors import ConfigError
+from mpidl.generation.eos import tokenizer_eos_tokens
 
 BYTES = 256
 UNKNOWN = 128  # characters of a word that is no token, with the spaces around it
@@ -26,9 +27,11 @@ class Coder:
         tokenizer: The file that the data were made with; None: tokens are bytes.
         setting: That names the file, for messages.
         known: What the tokens of the training data refer to, as far as the model knows.
+        eos: The end-of-text tokens stored with the model. If empty, the tokenizer's are used.
 
     Attributes:
         longest: Characters that one token stands for at most.
+        eos: The end-of-text tokens. Empty if neither the model nor the tokenizer defines any.
 
     Raises:
         ConfigError: The model was not trained on bytes, or on another tokenizer.
@@ -42,6 +45,7 @@ class Coder:
         *,
         setting: str = "--tokenizer",
         known: Reference | None = None,
+        eos: Sequence[int] = (),
     ) -> None:
         self._tokenizer: Any = None if tokenizer is None else load_tokenizer(tokenizer)
         own, count, self.longest = AS_BYTES, BYTES, 1
@@ -56,6 +60,9 @@ class Coder:
                 where=setting,
                 remedy="name the tokenizer that the data were sharded with",
             )
+        self.eos = tuple(eos)
+        if not eos and tokenizer is not None:
+            self.eos = tokenizer_eos_tokens(tokenizer, self._tokenizer)
 
     def encode(self, text: str) -> list[int]:
         """The tokens of a text."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
+import msgspec
 from numpy.typing import NDArray
 
+from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.models.added import add_former_defaults
 from mpidl.nn import Model
 from mpidl.registry import Registry
@@ -16,6 +18,7 @@ from mpidl.registry import Registry
 Tensor = NDArray[Any]
 Tensors = Mapping[str, Tensor]
 Shapes = Mapping[str, tuple[int, ...]]
+TokenId = Annotated[int, msgspec.Meta(ge=0)]
 
 # In the order of detection: the last matches every file
 FORMATS: Registry[type[Format]] = Registry(
@@ -42,6 +45,24 @@ def transpose(tensor: Tensor) -> Tensor:
 def kernel_channels_last(tensor: Tensor) -> Tensor:
     """Transpose the weight of a convolution, (out, in, h, w) to (h, w, in, out)."""
     return tensor.transpose(2, 3, 1, 0)
+
+
+def parse_token_ids(text: str) -> tuple[int, ...]:
+    """Parse the `eos_token_id` of a Hugging Face configuration: "None", "2" or "[2, 7]".
+
+    Raises:
+        CheckpointError: The value is neither a token id nor a list of token ids.
+    """
+    if text == "None":
+        return ()
+    try:
+        ids = msgspec.json.decode(text, type=TokenId | tuple[TokenId, ...])
+    except UNDECODABLE as error:
+        raise CheckpointError(
+            f"eos_token_id must be a token id or a list of token ids, got {text[:80]}",
+            remedy="correct it in config.json or generation_config.json",
+        ) from error
+    return ids if isinstance(ids, tuple) else (ids,)
 
 
 class WeightSource(NamedTuple):
@@ -107,7 +128,11 @@ class OwnFormat(Format):
             found = json.loads(about.get("model", "{}"))
         except (ValueError, RecursionError):
             found = None
-        return add_former_defaults(found) if isinstance(found, dict) else {}
+        if not isinstance(found, dict):
+            return {}
+        if found.get("name") == "gpt" and (positions := shapes.get("embedding1.positions")):
+            found["context"] = positions[0]
+        return add_former_defaults(found)
 
     @staticmethod
     def sources(model: Model, tensors: Tensors) -> dict[str, WeightSource]:

@@ -14,12 +14,14 @@ from mpidl.models.weights.formats import (
     Tensors,
     WeightSource,
     norm_sources,
+    parse_token_ids,
     transpose,
 )
 from mpidl.nn import Dense, Embedding, Model, Residual
 
 FIRST = "h.0.attn.c_attn.weight"
 HEAD = "lm_head.weight"
+TOKENS, POSITIONS = "wte.weight", "wpe.weight"
 # Settings of config.json under which the tensors mean what they mean to `gpt`
 PLAIN = {
     "activation_function": ("gelu_new", "gelu_pytorch_tanh", "gelu_fast", "gelu"),
@@ -44,13 +46,21 @@ class GPT2(Format):
     @staticmethod
     def model(shapes: Shapes, about: Mapping[str, str]) -> dict[str, Any]:
         width = next(shape[0] for name, shape in shapes.items() if name.endswith(FIRST))
-        return {
+        settings: dict[str, Any] = {
             "name": "gpt",
             "width": width,
             "depth": sum(name.endswith(".attn.c_attn.weight") for name in shapes),
             "heads": int(about.get("n_head") or max(1, width // HEAD_WIDTH)),
             "tied": HEAD not in shapes,
         }
+        for name, shape in shapes.items():
+            if name.endswith(POSITIONS):
+                settings["context"] = shape[0]
+        if eos := parse_token_ids(about.get("eos_token_id", "None")):
+            # transformers' default of 50256 is also saved for smaller vocabularies
+            vocabulary = max((s[0] for n, s in shapes.items() if n.endswith(TOKENS)), default=0)
+            settings["eos_token_id"] = tuple(token for token in eos if token < vocabulary)
+        return settings
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:

@@ -153,19 +153,31 @@ def _describe(path: Path | str) -> tuple[Shapes, dict[str, str]]:
 
 
 def _config_beside(path: Path) -> dict[str, str]:
-    """The texts of a `config.json` beside a file, as Hugging Face has it; none: there is none."""
-    beside = path.with_name("config.json")
+    """Return the Hugging Face settings stored alongside a weights file, as strings."""
+    settings = read_json_config(path.with_name("config.json"))
+    generation = read_json_config(path.with_name("generation_config.json"))
+    if generation.get("eos_token_id") is not None:  # transformers generates with this value
+        settings["eos_token_id"] = generation["eos_token_id"]
+    return {key: str(value) for key, value in settings.items()}
+
+
+def read_json_config(path: Path) -> dict[str, Any]:
+    """Read a Hugging Face configuration file. Return an empty dict if it does not exist.
+
+    Raises:
+        CheckpointError: The file exists but cannot be parsed.
+    """
     try:
-        if not beside.is_file() or beside.stat().st_size > MOST_CONFIG:
+        if not path.is_file() or path.stat().st_size > MOST_CONFIG:
             return {}
-        found = json.loads(beside.read_text("utf-8"))
+        settings = json.loads(path.read_text("utf-8"))
     except (OSError, ValueError, RecursionError) as error:
         raise CheckpointError(
             f"cannot be read: {error}",
-            where=str(beside),
-            remedy="download it again; it says what the weights beside it are",
+            where=str(path),
+            remedy="download it again; it describes the model in the same folder",
         ) from error
-    return {key: str(one) for key, one in found.items()} if isinstance(found, dict) else {}
+    return settings if isinstance(settings, dict) else {}
 
 
 def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -> list[str]:

@@ -130,11 +130,11 @@ def test_requests_join_and_leave_between_tokens() -> None:
 @pytest.mark.parametrize(
     ("request_", "words"),
     [
-        (Request([], 3), "0 token"),
-        (Request([1] * (LENGTH + 1), 3), "the context of the model"),
+        (Request([], 3), "got 0"),
+        (Request([1] * (LENGTH + 1), 3), "context length"),
         (Request([1, VOCABULARY], 3), "is outside the vocabulary of 41"),
         (Request([-1], 3), "token -1"),
-        (Request([1], 0), "0 to be written"),
+        (Request([1], 0), "max_tokens"),
     ],
 )
 def test_requests_that_cannot_be_served(request_: Request, words: str) -> None:

@@ -74,11 +74,13 @@ def test_a_broken_number_spoils_its_own_text_only() -> None:
     spoiled = model()
     spoiled.parameters.value("embedding1.weight")[3] = np.nan
     healthy = Request([1, 2], 3, Sampling(temperature=0))
-    engine = Engine(spoiled, cache="int8")
+    errors: dict[int, Exception] = {}
+    engine = Engine(spoiled, cache="int8", on_error=errors.__setitem__)
     for request in (Request([3, 3], 3, Sampling(temperature=0)), healthy):
         engine.submit(request)
     texts = {each.number: each.tokens for each in engine.run()}
-    assert texts[1] == generate(spoiled, [healthy], cache="int8")[0].tokens
+    assert texts == {1: generate(spoiled, [healthy], cache="int8")[0].tokens}
+    assert list(errors) == [0]
 
 
 def test_speed_counts_all_tokens() -> None:

@@ -58,7 +58,7 @@ def random_weights(rng: np.random.Generator, width: int, vocabulary: int) -> dic
 def test_a_file_tells_the_sizes_of_its_model(tmp_path: Path, rng: np.random.Generator) -> None:
     tensors, path = random_weights(rng, 128, 13), tmp_path / "gpt2.safetensors"
     save_file(tensors, path)
-    settings = {"name": "gpt", "width": 128, "depth": 1, "heads": 2, "tied": True}
+    settings = {"name": "gpt", "width": 128, "depth": 1, "heads": 2, "tied": True, "context": 32}
     assert read_settings(path) == settings
     save_file(tensors | {"lm_head.weight": np.zeros((13, 128), np.float32)}, path)
     assert read_settings(path) == settings | {"tied": False}
