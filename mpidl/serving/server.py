@@ -16,6 +16,7 @@ import mpidl
 from mpidl.serving.access.rules import AccessRules, OpenAccess
 from mpidl.serving.models.describe import describe_config, describe_metadata
 from mpidl.serving.models.repository import Repository, Version
+from mpidl.serving.models.table import Inputs
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, TooLarge, Unavailable
 from mpidl.serving.protocol.tensors import BYTES, TensorSpec
 from mpidl.serving.scheduling.outliers import CLIENT
@@ -60,12 +61,14 @@ class InferResponse(msgspec.Struct):
         version: That has answered.
         id: Text that the client chose.
         outputs: Tensors, (rows, ...).
+        notes: What was assumed about raw columns, such as unknown categories.
     """
 
     model: str
     version: str
     id: str
     outputs: list[tuple[TensorSpec, NDArray[Any]]]
+    notes: tuple[str, ...] = ()
 
 
 class Server:
@@ -179,9 +182,10 @@ class Server:
             raise Unavailable("the server is stopping", remedy="ask another one")
         version = self.repository.find(request.model, request.version)
         start = time.monotonic_ns()
-        with counted(version, start):
+        with counted(version, start), self.using(version):
             specs = choose_outputs(version, request.outputs)
-            columns = check_inputs(version, request.inputs)
+            inputs, notes = await encode_columns(version, request.inputs)
+            columns = check_inputs(version, inputs)
             check_queueing(request)
             if version.outliers is not None:
                 version.outliers.check(CLIENT.get(), columns)
@@ -189,7 +193,17 @@ class Server:
             found = dict(zip((spec.name for spec in version.about.outputs), arrays, strict=True))
             outputs = [(spec, found[spec.name]) for spec in specs]
         version.stats.add_success(time.monotonic_ns() - start)
-        return InferResponse(version.model, version.number, request.id, outputs)
+        return InferResponse(version.model, version.number, request.id, outputs, notes)
+
+    @contextmanager
+    def using(self, version: Version) -> Iterator[None]:
+        """Keep a version loaded while a request uses it, even if it is replaced or unloaded."""
+        version.users += 1
+        try:
+            yield
+        finally:
+            version.users -= 1
+            self.dispatcher.tell_idle()
 
     async def _wait(
         self, version: Version, request: InferRequest, columns: list[NDArray[Any]]
@@ -269,7 +283,28 @@ def check_queueing(request: InferRequest) -> None:
         raise InvalidRequest("the id has more than 1024 characters")
 
 
-def check_inputs(version: Version, inputs: list[tuple[str, NDArray[Any]]]) -> list[NDArray[Any]]:
+def max_inputs(version: Version) -> int:
+    """Return how many inputs a request may have. A table may have columns that are not used."""
+    return MOST_INPUTS + (2 * len(version.table.columns) if version.table else 0)
+
+
+async def encode_columns(version: Version, inputs: Inputs) -> tuple[Inputs, tuple[str, ...]]:
+    """Replace raw table columns by the model's feature vector. Leave other inputs unchanged.
+
+    Returns:
+        The inputs, and notes on what was assumed about the columns.
+
+    Raises:
+        InvalidRequest: The columns do not fit the model.
+    """
+    table = version.table
+    if table is None or table.is_encoded(inputs):
+        return inputs, ()
+    # About a millisecond per column, during which the event loop must serve other clients
+    return await asyncio.to_thread(table.encode, inputs, version.settings.max_batch_size)
+
+
+def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
     """The inputs of a request in the order and the dtypes of the model.
 
     Raises:
@@ -297,10 +332,12 @@ def _check_input(
 ) -> NDArray[Any]:
     """One input."""
     model, wanted = version.model, (rows, *spec.shape)
+    remedy = version.table.remedy if version.table else ""
     if array.shape != wanted:
         raise InvalidRequest(
             f"unexpected shape for input {spec.name!r} for model {model!r}: expected "
-            f"{[-1, *spec.shape]}, got {list(array.shape)}"
+            f"{[-1, *spec.shape]}, got {list(array.shape)}",
+            remedy=remedy,
         )
     tokens = version.about.vocabulary
     kinds = "iu" if tokens else "iuf"
@@ -309,7 +346,8 @@ def _check_input(
         what = BYTES if array.dtype == object else array.dtype.name
         raise InvalidRequest(
             f"input {spec.name!r} of model {model!r} takes {spec.datatype}, which {what} cannot be "
-            "converted to"
+            "converted to",
+            remedy=remedy,
         )
     if tokens and array.size and not (int(array.min()) >= 0 and int(array.max()) < tokens):
         raise InvalidRequest(

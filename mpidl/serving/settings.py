@@ -47,8 +47,9 @@ class ModelSettings(Section, frozen=True):
         allow_timeout_override: Whether a request may say a shorter one.
         weight: Share of the ranks where models compete for them.
         instances: Ranks that hold the model; 0: all.
-        tokenizer: For a language model: the tokenizer file that its data were sharded with,
-            relative to models.toml; none: tokens are bytes.
+        tokenizer: For a language model: the tokenizer that its data were sharded with. A file or
+            folder relative to models.toml, or "owner/model" on the Hugging Face hub. If unset,
+            tokens are bytes.
         cache_tokens: For a language model: tokens that the cache of a rank holds, of all texts that
             it writes at once, prompts included; 0: 16 texts of full length.
         cache: For a language model: type of the cached keys and values, "float", or "int8" in a

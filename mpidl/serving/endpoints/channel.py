@@ -53,11 +53,10 @@ class FileEndpoint:
         self._attempts: dict[Path, int] = {}
         self._batches = asyncio.Semaphore(MOST_BATCHES)
         self._said = ""
-        self._prepare()
+        self._prepare(describe_models(server))
 
-    def _prepare(self) -> None:
-        """Make the folders, and say which models there are."""
-        models = describe_models(self._server)
+    def _prepare(self, models: list[ModelDescription]) -> None:
+        """Create the folders and write the list of models. Runs in a helper thread."""
         with writing(self._folder):
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             for kind in ("in", "out"):
@@ -72,9 +71,11 @@ class FileEndpoint:
         """Answer what comes, until canceled."""
         while True:
             try:
-                await asyncio.to_thread(self._prepare)
+                await asyncio.to_thread(self._prepare, describe_models(self._server))
+                # A request in progress may be answered and deleted after the thread has listed it
+                in_progress = set(self._tasks)
                 for path, model in await asyncio.to_thread(self._list):
-                    if len(self._tasks) < MOST_FILES and path not in self._tasks:
+                    if len(self._tasks) < MOST_FILES and path not in in_progress:
                         self._start(path, model)
                 self._said = ""
             except (OSError, DataError) as error:  # a file system may come back

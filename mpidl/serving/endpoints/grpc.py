@@ -11,11 +11,12 @@ from mpidl.errors import wrap
 from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
 from mpidl.serving.endpoints.intake import MessageIntake
-from mpidl.serving.endpoints.json_body import check_parameters, whole_number
+from mpidl.serving.endpoints.json_body import check_input_count, check_parameters, whole_number
+from mpidl.serving.models.describe import schema_as_strings
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, encode_raw
 from mpidl.serving.scheduling.outliers import CLIENT
-from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server
+from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
 from mpidl.serving.wire import SERVICE, load_messages
 
 if TYPE_CHECKING:
@@ -68,8 +69,11 @@ def _parameters(found: Any) -> dict[str, Any]:
     return values
 
 
-def read_request(message: Any) -> InferRequest:
+def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
     """What a ModelInferRequest says.
+
+    Args:
+        limit: Maximum number of inputs.
 
     Raises:
         ServingError: It contradicts itself, or wants what the server does not have.
@@ -77,8 +81,7 @@ def read_request(message: Any) -> InferRequest:
     parameters = _parameters(message.parameters)
     check_parameters(parameters)
     raw = message.raw_input_contents
-    if len(message.inputs) > MOST_INPUTS:
-        raise InvalidRequest(f"more than {MOST_INPUTS} inputs")
+    check_input_count(len(message.inputs), limit)
     if raw and len(raw) != len(message.inputs):
         raise InvalidRequest(
             f"raw_input_contents has {len(raw)} tensors for {len(message.inputs)} inputs"
@@ -177,7 +180,9 @@ class Service:
     async def model_metadata(self, request: Any) -> Any:
         """Inputs and outputs of a model."""
         tree = self.server.model_metadata(request.name, request.version)
-        return self._make("ModelMetadataResponse", tree)
+        properties = schema_as_strings(self.server.repository.find(request.name, request.version))
+        fields = {key: value for key, value in tree.items() if key not in properties}
+        return self._make("ModelMetadataResponse", fields | {"properties": properties})
 
     async def model_config(self, request: Any) -> Any:
         """The configuration of a model."""
@@ -210,12 +215,18 @@ class Service:
     # --- inference ---
     async def model_infer(self, request: Any) -> Any:
         """The outputs for a request."""
-        return self._response(await self.server.infer(read_request(request)))
+        limit = MOST_INPUTS
+        if len(request.inputs) > limit:
+            version = self.server.repository.find(request.model_name, request.model_version)
+            limit = max_inputs(version)
+        return self._response(await self.server.infer(read_request(request, limit)))
 
     def _response(self, response: InferResponse) -> Any:
         message = self.messages.ModelInferResponse(
             model_name=response.model, model_version=response.version, id=response.id
         )
+        if response.notes:
+            message.parameters["notes"].string_param = "\n".join(response.notes)
         for spec, array in response.outputs:
             message.outputs.add(name=spec.name, datatype=spec.datatype, shape=array.shape)
             message.raw_output_contents.append(encode_raw(array))

@@ -26,7 +26,7 @@ from mpidl.serving.protocol.errors import (
     Unavailable,
 )
 from mpidl.serving.scheduling.outliers import CLIENT
-from mpidl.serving.server import Server
+from mpidl.serving.server import Server, max_inputs
 
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 TEXT = b"text/plain; version=0.0.4; charset=utf-8"
@@ -166,7 +166,7 @@ class Application:
         found = self.server.repository.find(name, version)  # before anything is read
         body, header = await held.read(scope, receive), _header_size(scope)
         check_json(found, len(body) if header is None else header)
-        request, form = parse_infer(body, header, name, version)
+        request, form = parse_infer(body, header, name, version, max_inputs(found))
         response = await until_gone(receive, self.server.infer(request))
         if sum(array.size for _, array in response.outputs) < LARGE:
             text, json_size = format_response(response, form)

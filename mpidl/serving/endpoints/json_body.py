@@ -53,7 +53,7 @@ class _Output(msgspec.Struct):
 
 
 class _Body(msgspec.Struct):
-    inputs: Annotated[list[_Input], msgspec.Meta(max_length=MOST_INPUTS)]
+    inputs: list[_Input]
     id: str = ""
     parameters: Parameters = {}
     outputs: Annotated[list[_Output], msgspec.Meta(max_length=MOST_INPUTS)] | None = None
@@ -80,7 +80,8 @@ class AnswerForm(msgspec.Struct):
 def _decoder(datatype: str, depth: int) -> msgspec.json.Decoder[Any]:
     """Decodes lists of numbers, one inside the other."""
     kind = check_datatype("", datatype).kind
-    element: Any = {"b": bool, "O": str}.get(kind, int if kind in "iu" else float)
+    # null is a missing value in the datatypes that can represent one
+    element: Any = {"b": bool, "O": str | None}.get(kind, int if kind in "iu" else float | None)
     for _ in range(depth):
         element = list[element]
     return msgspec.json.Decoder(element)
@@ -95,6 +96,12 @@ def check_parameters(parameters: Mapping[str, Any]) -> None:
     for name in REFUSED:
         if parameters.get(name):
             raise Unsupported(f"the server does not have the extension of {name!r}")
+
+
+def check_input_count(count: int, limit: int) -> None:
+    """Reject a request with too many inputs before their tensors are decoded."""
+    if count > limit:
+        raise InvalidRequest(f"the request must not have more than {limit} inputs, got {count}")
 
 
 def whole_number(parameters: Mapping[str, Any], name: str) -> int:
@@ -117,7 +124,8 @@ def check_json(version: Version, size: int) -> None:
     """
     most = version.settings.max_batch_size
     numbers = most * sum(math.prod(spec.shape) for spec in version.about.inputs)
-    if size > numbers * NUMBER_BYTES + OTHER_BYTES:
+    columns = version.table.json_bytes(most) if version.table else 0
+    if size > numbers * NUMBER_BYTES + columns + OTHER_BYTES:
         raise TooLarge(
             f"the request has {size} bytes of JSON, more than {most} samples of model "
             f"{version.model!r} (max_batch_size) take",
@@ -126,7 +134,11 @@ def check_json(version: Version, size: int) -> None:
 
 
 def parse_infer(
-    body: bytes | bytearray | memoryview, header: int | None, model: str, version: str
+    body: bytes | bytearray | memoryview,
+    header: int | None,
+    model: str,
+    version: str,
+    max_inputs: int = MOST_INPUTS,
 ) -> tuple[InferRequest, AnswerForm]:
     """The request in a body.
 
@@ -147,6 +159,7 @@ def parse_infer(
         found = _BODY.decode(view[:size])
     except UNDECODABLE as error:
         raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
+    check_input_count(len(found.inputs), max_inputs)
     check_parameters(found.parameters)
     inputs, rest = [], view[size:]
     for one in found.inputs:
@@ -202,7 +215,7 @@ def _read_numbers(one: _Input) -> NDArray[Any]:
             continue
         numbers = _flatten(one, numbers, depth)
         if one.datatype == BYTES:
-            numbers = [text.encode() for text in numbers]
+            numbers = [(text or "").encode() for text in numbers]
         return convert_numbers(one.name, one.datatype, one.shape, numbers)
     what = f"input {one.name[:80]!r}: data are no numbers of {one.datatype}: {str(error)[:200]}"
     raise InvalidRequest(what)
@@ -258,5 +271,7 @@ def format_response(response: InferResponse, form: AnswerForm) -> tuple[bytes, i
     }
     if response.id:
         head["id"] = response.id
+    if response.notes:
+        head["parameters"] = {"notes": "\n".join(response.notes)}
     text = msgspec.json.encode(head)
     return (b"".join([text, *tail]), len(text)) if tail else (text, None)

@@ -19,13 +19,16 @@ from mpidl.serving.endpoints.write import TextPiece, TextRequest
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError
 
 MOST_STOPS = 16
+DEFAULT_MAX_TOKENS = 100
+TokenCount = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
 Stop = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
 
 
 class _Parameters(msgspec.Struct, forbid_unknown_fields=True):
-    """Names as other servers of texts have them."""
+    """Generation parameters, named as in vLLM and in Hugging Face transformers."""
 
-    max_tokens: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)] = 100
+    max_tokens: TokenCount | None = None
+    max_new_tokens: TokenCount | None = None
     temperature: float = 1.0
     top_k: int = 0
     top_p: float = 1.0
@@ -33,6 +36,8 @@ class _Parameters(msgspec.Struct, forbid_unknown_fields=True):
     stop: Stop | Annotated[list[Stop], msgspec.Meta(max_length=MOST_STOPS)] = []
     timeout: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] = 0
     stream: bool = False
+    repetition_penalty: float = 1.0
+    ignore_eos: bool = False
 
 
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,8 +54,10 @@ def _decode(body: bytes | bytearray) -> _Body:
     """
     tree = msgspec.json.decode(body, type=dict[str, Any])
     beside = {key: tree.pop(key) for key in [*tree] if key not in _Body.__struct_fields__}
-    if beside:
-        tree["parameters"] = beside | msgspec.convert(tree.get("parameters", {}), dict[str, Any])
+    nested = msgspec.convert(tree.get("parameters"), dict[str, Any] | None) or {}
+    # Many clients send null for each parameter that the user did not set
+    given = (*beside.items(), *nested.items())
+    tree["parameters"] = {key: value for key, value in given if value is not None}
     return msgspec.convert(tree, _Body)
 
 
@@ -66,19 +73,38 @@ def parse_text(body: bytes | bytearray, model: str, version: str) -> TextRequest
         InvalidRequest: It is malformed.
     """
     try:
-        found = _decode(body)
+        request = _decode(body)
     except UNDECODABLE as error:
         raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
-    own = found.parameters
-    seed = secrets.randbits(32) if own.seed is None else own.seed
+    given = request.parameters
+    seed = secrets.randbits(32) if given.seed is None else given.seed
     try:
-        sampling = Sampling(own.temperature, own.top_k, own.top_p, seed)
+        sampling = Sampling(
+            given.temperature, given.top_k, given.top_p, seed, given.repetition_penalty
+        )
     except ConfigError as error:
         raise InvalidRequest(error.what, where=f"the parameter {error.where!r}") from error
-    stop = (own.stop,) if isinstance(own.stop, str) else tuple(own.stop)
     return TextRequest(
-        model, version, found.id, found.text_input, own.max_tokens, sampling, stop, own.timeout
+        model,
+        version,
+        request.id,
+        request.text_input,
+        _max_tokens(given),
+        sampling,
+        (given.stop,) if isinstance(given.stop, str) else tuple(given.stop),
+        given.timeout,
+        given.ignore_eos,
     )
+
+
+def _max_tokens(given: _Parameters) -> int:
+    if given.max_tokens and given.max_new_tokens and given.max_tokens != given.max_new_tokens:
+        raise InvalidRequest(
+            f"max_tokens and max_new_tokens are aliases and must be equal, got {given.max_tokens} "
+            f"and {given.max_new_tokens}",
+            remedy="set only one of them",
+        )
+    return given.max_tokens or given.max_new_tokens or DEFAULT_MAX_TOKENS
 
 
 def format_piece(piece: TextPiece) -> bytes:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from dataclasses import asdict
 
 import msgspec
 
@@ -28,6 +29,7 @@ class TextRequest(msgspec.Struct):
         max_tokens: Tokens to be written at most.
         stop: Texts that end the text.
         timeout: Microseconds to the first token; 0: as the settings say.
+        ignore_eos: Continue past the end-of-text token.
     """
 
     model: str
@@ -38,6 +40,7 @@ class TextRequest(msgspec.Struct):
     sampling: Sampling
     stop: tuple[str, ...] = ()
     timeout: int = 0
+    ignore_eos: bool = False
 
 
 class TextPiece(msgspec.Struct):
@@ -71,8 +74,7 @@ async def write(server: Server, request: TextRequest) -> AsyncGenerator[TextPiec
         raise Unavailable("the server is stopping", remedy="ask another one")
     version = server.repository.find(request.model, request.version)
     start = time.monotonic_ns()
-    with counted(version, start):
-        version.users += 1
+    with counted(version, start), server.using(version):
         try:
             prompt, coder = await encode_prompt(version, request.prompt)
             pieces = _write(version, request, prompt, Stream(coder, request.stop, prompt))
@@ -82,9 +84,6 @@ async def write(server: Server, request: TextRequest) -> AsyncGenerator[TextPiec
         except (asyncio.CancelledError, GeneratorExit):
             version.stats.cancel += 1
             raise
-        finally:
-            version.users -= 1
-            server.dispatcher.tell_idle()
     version.stats.add_text(time.monotonic_ns() - start)
 
 
@@ -92,10 +91,10 @@ async def _write(
     version: Version, request: TextRequest, prompt: tuple[int, ...], stream: Stream
 ) -> AsyncGenerator[TextPiece, None]:
     assert version.generation is not None
-    own, begin, count = request.sampling, time.monotonic_ns(), 0
-    wanted = TextStart(
-        0, prompt, (), request.max_tokens, own.temperature, own.top_k, own.top_p, own.seed
-    )
+    assert version.coder is not None
+    sampling, begin, count = request.sampling, time.monotonic_ns(), 0
+    stop = () if request.ignore_eos else version.coder.eos
+    wanted = TextStart(0, prompt, (), request.max_tokens, stop=stop, **asdict(sampling))
     names = (version.model, version.number, request.id)
     steps = version.generation.write(wanted, find_timeout(version, request.timeout))
     async with aclosing(steps):
@@ -110,7 +109,7 @@ async def _write(
             text += stream.rest() if reason else ""
             end = "stop" if stream.stopped else reason
             if text or end:
-                yield TextPiece(*names, text, end, count, own.seed)
+                yield TextPiece(*names, text, end, count, sampling.seed)
             if end:
                 return
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
 from mpidl.serving.models.repository import Version
 from mpidl.serving.protocol.tensors import TensorSpec
 
@@ -27,7 +29,24 @@ def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any
         "platform": PLATFORM,
         "inputs": [_describe_tensor(spec) for spec in version.about.inputs],
         "outputs": [_describe_tensor(spec) for spec in version.about.outputs],
+        **describe_schema(version),
     }
+
+
+def describe_schema(version: Version) -> dict[str, Any]:
+    """Return the raw "columns" and the "classes" of a model. Omit the keys that do not apply."""
+    schema: dict[str, Any] = {}
+    if version.table is not None:
+        schema["columns"] = version.table.describe()
+    if version.classes:
+        schema["classes"] = list(version.classes)
+    return schema
+
+
+def schema_as_strings(version: Version) -> dict[str, str]:
+    """Return `describe_schema` with JSON values, for protobuf fields that hold only strings."""
+    schema = describe_schema(version)
+    return {key: msgspec.json.encode(value).decode() for key, value in schema.items()}
 
 
 def _config_tensor(spec: TensorSpec) -> dict[str, Any]:
@@ -48,6 +67,7 @@ def describe_config(version: Version) -> dict[str, Any]:
         parameters["generate"] = "true"
     if about.spec:
         parameters["spec"] = about.spec
+    parameters |= schema_as_strings(version)
     return {
         "name": version.model,
         "platform": PLATFORM,

@@ -15,7 +15,9 @@ import msgspec
 from mpidl.data.admission import Admission
 from mpidl.errors import MpidlError, notice, wrap
 from mpidl.generation.text import BYTES, Coder
+from mpidl.hub import MODEL
 from mpidl.security.audit.journal import AuditedCommand
+from mpidl.serving.models.table import TableInput, list_classes, open_table_input
 from mpidl.serving.models.versions import find_versions, identify
 from mpidl.serving.protocol.errors import NotFound, ServingError, Unavailable
 from mpidl.serving.protocol.messages import (
@@ -52,6 +54,8 @@ class Version:
         coder: Between texts and tokens; None: the model has no texts, or its tokens are unknown.
         users: Requests that wait or are computed.
         outliers: Watches the inputs; None: nobody does.
+        table: Encodes raw columns. None unless the model was trained on table rows.
+        classes: Class names, or class numbers, in the order of the outputs.
     """
 
     model: str
@@ -66,6 +70,17 @@ class Version:
     stats: ModelStatistics = field(default_factory=ModelStatistics)
     users: int = 0
     outliers: OutlierLimit | None = None
+    table: TableInput | None = None
+    classes: tuple[str | int, ...] = ()
+
+
+def _locate_tokenizer(setting: str, folder: Path) -> Path | None:
+    """Resolve `tokenizer` to a path relative to models.toml, or else to a name on the hub."""
+    if not setting:
+        return None
+    path = folder / setting
+    is_hub_name = MODEL.fullmatch(setting) and path.suffix != ".json" and not path.exists()
+    return Path(setting) if is_hub_name else path
 
 
 class Repository:
@@ -219,25 +234,35 @@ class Repository:
             await asyncio.to_thread(
                 self._audit.add_file, "model.loaded", load.path, model=name, version=number
             )
-            coder = await asyncio.to_thread(self._open_coder, name, settings, about)
+            spec = msgspec.json.decode(about.spec, type=InputSpec) if about.spec else None
+            coder = await asyncio.to_thread(self._open_coder, name, settings, about, spec)
+            table = await asyncio.to_thread(open_table_input, spec)
             undo.pop_all()
-        stats, dispatcher = ModelStatistics(), self._dispatcher
+        stats = ModelStatistics()
         workload = BatchWorkload(
             handle, Batcher(settings), workers, outputs=about.outputs, stats=stats
         )
-        dispatcher.scheduler.add(workload)
         version = Version(
             name, number, settings, identity, load, about, workload, None, coder, stats
         )
+        version.table, version.classes = table, list_classes(spec)
+        self._schedule(version)
+        return version
+
+    def _schedule(self, version: Version) -> None:
+        """Register a version that its ranks have opened with the scheduler."""
+        settings, about, workload = version.settings, version.about, version.workload
+        self._dispatcher.scheduler.add(workload)
         if settings.outlier_distance and about.normalizations:
             version.outliers = OutlierLimit(
                 about.normalizations, settings.outlier_distance, settings.outlier_share
             )
         if about.context:
-            version.generation = Generation(dispatcher, handle, settings, stats)
-            for worker in workers:
+            version.generation = Generation(
+                self._dispatcher, workload.handle, settings, version.stats
+            )
+            for worker in workload.workers:
                 version.generation.add(worker)
-        return version
 
     async def _open_on(self, worker: Worker, handle: int, load: Load) -> Loaded:
         """Let a rank open a version."""
@@ -246,19 +271,21 @@ class Repository:
         )
         return unpack_object(body, Loaded)
 
-    def _open_coder(self, name: str, settings: ModelSettings, about: Loaded) -> Coder | None:
+    def _open_coder(
+        self, name: str, settings: ModelSettings, about: Loaded, spec: InputSpec | None
+    ) -> Coder | None:
         if not about.context:
             if settings.tokenizer:
                 raise Unavailable(f"{name!r} has a tokenizer, but writes no texts")
             return None
-        tokenizer = Path(self.settings.folder) / settings.tokenizer if settings.tokenizer else None
+        tokenizer = _locate_tokenizer(settings.tokenizer, Path(self.settings.folder))
         if tokenizer is None and about.vocabulary != BYTES:
             return None  # tokens go in and out, texts cannot
-        known = None
-        if about.spec:
-            known = msgspec.json.decode(about.spec, type=InputSpec).features[0].reference
+        known = spec.features[0].reference if spec else None
         setting = f"models.{name}.tokenizer"
-        return Coder(about.vocabulary, tokenizer, setting=setting, known=known)
+        return Coder(
+            about.vocabulary, tokenizer, setting=setting, known=known, eos=about.eos_tokens
+        )
 
     def tell_counts(self) -> None:
         """Tell the audit log how much was answered since it was told last."""

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.errors import UNDECODABLE, MpidlError
+from mpidl.errors import UNDECODABLE, MpidlError, wrap
 from mpidl.serving.protocol.tensors import TensorSpec
 
 Buffer = NDArray[np.uint8]
@@ -78,6 +78,7 @@ class Loaded(msgspec.Struct, frozen=True):
         normalizations: Mean and standard deviation of each input in the training data; none where
             inputs are tokens.
         spec: Its `InputSpec` in JSON, by which clients read files.
+        eos_tokens: The end-of-text tokens stored with the model.
     """
 
     inputs: tuple[TensorSpec, ...]
@@ -91,6 +92,7 @@ class Loaded(msgspec.Struct, frozen=True):
     context: int = 0
     normalizations: tuple[tuple[tuple[float, ...], tuple[float, ...]], ...] = ()
     spec: str = ""
+    eos_tokens: tuple[int, ...] = ()
 
 
 class TextStart(msgspec.Struct, frozen=True):
@@ -104,6 +106,7 @@ class TextStart(msgspec.Struct, frozen=True):
         top_k: How many tokens may be drawn.
         top_p: Their probability.
         seed: Seed from which tokens are drawn.
+        stop: Tokens that end the completion and are not part of it.
     """
 
     text: int
@@ -114,6 +117,8 @@ class TextStart(msgspec.Struct, frozen=True):
     top_k: int
     top_p: float
     seed: int
+    repetition_penalty: float = 1.0
+    stop: tuple[int, ...] = ()
 
 
 class TextStep(msgspec.Struct, frozen=True):
@@ -130,11 +135,18 @@ class TextProgress(msgspec.Struct, frozen=True):
         written: Number of a text and its new tokens.
         ended: Number of a text and why it ends.
         passes: Number of passes through the model.
+        failed: Number and error message of each sequence that failed.
     """
 
     written: tuple[tuple[int, tuple[int, ...]], ...]
     ended: tuple[tuple[int, str], ...]
     passes: int
+    failed: tuple[tuple[int, str], ...] = ()
+
+
+def describe_error(error: Exception) -> str:
+    """Return the message with which a worker reports an error to rank 0."""
+    return str(wrap(error, "serving"))[:10_000]
 
 
 def pack(head: Head, arrays: Sequence[NDArray[Any]] = ()) -> Buffer:

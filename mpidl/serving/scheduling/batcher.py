@@ -5,7 +5,7 @@ Plain objects: the time is a number of nanoseconds that the caller gives.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mpidl.serving.scheduling.queue import Pending, RequestQueue
@@ -89,6 +89,11 @@ class ModelWorkload:
     row_time: float = GUESS
     running: int = 0
 
+    def charge(self, batch: Sequence[Pending]) -> None:
+        """Add the expected compute time of a batch to `clock`."""
+        rows = sum(request.rows for request in batch)
+        self.clock += rows * self.row_time / self.batcher.settings.weight
+
 
 class BatchScheduler:
     """Shares the ranks among models by weight: the batch of the model that has had least is next.
@@ -139,8 +144,7 @@ class BatchScheduler:
             batch = workload.batcher.take(now) if worker is not None else []
             if worker is None or not batch:
                 return
-            rows = sum(request.rows for request in batch)
-            workload.clock += rows * workload.row_time / workload.batcher.settings.weight
+            workload.charge(batch)
             yield workload, worker, batch
 
     def _free(self, workload: ModelWorkload) -> Worker | None:

@@ -214,15 +214,14 @@ class Dispatcher:
         sent.worker.unanswered.discard(head.number)
         sent.worker.since = time.monotonic_ns()
         error = ServingError(unpack_object(body, str)) if head.kind == Kind.FAILED else None
-        if sent.reply is not None:
-            if sent.reply.cancelled():
-                return
-            if error is None:
-                sent.reply.set_result(body)
-            else:
-                sent.reply.set_exception(error)
-        else:
+        if sent.reply is None:
             self._finish_batch(sent, head, body, error)
+        elif sent.reply.cancelled():
+            pass  # the worker is free again all the same
+        elif error is None:
+            sent.reply.set_result(body)
+        else:
+            sent.reply.set_exception(error)
         self.pump_soon()
 
     def _finish_batch(
@@ -231,6 +230,9 @@ class Dispatcher:
         workload = sent.workload
         assert workload is not None
         workload.running -= 1
+        if error is not None and len(sent.batch) > 1:
+            self._retry_halves(workload, sent)
+            return
         results: list[Any] = []
         if error is None:
             try:
@@ -243,6 +245,13 @@ class Dispatcher:
         for index, request in enumerate(sent.batch):
             request.finish(error or results[index])
         self.tell_idle()
+
+    def _retry_halves(self, workload: BatchWorkload, sent: _SentMessage) -> None:
+        """Send each half of a failed batch again, so that only the requests at fault fail."""
+        middle, now = len(sent.batch) // 2, time.monotonic_ns()
+        for half in (sent.batch[:middle], sent.batch[middle:]):
+            workload.charge(half)
+            self._send_batch(workload, sent.worker, half, now)
 
     def tell_idle(self) -> None:
         """Some requests are there no more."""

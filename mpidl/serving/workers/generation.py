@@ -132,7 +132,10 @@ class Generation:
             ServingError: It cannot be written.
         """
         if self.count >= self._most:
-            raise Unavailable(f"{self._most} texts are being written", remedy="try again later")
+            raise Unavailable(
+                f"too many concurrent generation requests (limit: {self._most})",
+                remedy="try again later",
+            )
         start = msgspec.structs.replace(start, text=next(self._numbers))
         text = _Text(start, asyncio.Queue())
         self._place(text)
@@ -198,6 +201,9 @@ class Generation:
             text.add(written.get(number, ()), reasons.get(number, ""))
             if number in reasons:
                 del workload.texts[number]
+        for number, message in stepped.failed:
+            if (text := workload.texts.pop(number, None)) is not None:
+                text.events.put_nowait(ServingError(message))
         tokens = sum(len(tokens) for _, tokens in stepped.written)
         self._stats.add_step(stepped.passes, tokens, nanoseconds)
         self._go_on(workload)

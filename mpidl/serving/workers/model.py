@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.errors import DataError
+from mpidl.generation.eos import model_eos_tokens
 from mpidl.inference.outputs import Columns, Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
 from mpidl.nn.layers.embedding import Embedding
@@ -74,6 +75,7 @@ class ServedModel:
             0 if self.texts is None else self.texts.context,
             () if ids else tuple((field.mean, field.std) for field in predictor.spec.features),
             msgspec.json.encode(predictor.spec).decode(),
+            model_eos_tokens(predictor.config.model),
         )
         self._columns(  # memory of the largest batch is there before the first request
             {n: np.zeros((load.max_batch_size, *a.shape[1:]), a.dtype) for n, a in zeros.items()}
@@ -89,15 +91,33 @@ class ServedModel:
             inputs: (rows, ...) for each of `about.inputs`.
 
         Raises:
-            DataError: The outputs are not what `about` says.
+            DataError: An output is not finite, or does not have the shape in `about`.
         """
         start = time.perf_counter_ns()
         names = [spec.name for spec in self.about.inputs]
-        columns = self._columns(dict(zip(names, inputs, strict=True)))
-        found = []
+        passed = Passed(self.predictor, dict(zip(names, inputs, strict=True)))
+        with np.errstate(all="ignore"):  # reported below
+            columns = compute(self.outputs, passed)
+        arrays = []
         for spec in self.about.outputs:
             array = np.asarray(columns[spec.name], spec.dtype)
             if array.shape[1:] != spec.shape:
                 raise DataError(f"the output {spec.name!r} has the shape {array.shape}")
-            found.append(array)
-        return found, time.perf_counter_ns() - start
+            if array.dtype.kind == "f":
+                _check_finite(spec.name, array)
+            arrays.append(array)
+        if any(array.dtype.kind != "f" for array in arrays):
+            # The argmax of NaN looks like a valid class. A masked class may be -infinity.
+            _check_finite("raw", passed.outputs.reshape(len(inputs[0]), -1).max(axis=1))
+        return arrays, time.perf_counter_ns() - start
+
+
+def _check_finite(name: str, array: NDArray[Any]) -> None:
+    """Reject NaN and infinity, which JSON cannot represent and clients take for predictions."""
+    finite = np.isfinite(array)
+    if not finite.all():
+        sample = int(finite.reshape(len(array), -1).all(axis=1).argmin())
+        raise DataError(
+            f"the model's output {name!r} is not finite for sample {sample} of the request",
+            remedy="check the scale and units of the inputs, and that training did not diverge",
+        )

@@ -9,7 +9,7 @@ from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import BLOCK
 from mpidl.inference.predict import Predictor
-from mpidl.serving.protocol.messages import TextProgress, TextStart, TextStep
+from mpidl.serving.protocol.messages import TextProgress, TextStart, TextStep, describe_error
 
 SECONDS = 5e-3  # of a step, at least one pass: other models of the rank wait as long
 
@@ -45,15 +45,30 @@ class TextWriter:
             blocks=self._blocks,
             cache=self._cache,
             make_decoder=self._predictor.make_decoder,
+            on_error=self._fail,
         )
+        self._failed: list[tuple[int, str]] = []
         self._texts: dict[int, int] = {}  # number in the engine -> of the text
         self._numbers: dict[int, int] = {}  # and back
 
     def _start(self, start: TextStart) -> None:
-        sampling = Sampling(start.temperature, start.top_k, start.top_p, start.seed)
-        request = Request(start.prompt, start.max_tokens, sampling, written=start.written)
-        number = self._engine.submit(request)
-        self._texts[number], self._numbers[start.text] = start.text, number
+        try:
+            sampling = Sampling(
+                start.temperature, start.top_k, start.top_p, start.seed, start.repetition_penalty
+            )
+            stop = frozenset(start.stop)
+            request = Request(start.prompt, start.max_tokens, sampling, stop, start.written)
+            number = self._engine.submit(request)
+        except ConfigError as error:
+            self._failed.append((start.text, describe_error(error)))
+        else:
+            self._texts[number], self._numbers[start.text] = start.text, number
+
+    def _fail(self, number: int, error: Exception) -> None:
+        """Record the error of a sequence that the engine has dropped."""
+        text = self._texts[number]
+        self._forget(text)
+        self._failed.append((text, describe_error(error)))
 
     def _forget(self, text: int) -> int | None:
         number = self._numbers.pop(text, None)
@@ -68,7 +83,8 @@ class TextWriter:
             step: Who joins and leaves before.
 
         Raises:
-            MpidlError: A pass has failed; all texts are forgotten.
+            MpidlError: The engine itself failed and dropped all sequences. The failure of a single
+                sequence is reported in the result instead.
         """
         until = time.perf_counter() + SECONDS
         passes = self._engine.passes
@@ -94,10 +110,12 @@ class TextWriter:
         except Exception:
             self.reset()
             raise
+        failed, self._failed = tuple(self._failed), []
         return TextProgress(
             tuple((text, tuple(tokens)) for text, tokens in written.items()),
             tuple(ended),
             self._engine.passes - passes,
+            failed,
         )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.errors import DataError, wrap
+from mpidl.errors import DataError
 from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.predict import Predictor
 from mpidl.serving.garbage import settle
@@ -17,6 +17,7 @@ from mpidl.serving.protocol.messages import (
     Kind,
     Load,
     TextStep,
+    describe_error,
     pack,
     pack_object,
     set_head,
@@ -65,8 +66,7 @@ class WorkerRank:
             settle()
             return pack(done)
         except Exception as error:
-            text = str(wrap(error, "serving"))
-            return pack_object(done._replace(kind=Kind.FAILED), text[:10_000])
+            return pack_object(done._replace(kind=Kind.FAILED), describe_error(error))
 
     def _open(self, load: Load) -> ServedModel:
         path, backend = Path(load.path), load.backend

@@ -167,7 +167,7 @@ def body(**changes: Any) -> bytes:
         {"data": [1]},
         {"data": [[1], [2]]},
         {"data": ["1", "2"]},
-        {"data": [1, None]},
+        {"datatype": "INT64", "data": [1, None]},
         {"shape": [1, -2]},
         {"shape": [1 << 40, 1 << 40]},
         {"datatype": "FP33"},
@@ -218,6 +218,10 @@ def test_our_fields_are_the_published_ones() -> None:
             continue
         theirs = published[name]
         for field in ours.DESCRIPTOR.fields:
+            if (name, field.name) == ("ModelMetadataResponse", "properties"):
+                # In the Open Inference Protocol but not in Triton's copy, which must skip it
+                assert field.number == 6 and 6 not in theirs.fields_by_number
+                continue
             other = theirs.fields_by_name[field.name]
             assert (field.number, field.type) == (other.number, other.type), (name, field.name)
             compared += 1

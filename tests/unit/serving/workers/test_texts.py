@@ -320,13 +320,27 @@ def test_parameters_may_stand_beside_the_text(tmp_path: Path) -> None:
     with_writers(tmp_path, test)
 
 
+def test_parameter_names_of_transformers(tmp_path: Path) -> None:
+    async def test(made: Made) -> None:
+        model = made.transport.writers[1]._predictor.model
+        values = model.parameters.values
+        values[...] = np.random.default_rng(0).normal(size=values.shape)
+        requests = [Request(list(b"abc"), 9, Sampling(0, repetition_penalty=r)) for r in (1, 5)]
+        plain, penalized = (Coder(256).decode(each.tokens) for each in generate(model, requests))
+        parameters = {"temperature": 0, "repetition_penalty": 5, "stop": None, "top_k": None}
+        _, response = await write(made, "abc", max_new_tokens=9, **parameters)
+        assert response["text_output"] == penalized != plain
+
+    with_writers(tmp_path, test)
+
+
 def test_limits(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(write(made, "a", max_tokens=3)) for _ in range(2)]
         await asyncio.sleep(0.01)
         status, found = await write(made, "a", max_tokens=3)
-        assert status == 503 and "2 texts are being written" in found["error"]
+        assert status == 503 and "limit: 2" in found["error"]
         made.transport.hold = False
         made.transport.release()
         assert [status for status, _ in await asyncio.gather(*tasks)] == [200, 200]
@@ -345,7 +359,8 @@ def test_limits(tmp_path: Path) -> None:
         {}, [], "x", {"text_input": 1}, {"text_input": ""}, {"text_input": "x" * 41},
         {"text_input": "a", "parameters": {"max_tokens": 0}},
         {"text_input": "a", "parameters": {"max_tokens": 1.5}},
-        {"text_input": "a", "parameters": {"max_new_tokens": 5}},
+        {"text_input": "a", "parameters": {"max_new_tokens": 5, "max_tokens": 6}},
+        {"text_input": "a", "parameters": {"repetition_penalty": 0}},
         {"text_input": "a", "parameters": {"temperature": -1}},
         {"text_input": "a", "parameters": {"top_p": 0}},
         {"text_input": "a", "parameters": {"seed": -1}},

@@ -1,0 +1,160 @@
+"""Raw table columns as request inputs, encoded by the reader that `mpidl predict` uses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.reading.plan import OPEN, ColumnPlan
+from mpidl.data.series.windows import Windows
+from mpidl.data.sources.selection import order_columns
+from mpidl.data.sources.source import Roles
+from mpidl.errors import DataError
+from mpidl.inference.inputs.samples import as_trained
+from mpidl.serving.protocol.errors import InvalidRequest
+from mpidl.serving.protocol.tensors import BYTES
+from mpidl.task import FieldSpec, InputSpec
+
+Inputs = list[tuple[str, NDArray[Any]]]
+FEATURES = "features"  # the field that the table reader builds from scalar columns
+LISTED_COLUMNS = 50  # in an error message
+ESCAPE_BYTES = 6  # JSON may write each byte of a string as a \u escape
+TENSOR_BYTES = 512  # JSON of one input without its name and data
+
+
+class TableInput:
+    """Turns named columns into the feature vector of a table model. Immutable, so thread-safe.
+
+    Args:
+        field: The input of the model that was built from the columns.
+
+    Attributes:
+        columns: Column name -> its categories, which are empty for a numeric column.
+        remedy: Error advice that lists the columns.
+    """
+
+    def __init__(self, spec: InputSpec, field: FieldSpec) -> None:
+        self._field = field
+        self._other_fields = {other.name for other in spec.features} - {field.name}
+        options = as_trained(spec, {})
+        self._plan = options.get("plan", OPEN)
+        known = {name: options["known"][name] for name in field.columns}
+        self._roles = Roles(missing=options["missing"], known=known, plan=self._plan, apart=True)
+        self.columns = _group_categories(field.columns, self._plan.columns)
+        names = [repr(name) for name in list(self.columns)[:LISTED_COLUMNS]]
+        if len(self.columns) > LISTED_COLUMNS:
+            names.append("... (see the model metadata)")
+        self.remedy = (
+            f"send the columns {', '.join(names)} as inputs of shape [rows], with strings as "
+            f"BYTES, or send the encoded input {field.name!r} of shape {[-1, *field.shape]}"
+        )
+
+    def describe(self) -> list[dict[str, Any]]:
+        """Return the tensor metadata of each column, with its categories and unit if it has any."""
+        described = []
+        for name, categories in self.columns.items():
+            plan = self._plan.column(name)
+            datatype = BYTES if categories else "BOOL" if plan.words else "FP32"
+            column: dict[str, Any] = {"name": name, "datatype": datatype, "shape": [-1]}
+            column["nullable"] = bool(self._field.missing)
+            if categories:
+                column["categories"] = categories
+            if plan.unit:
+                column["unit"] = plan.unit
+            described.append(column)
+        return described
+
+    def json_bytes(self, rows: int) -> int:
+        """Return the JSON size that column names and categories may add to a request."""
+        text_bytes = sum(
+            len(name.encode()) + rows * max((len(text.encode()) for text in categories), default=0)
+            for name, categories in self.columns.items()
+        )
+        return ESCAPE_BYTES * text_bytes + TENSOR_BYTES * len(self.columns)
+
+    def is_encoded(self, inputs: Inputs) -> bool:
+        """Check whether a request has the feature vector rather than raw columns."""
+        arrays = [array for name, array in inputs if name == self._field.name]
+        if self._field.name in self.columns:  # a column has the same name as the vector
+            return any(a.shape[1:] == self._field.shape and a.dtype != object for a in arrays)
+        return bool(arrays)
+
+    def encode(self, inputs: Inputs, max_rows: int) -> tuple[Inputs, tuple[str, ...]]:
+        """Replace the raw columns among the inputs by the feature vector (rows, features).
+
+        Missing values become NaN, if the model imputes them. Unused columns are ignored.
+
+        Returns:
+            The inputs of the model, and notes on what the reader assumed.
+
+        Raises:
+            InvalidRequest: A column is absent or malformed, or has a value that is not allowed.
+        """
+        from mpidl.data.tables.read import read_table
+        from mpidl.serving.models.request_table import RequestTable
+
+        tensors = [(name, array) for name, array in inputs if name in self._other_fields]
+        columns = [(name, array) for name, array in inputs if name not in self._other_fields]
+        try:
+            source = read_table(RequestTable(columns, max_rows), self._roles, "the request")
+            source = order_columns(source, {FEATURES: self._field.columns})
+            self._check_columns(source.metadata.get(FEATURES, {}).get("columns", ()))
+            features = source.read_field(FEATURES, 0, source.samples)
+            self._check_finite(features)
+        except DataError as error:
+            what = f"the request {error.what}" if error.what.startswith("has ") else error.what
+            raise InvalidRequest(what[:2000], remedy=self.remedy) from error
+        return [(self._field.name, features), *tensors], source.notes
+
+    def _check_columns(self, feature_names: Sequence[str]) -> None:
+        """Reject a table that shares no column with a model that stored no reading plan."""
+        if tuple(feature_names) != self._field.columns:
+            raise DataError("has none of the columns that the model was trained on")
+
+    def _check_finite(self, features: NDArray[np.float32]) -> None:
+        infinite = np.argwhere(np.isinf(features))
+        if len(infinite):
+            row, position = infinite[0]
+            column = self._field.columns[position]
+            raise DataError(f"column {column!r} must be finite in FP32, but row {row} is not")
+
+
+def _group_categories(
+    feature_names: Sequence[str], plans: Mapping[str, ColumnPlan]
+) -> dict[str, list[str]]:
+    """Map each column to its categories, given the feature names "column" or "column=category"."""
+    one_hot = {
+        f"{name}={category}": (name, category)
+        for name, plan in plans.items()
+        for category in plan.words
+    }
+    columns: dict[str, list[str]] = {}
+    for feature in feature_names:
+        if feature in plans or "=" not in feature:
+            columns[feature] = []
+        else:
+            name, category = one_hot.get(feature) or feature.split("=", 1)
+            columns.setdefault(name, []).append(category)
+    return columns
+
+
+def open_table_input(spec: InputSpec | None) -> TableInput | None:
+    """Return the column encoder of a model, or None unless each sample is one table row."""
+    if spec is None or Windows.known(field.reference or {} for field in spec.features):
+        return None
+    for field in spec.features:
+        if field.name == FEATURES and field.columns and field.shape == (len(field.columns),):
+            return TableInput(spec, field)
+    return None
+
+
+def list_classes(spec: InputSpec | None) -> tuple[str | int, ...]:
+    """Return the classes of a model in output order: their names if known, else their numbers."""
+    if spec is None or not spec.target.fields:  # a language model predicts its own input
+        return ()
+    if spec.task == "multilabel":
+        return tuple(name for field in spec.target.fields for name in field.columns)
+    return spec.target.class_names or tuple(range(spec.target.classes or 0))
