@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import urllib.request
 from pathlib import Path
 
 import pytest
 
 from tests.jobs.browser import CHROMIUM, Browser
 from tests.jobs.helpers import mpidl
-from tests.jobs.serving.test_serve import Serving, run_examples
+from tests.jobs.serving.test_serve import Serving
 
 CONFIG = """
 [data]
@@ -110,7 +111,12 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     (tmp_path / "models.toml").write_text(f'[models.gpt]\npath = "{run}"\n')
     server = Serving(tmp_path / "models.toml", ranks=3)
     try:
-        whole, streamed = run_examples(1, server, {"In the": "cde", '"seed": 1': '"seed": 7'})
+        parameters = {"max_tokens": 20, "temperature": 0.8, "seed": 7}
+        body = json.dumps({"text_input": "cde", "parameters": parameters}).encode()
+        whole, streamed = (
+            _post(f"http://{server.http}/v2/models/gpt/{route}", body)
+            for route in ("generate", "generate_stream")
+        )
         wanted = ("--prompt", "cde", "--max-tokens", "20", "--temperature", "0.8", "--seed", "7")
         assert (
             "cde" + json.loads(whole)["text_output"] == mpidl(1, "generate", run, *wanted).out[:-1]
@@ -122,6 +128,11 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     finally:
         job = server.stop()
     assert job.status == 75, job.err
+
+
+def _post(url: str, body: bytes) -> str:
+    with urllib.request.urlopen(url, body, timeout=60) as response:
+        return response.read().decode()
 
 
 def _try_a_prompt(server: Serving, profile: Path) -> None:

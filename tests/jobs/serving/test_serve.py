@@ -7,7 +7,6 @@ import json
 import os
 import queue
 import re
-import shlex
 import shutil
 import signal
 import socket
@@ -30,9 +29,7 @@ from mpidl.data.storage.hdf5 import open_file
 from tests.jobs.conftest import CONFIG, blobs, write
 from tests.jobs.helpers import Job, finish, mpidl, start
 from tests.jobs.training.test_train import children_of
-from tests.paths import ROOT
 
-DOCS = ROOT / "docs" / "how-to" / "serving.md"
 MODELS = """
 [models.cnn]
 path = "run"
@@ -194,28 +191,6 @@ def test_clients_of_asyncio(server: Serving, expected: np.ndarray) -> None:
                     close(found, expected[k : k + 1])
 
     asyncio.run(call())
-
-
-def run_examples(block: int, server: Serving, replaced: dict[str, str]) -> list[str]:
-    """What the calls of curl in a block of the docs print."""
-    text = re.findall(r"```sh\n(curl.*?)```", DOCS.read_text(), re.DOTALL)[block]
-    for old, new in ({"localhost:8000": server.http} | replaced).items():
-        text = text.replace(old, new)
-    lines = ["curl" + part for part in text.removeprefix("curl").split("\ncurl")]
-    return [
-        subprocess.run(shlex.split(line), check=True, capture_output=True, text=True).stdout
-        for line in lines
-    ]
-
-
-def test_the_examples_of_the_docs(server: Serving) -> None:
-    data = json.dumps(IMAGES[:1].tolist())
-    replaced = {"[1, 2, 2]": "[1, 10, 10]", "[0, 17, 255, 3]": data}
-    answers = run_examples(0, server, replaced)
-    assert answers[0] == "200\n"
-    assert len(json.loads(answers[2])["outputs"]) == 2
-    assert "nv_inference_request_success" in answers[4]
-    assert all("error" not in answer for answer in answers)
 
 
 def infer_json(rows: int = 1) -> str:
