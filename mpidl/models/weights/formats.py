@@ -11,6 +11,7 @@ import msgspec
 from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.former import provide_former_names
 from mpidl.models.added import add_former_defaults
 from mpidl.nn import Model
 from mpidl.registry import Registry
@@ -160,3 +161,6 @@ def norm_sources(ours: str, theirs: str, *, running: bool) -> dict[str, WeightSo
     """
     parts = ["weight", "bias", *(["running_mean", "running_var"] if running else [])]
     return {f"{ours}.{part}": WeightSource(f"{theirs}.{part}") for part in parts}
+
+
+provide_former_names(__name__)

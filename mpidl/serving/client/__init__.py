@@ -1,1 +1,5 @@
 """Clients of a server."""
+
+from mpidl.former import provide_submodule_names
+
+provide_submodule_names(__name__, "rest")

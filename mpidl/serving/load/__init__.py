@@ -1,1 +1,5 @@
 """Clients that measure a server."""
+
+from mpidl.former import provide_submodule_names
+
+provide_submodule_names(__name__, "measure")
