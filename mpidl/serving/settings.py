@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,12 +13,14 @@ import msgspec
 from mpidl.errors import ConfigError
 from mpidl.files import read_toml
 from mpidl.options import Place, Section
+from mpidl.paths import expand_path, map_settings
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
 Microseconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
 Bytes = Annotated[int, msgspec.Meta(ge=1 << 10, le=1 << 40)]
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
+SECURITY_PATHS = ("security.identity", "security.token_file")
 VERSION = re.compile(r"[1-9][0-9]{0,17}")
 
 
@@ -181,6 +184,20 @@ def load_settings(path: Path) -> Settings:
     return read_settings(tree, path)
 
 
+def _expand_paths(model: ModelSettings, section: str, folder: Path) -> ModelSettings:
+    """Expand `~` and environment variables, except in paths that exist literally in `folder`."""
+
+    def expand(value: str, key: str) -> str:
+        return value if os.path.lexists(folder / value) else expand_path(value, f"{section}.{key}")
+
+    return msgspec.structs.replace(
+        model,
+        path=expand(model.path, "path"),
+        versions={number: expand(value, "versions") for number, value in model.versions.items()},
+        tokenizer=expand(model.tokenizer, "tokenizer"),
+    )
+
+
 def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
     """The settings of a parsed models.toml.
 
@@ -202,7 +219,9 @@ def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
         if not NAME.fullmatch(name) or not isinstance(own, Mapping):
             remedy = "use letters, digits, '_', '-' and '.'"
             raise ConfigError(f"{name!r} is no name of a model", where=str(path), remedy=remedy)
-        models[name] = ModelSettings.read(own, place.inside("models").inside(name))
+        model = ModelSettings.read(own, place.inside("models").inside(name))
+        models[name] = _expand_paths(model, f"models.{name}", path.parent)
+    security = map_settings({"security": security}, SECURITY_PATHS, expand_path)["security"]
     return Settings(
         ServerSettings.read(server, place.inside("server")),
         models,
