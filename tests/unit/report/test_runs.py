@@ -76,7 +76,7 @@ def test_a_table_shows_the_settings_that_differ(
 def test_what_is_no_run(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="is not the folder of a run"):
         read_run(tmp_path)
-    with pytest.raises(DataError, match="has no evaluation on test data"):
+    with pytest.raises(DataError, match="has no evaluation"):
         read_run(write(tmp_path / "a", "auto", 0.1))
 
 
