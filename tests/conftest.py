@@ -26,7 +26,7 @@ hypothesis.settings.load_profile("mpidl")
 # Files with few tests that take long: where files are divided among processes, they come first
 LONG = re.compile(
     "test_(device_is_busy|mixed_precision|models|docs|names|gpu|prove|device_step|network|train|"
-    "fault_tolerance|matrix|absent_ranks|soak|walkthrough|serial_hdf5|starts)"
+    "fault_tolerance|matrix|absent_ranks|soak|serial_hdf5|starts|own_data|first_run|protection)"
 )
 
 

@@ -218,6 +218,9 @@ def _choose(
         if stored.task:
             sections = {"task": {"name": stored.task}} | sections
         tree = choose_settings([stored.train], stored.test, sections, ranks, stored.validation)
+    data = tree["data"]
+    if "validation" in data and "validation" not in call.given:
+        data.setdefault("test", data["validation"])  # where programs for 0.3.0 look for the split
     if not call.folder.is_absolute():  # like the run directory, so that both can be moved
         tree = make_relative(tree)
     build(tree)  # what is wrong is refused before there is a folder

@@ -45,10 +45,10 @@ class DataConfig(Section, frozen=True):
         balance: "classes": each class equally often; "sqrt": by the square root of its samples;
             "none": as the data are. With weights: within each data set.
         epoch_samples: Samples of an epoch; by default as many as there are.
-        validation: Validation dataset, evaluated after each epoch. Selects `best.h5` and drives
-            early stopping and the plateau schedule.
-        test: Test dataset, evaluated once, after training, on the best checkpoint. If
-            data.validation is not set, data.test serves as the validation set instead.
+        validation: Validation dataset, evaluated after each epoch. Selects `best.h5` (the lower
+            loss breaks a tie) and drives early stopping and the plateau schedule.
+        test: Test dataset, evaluated once, after training, on the best checkpoint, unless it is
+            the validation dataset. If data.validation is not set, data.test takes its role.
         feature: The field that is the input, or a list of fields that are joined along their
             channels; where there is only one, that.
         label: The field that is the label, or a list of fields of a regression or a multilabel
@@ -95,7 +95,8 @@ class DataConfig(Section, frozen=True):
     @property
     def held_out(self) -> dict[Split, str]:
         """Return the datasets that are not trained on. The first one selects the model."""
-        splits: dict[Split, str | None] = {"validation": self.validation, "test": self.test}
+        test = None if self.test == self.validation else self.test
+        splits: dict[Split, str | None] = {"validation": self.validation, "test": test}
         return {split: folder for split, folder in splits.items() if folder}
 
     @property
@@ -118,11 +119,6 @@ class DataConfig(Section, frozen=True):
         if not folders or len(set(folders)) < len(folders):
             raise place.error(
                 "data.train lists no data set, or one twice", "train", remedy="name each once"
-            )
-        if self.validation and self.validation == self.test:
-            place.note(
-                "data.validation and data.test are the same dataset: it selects the model, so the "
-                "test metrics are optimistic"
             )
         if self.weights is not None and len(self.weights) != len(folders):
             raise place.error(

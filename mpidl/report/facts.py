@@ -243,6 +243,8 @@ def _read_manifests(settings: Mapping[str, Any]) -> dict[str, Manifest]:
     found = {}
     for name in ("data.train", "data.validation", "data.test"):
         folders = settings.get(name)
+        if name == "data.test" and folders == settings.get("data.validation"):
+            continue
         for number, one in enumerate(folders if isinstance(folders, list) else [folders]):
             try:
                 if isinstance(one, str) and one:

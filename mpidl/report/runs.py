@@ -93,7 +93,8 @@ def choose_best(
         return "loss", None
     metric, sign = _aim(settings, found[0])
     fitting = (record for record in found if metric in record)
-    return metric, max(fitting, key=lambda record: sign * float(record[metric]))
+    ties = 1 if settings.get("data.validation") else 0  # the lower loss wins, as for best.h5
+    return metric, max(fitting, key=lambda record: (sign * record[metric], -ties * record["loss"]))
 
 
 def read_run(folder: Path) -> TrainingRun:

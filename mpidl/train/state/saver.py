@@ -67,6 +67,7 @@ class Saver:
         }
         self.output = Path(config.train.output)
         self.private = parts.private
+        self._epoch_steps = parts.steps
         self._readers = parts.data.readers
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
@@ -124,10 +125,28 @@ class Saver:
 
     def _complete_best(self, at: Position) -> None:
         """Name the best checkpoint so, where a job ended just before it did."""
-        best = at.last is not None and at.last.score == at.best_score and at.evaluated == at.step
-        folder, saved = self.files.folder, self.files.saved
-        if best and saved is not None and ckpt.read_best_score(folder) != at.best_score:
+        last, saved = at.last, self.files.saved
+        if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
+            return
+        if ckpt.read_best_score(self.files.folder) != at.best_score or (
+            self._is_eligible(at, self._epoch_steps) and self._wins_tie(last.loss)
+        ):
             ckpt.link_best(saved)
+
+    @staticmethod
+    def _is_eligible(at: Position, steps: int) -> bool:
+        """Check whether a checkpoint at this position may become best.h5."""
+        return at.evaluated == at.step and not at.warming and at.step % steps == 0
+
+    def _wins_tie(self, loss: float) -> bool:
+        """Check whether a checkpoint with the same score as best.h5 replaces it. On one rank.
+
+        On a small validation set the accuracy saturates long before the model has converged.
+        """
+        if not self.config.data.validation:
+            return False
+        best_loss = ckpt.read_best_score(self.files.folder, lambda loss, metrics: loss)
+        return best_loss is not None and loss < best_loss
 
     def restore_snapshots(
         self, held: Sequence[ckpt.Snapshot], file: Path | None = None
@@ -208,9 +227,12 @@ class Saver:
         started = time.monotonic()
         step, last = position.step, position.last
         best, there = False, position
-        judged = position.evaluated == step and not position.warming
-        if last is not None and step % steps == 0 and judged:
+        if last is not None and self._is_eligible(position, steps):
             best = position.is_better(last.score, position.best_score)
+            if last.score == position.best_score:
+                best = self.context.on_root(
+                    partial(self._wins_tie, last.loss), "reading best.h5", bool
+                )
             there = replace(position, best_score=last.score) if best else position
         held = self._hold(self.select(there, steps, state))
         self._current = (step, position.evaluated)

@@ -14,6 +14,7 @@ from mpidl.cli.main import main
 from mpidl.config import build_config, load_config
 from mpidl.errors import ConfigError, DataError
 from mpidl.observe.metrics import read_metrics
+from mpidl.report.facts import read_facts
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.trainer import Trainer
 from tests.unit.train.test_trainer import Recorder
@@ -40,12 +41,12 @@ def splits(tmp_path, monkeypatch, context):
         shard(name, *samples(count, seed, flipped=name == "validation"))
 
 
-def train(*observers, say=print, resume=False, data=None, **settings):
+def train(*observers, say=print, resume=False, data=None, best="loss", **settings):
     tree = {
         "data": {"train": "data/train"}
         | (data or {"validation": "data/validation", "test": "data/test"}),
         "model": MODEL,
-        "task": {"best": "loss"},
+        "task": {"best": best},
         "train": {"epochs": 4, "global_batch": 16, "output": "run"} | settings,
     }
     config = build_config(tree, "test")
@@ -79,6 +80,19 @@ def test_the_test_set_is_evaluated_once_on_the_best_checkpoint():
     np.testing.assert_array_equal(trainer.parts.model.parameters.values, last)
     page = Path("run/report.html").read_text()
     assert "best validation loss" in page and "test loss of the best checkpoint" in page
+
+
+def test_the_lower_loss_breaks_a_tie_of_the_validation_accuracy():
+    x, y = samples(30, 7)
+    shard("easy", x + 5 * (2 * y - 1)[:, None] * np.float32([1, 0, 0, 0]), y)
+    train(data={"validation": "data/easy"}, best="accuracy")
+    evaluations = records("evaluation")
+    assert [r["accuracy"] for r in evaluations[-2:]] == [1, 1]
+    lowest = min(evaluations, key=lambda r: (-r["accuracy"], r["loss"]))
+    assert ckpt.read_checkpoint(ckpt.find(Path("run"))).meta.step == lowest["step"] == 24
+    assert read_facts(Path("run")).best["step"] == 24
+    train(data={"test": "data/easy"}, best="accuracy")
+    assert ckpt.read_checkpoint(ckpt.find(Path("run"))).meta.step < 24
 
 
 def test_early_stopping_follows_the_validation_set():
@@ -156,8 +170,10 @@ def test_init_assigns_the_splits():
 def test_fit_holds_out_disjoint_splits(arguments, expected):
     run = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, verbose=False, **arguments)
     rows = {}
-    for split in SIZES.keys() & run.settings["data"].keys():
-        with mpidl.data.Reader(run.settings["data"][split]) as reader:
+    data = load_config(run.path / "run.toml").data
+    assert (data.test == data.validation) == (not arguments or arguments == {"test": None})
+    for split, folder in {"train": data.train, **data.held_out}.items():
+        with mpidl.data.Reader(folder) as reader:
             rows[split] = {row.tobytes() for row in reader.read([(0, len(reader))])["features"]}
     assert {split: len(unique) for split, unique in rows.items()} == expected
     assert len(set().union(*rows.values())) == sum(expected.values())
