@@ -18,6 +18,7 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.raw import RawSamples
 from mpidl.inference.inputs.samples import SampleSource, open_samples
 from mpidl.inference.predict import Predictor
@@ -88,10 +89,14 @@ class Trained:
         Raises:
             DataError: They do not fit.
         """
-        task = self.predictor.task
+        predictor, context = self.predictor, self._context
+        # An earlier call may have adapted the model to files of another grid size.
+        predictor.follow({field.name: field.shape for field in self.spec.features})
         if isinstance(pair.x, str | Path):
-            options = {"label": pair.y} if isinstance(pair.y, str) else {}
-            return open_samples([Path(pair.x)], task, self._context, scored=scored, options=options)
+            paths, options = [Path(pair.x)], {"label": pair.y} if isinstance(pair.y, str) else {}
+            follow_samples(predictor, paths, context, options)
+            return open_samples(paths, predictor.task, context, scored=scored, options=options)
+        task = predictor.task
         known: Mapping[str, Any] = {
             name: field.reference or {} for field in self.spec.features for name in field.columns
         }

@@ -47,7 +47,8 @@ class PredictCommand(Command, frozen=True):
             (default: the watched one).
         output: What is written, in place of what the task predicts.
         metrics: Compare with the targets, as 'mpidl evaluate' does.
-        ids: Where a table has the numbers, keys and class names of samples (default: last).
+        ids: Position of the sample number, key and class name columns (default: last; first for
+            models that mpidl 0.2.0 trained).
         join: Write the table that is given again, with the predictions as further columns that are
             named after the target (a file .csv).
         overwrite: Replace an existing file.

@@ -19,6 +19,7 @@ from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
     from mpidl.data.schema.manifest import Manifest
+    from mpidl.data.series.windows import Windows
     from mpidl.data.sources.source import Source
 
 
@@ -32,7 +33,8 @@ class ShardCommand(Command, frozen=True):
         shared: One file that all ranks share.
         compress: Compress the shards.
         split: Fractions of the samples that become data sets of their own, as in 0.9,0.1.
-        split_names: Their folders below --out.
+        split_names: Their folders below --out (default: train,test; for three fractions
+            train,validation,test).
         stratify: Split each class in these proportions.
         group: With --split: samples of one value in this column (patient, site) stay together.
         seed: Seed of --split.
@@ -41,7 +43,8 @@ class ShardCommand(Command, frozen=True):
         stride: With --frames: steps from one sample to the next (default: 1; without labels as many
             as a sample has).
         like: A data set: the files are read as its own were, to be trained on together with it:
-            the same columns in the same order, the same words and classes.
+            the same columns in the same order, the same categories, classes, windows and
+            --missing mean.
         overwrite: Replace an existing data set.
     """
 
@@ -77,19 +80,21 @@ class ShardCommand(Command, frozen=True):
         context = init()
         with context.fail_together("reading the options"):
             given = self.reading.for_source()
+            if self.missing == "mean":
+                given["missing"] = True
             earlier = load_earlier(self.like) if self.like else None
             if earlier is not None:
                 given = options_like(earlier, given)
-            if self.frames is not None:
+            if _windows(self, given) is not None:
                 given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given.get("plan", OPEN))
-            given |= {"missing": self.missing == "mean", "context": context}
+            given["context"] = context
         source = open_source(self.source, **given)
         with context.fail_together("cutting the series"):
             if earlier is not None:
                 source = fit_to(source, earlier, ", ".join(map(str, self.source)))
             fractions = _fractions(self)
             parts = _given_parts(self, source, fractions, given)
-            source = _cut(self, source)
+            source = _cut(self, source, given)
         if not parts:
             parts = {"": source} if fractions is None else _parts(self, source, fractions, context)
         smallest = min(part.samples for part in parts.values())
@@ -133,24 +138,39 @@ def _given_parts(
         )
     options = {name: one for name, one in given.items() if name != "context"}
     return {
-        name: _cut(args, open_source(args.source, part=name, **options)) for name in source.parts
+        name: _cut(args, open_source(args.source, part=name, **options), given)
+        for name in source.parts
     }
 
 
-def _cut(args: ShardCommand, source: Source) -> Source:
-    """The source in samples of --frames steps, if they are wanted."""
+def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
+    """Return the windows of --frames, else those of the --like dataset, else None."""
+    from mpidl.data.series.windows import Windows
+
+    if args.frames is not None:
+        return Windows(args.frames, args.ahead, args.stride)
+    if earlier := Windows.known(given.get("known", {}).values()):
+        return Windows(earlier.frames, args.ahead or earlier.ahead, args.stride)
+    if args.ahead or args.stride:
+        raise ConfigError(
+            "--ahead and --stride describe samples of several steps",
+            where="--frames",
+            remedy="say how many with --frames, or leave them out",
+        )
+    return None
+
+
+def _cut(args: ShardCommand, source: Source, given: dict[str, Any]) -> Source:
+    """Cut the source into windows if it is a time series."""
     from mpidl.data.series.windows import Windows, cut_series
 
-    if args.frames is None:
-        if args.ahead or args.stride:
-            raise ConfigError(
-                "--ahead and --stride describe samples of several steps",
-                where="--frames",
-                remedy="say how many with --frames, or leave them out",
-            )
+    windows = _windows(args, given)
+    if windows is None:
         return source
-    windows = Windows(args.frames, args.ahead, args.stride)
     where = ", ".join(map(str, args.source))
+    if Windows.known(given.get("known", {}).values()):
+        # The columns of the --like dataset already include the label's past.
+        return cut_series(source, windows, where)
     labels = args.reading.label
     if source.plan is not None and len(labels) == 1:  # as the file has its name
         labels = tuple(n for n, one in source.plan.columns.items() if one.role == "label")

@@ -21,11 +21,12 @@ from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context, init
 from mpidl.config import build_config
 from mpidl.data.admission import Admission
+from mpidl.data.reading.plan import OPEN
 from mpidl.data.schema.field import Arrays
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
 from mpidl.nn import Forward, Model
-from mpidl.task import Task, regrid
+from mpidl.task import InputSpec, Task, regrid
 
 
 class Predictor:
@@ -65,7 +66,7 @@ class Predictor:
         self.ops: Ops = create_ops_together(backend, context)
         with context.fail_together(f"building the model of {saved.path}"):
             self.config = build_config(saved.meta.config, str(saved.path))
-            self.spec = ckpt.read_input_spec(saved.meta, str(saved.path))
+            self.spec = _read_spec(saved)
             self.task: Task = self.config.task.create(self.spec)
             self.scoring_ops = self.ops
             self.model: Model = build_for_data(self.config.model, self.task, self.ops)
@@ -101,6 +102,12 @@ class Predictor:
         how = msgspec.json.encode(self.meta.quantized)
         parts = [compute_digest(np.asarray(self.ops.to_host(array))) for array in held]
         return "".join([*parts, hashlib.sha256(how).hexdigest()])
+
+    @property
+    def trained_by_0_2(self) -> bool:
+        """Whether mpidl 0.2.0 started the run, even if a later release resumed or quantized it."""
+        origins = self.meta.origins  # 0.1.0 recorded none, and 0.2.0 reported itself as "0.1.0"
+        return bool(origins) and origins[0].environment.get("mpidl") == "0.1.0"
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -147,3 +154,15 @@ class Predictor:
             Arrays (n, ...) by name.
         """
         return self.task.predictions(self.outputs(arrays))
+
+
+def _read_spec(saved: ckpt.Checkpoint) -> InputSpec:
+    """Return the inputs of a checkpoint, with an empty plan if `mpidl index` of 0.3.0 stored none.
+
+    A missing plan otherwise makes readers ignore `valid_range`, for which such a model has learned
+    to take the mean. Checkpoints of earlier releases do not have the key "plan" at all.
+    """
+    spec = ckpt.read_input_spec(saved.meta, str(saved.path))
+    if spec.plan is None and spec.missing and "plan" in saved.meta.inputs:
+        return msgspec.structs.replace(spec, plan=OPEN)
+    return spec

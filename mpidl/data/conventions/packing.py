@@ -93,6 +93,14 @@ def find_fill(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
     return (fill if isinstance(fill, Marks) else Marks((fill,))).find(array)
 
 
+def note_ignored_marks(name: str, marks: Marks) -> str:
+    """Return the note for missing-value attributes that are not applied for an older model."""
+    return (
+        f"{name!r} declares missing values ({marks}), but the model has no reading plan: they are "
+        "treated as in the release that trained it, which took some of them for numbers"
+    )
+
+
 @dataclass(frozen=True)
 class Packing:
     """How the numbers of one variable are stored.
@@ -106,6 +114,7 @@ class Packing:
         offset: What 0 stands for.
         unpacked: The type of values; None: the numbers are the values.
         named: The file or the user names `marks`, and not only the NetCDF library has some.
+        fill_value: The part of `marks` that the attribute `_FillValue` names.
     """
 
     stored: np.dtype[Any]
@@ -115,6 +124,7 @@ class Packing:
     offset: float = 0.0
     unpacked: np.dtype[Any] | None = None
     named: bool = False
+    fill_value: Marks = NO_MARKS
 
     @staticmethod
     def of(
@@ -147,18 +157,19 @@ class Packing:
             offset=float(offset[0]) if offset.size else 0.0,
             unpacked=_unpacked(stored, scale, offset) if scale.size or offset.size else None,
         )
-        values = [
-            packing._stored_number(number)
+        fills, others = (
+            [packing._stored_number(number) for number in _numbers(attributes.get(key)).tolist()]
             for key in ("_FillValue", "missing_value")
-            for number in _numbers(attributes.get(key)).tolist()
-        ]
+        )
+        values = fills + others
         values += [packing._pack(_parse(text)) for text in missing]
         low, high = packing._limits(attributes)
         named = bool(values) or (low, high) != (None, None)
         if "_FillValue" not in attributes:
             values += packing._unwritten(unwritten)
         known = tuple(dict.fromkeys(v for v in values if not math.isnan(v)))
-        return replace(packing, marks=Marks(known, low, high), named=named)
+        fill_value = Marks(tuple(value for value in fills if not math.isnan(value)))
+        return replace(packing, marks=Marks(known, low, high), named=named, fill_value=fill_value)
 
     @property
     def fill(self) -> Fill | None:

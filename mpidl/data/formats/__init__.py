@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
+from mpidl.data.reading.plan import OPEN, ArrayPlan, ReadingPlan, Role
+from mpidl.data.reading.training import UNTRAINED
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.meaning import Reference
 from mpidl.data.sources.channels import Channels, channels_last
@@ -52,6 +53,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
 # Arguments of `open_source` that are no options of a format, and say nothing of rows
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
+    "training",
 )
 
 
@@ -80,8 +82,8 @@ def open_source(
         missing: Missing values of features stand for their means, and are not refused.
         plan: What the user, or a trained model, says of columns, arrays and series.
         options: Options of the format, see its `Options`; `real_labels`: see `plan.labels`; `few`:
-            see `Roles.few`; and `context`: the ranks that read a table together, without which this
-            one reads it alone.
+            see `Roles.few`; `training`: see `Roles.training`; and `context`: the ranks that read a
+            table together, without which this one reads it alone.
 
     Raises:
         DataError: A file is not in that format, has no such label, or holds images that seem to
@@ -91,14 +93,14 @@ def open_source(
     if options.pop("real_labels", False):
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
-    few = options.pop("few", 0)
+    few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
     where = ", ".join(map(str, paths))
     with together(context, f"opening {where}"):
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
         if not importer.HEEDS_ROLES:  # of tables the plan of their columns says so
             labels += tuple(name for name in _said(plan, "label") if name not in labels)
-        roles = Roles(tuple(features), labels, missing, known or {}, plan, few=few)
+        roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
         _check_roles(roles, where)
         source = None
         if not importer.COLLECTIVE:
@@ -113,7 +115,7 @@ def open_source(
         source = real_labels(source, plan, where)
         notes = *source.notes, *doubtful_words(source.class_names or ())
         source = replace(source, notes=notes, missing=missing)
-        source = channels_last(source, channels, where, plan)
+        source = channels_last(source, channels, where, plan, training)
         return source if known else _check_words(source, plan, where)
 
 
@@ -281,14 +283,26 @@ def _with_roles(source: Source, roles: Roles, where: str) -> Source:
     said: dict[str, Role] = dict.fromkeys(_said(roles.plan, "feature"), "feature")
     said |= dict.fromkeys(_said(roles.plan, "other"), "other")
     source = source.with_metadata({name: {"role": role} for name, role in said.items()})
-    source = without_missing(source, roles.plan)
-    source = plain_labels(source, roles.plan, where, trained=bool(roles.known))
+    source = _with_missing_values(without_missing(source, roles.plan), roles.plan)
+    amounts = roles.training.label_kind == "number"
+    said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
+    source = plain_labels(source, said_labels, where, trained=bool(roles.known))
     try:
         return number_words(source, where)
     except DataError:
         if roles.labels or not roles.known:  # a trained model needs no labels
             raise
         return source
+
+
+def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
+    """Record `--missing-value` in the plan of the source, so that it applies to new files too."""
+    arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
+    arrays = {name: array for name, array in arrays.items() if array.missing}
+    if not arrays and not said.missing:
+        return source
+    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=said.missing))
+    return replace(source, plan=plan)
 
 
 def _without(source: Source, dropped: Collection[str]) -> Source:

@@ -14,8 +14,9 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.conventions.axes import read_axes, sample_axis
-from mpidl.data.conventions.packing import Packing
+from mpidl.data.conventions.packing import Packing, note_ignored_marks
 from mpidl.data.reading.plan import OPEN, ArrayPlan, ReadingPlan
+from mpidl.data.reading.training import TrainingData
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.attributes import is_placeholder
 from mpidl.data.sources.examine import (
@@ -57,7 +58,9 @@ class Hdf5Importer(Importer):
             return _in_memory(paths, chosen.paths or roles.features, roles)
         numbers = [label for label in roles.labels if label not in words]
         named = [*roles.features, *numbers] if roles.features else list(chosen.paths)
-        files = [examine(path, named).called(chosen.paths).lacking(roles.plan) for path in paths]
+        files = [examine(path, named).called(chosen.paths) for path in paths]
+        ignored = _note_ignored(files[0], roles.training)
+        files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
         check_alike(files)
         first = files[0]
         beside = set.intersection(*(_single_values(found, words.values()) for found in files))
@@ -69,9 +72,10 @@ class Hdf5Importer(Importer):
         packed = {name for name, known in roles.known.items() if "scale_factor" in known}
         packings = {name: one.packing.kept(name in packed) for name, one in first.variables.items()}
         beside = {name for name, path in datasets.items() if path in chosen.beside}
+        unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         source = replace(
             concatenated([_part(found, opened, packings) for found in files]),
-            notes=(*chosen.notes, *remarks(first, {*beside, *chosen.others}, unpacked=True)),
+            notes=(*chosen.notes, *ignored, *unused),
             metadata={
                 name: var.describe(packed=name in packed) for name, var in first.variables.items()
             },
@@ -79,6 +83,33 @@ class Hdf5Importer(Importer):
             parts=chosen.parts,
         )
         return source.with_metadata({name: {"role": "other"} for name in beside})
+
+
+def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
+    """Drop the attributes and axis names that the release which read the training data ignored."""
+    if not training.unplanned:
+        return file
+    variables = {}
+    for name, variable in file.variables.items():
+        packing, stored = variable.packing, variable.packing.stored
+        packing = dataclasses.replace(packing, meant=stored, marks=packing.fill_value)
+        in_place = training.has_shape(name, variable.layout.shape[1:])
+        variables[name] = dataclasses.replace(
+            variable,
+            packing=Packing(stored, stored) if training.raw_numbers else packing,
+            plan=ArrayPlan() if in_place else variable.plan,
+        )
+    return dataclasses.replace(file, variables=variables)
+
+
+def _note_ignored(file: ExaminedFile, training: TrainingData) -> list[str]:
+    """Return a note for each dataset whose declared missing values `_as_trained` ignores."""
+    trained = _as_trained(file, training).variables
+    return [
+        note_ignored_marks(name, variable.packing.marks)
+        for name, variable in file.variables.items()
+        if variable.packing.named and variable.packing.marks != trained[name].packing.marks
+    ]
 
 
 class _Chosen(NamedTuple):

@@ -80,7 +80,9 @@ class Tally:
         found = np.array([self.moments.smallest.min(), self.moments.largest.max()])
         if are_marks(found).any():
             plain = array[~(are_marks(array) | np.isnan(array))]
-            found = np.array([plain.min(initial=np.inf), plain.max(initial=-np.inf)], np.float64)
+            if not plain.size:
+                return
+            found = np.array([plain.min(), plain.max()], np.float64)
         low, high = found.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
 

@@ -162,7 +162,7 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     notes: list[str] = []
     fields, chosen = _roles(files[0], options, notes)
     files = [found.only(chosen) for found in files]
-    plan = _describe_axes(files[0], fields)
+    plan = options.plan.with_words(_describe_axes(files[0], fields))
     manifest = new_manifest("in-place", fields, _take_rows(files, options.rows), plan)
     if manifest.samples < 1:
         raise DataError(
@@ -216,7 +216,7 @@ def _roles(
     return {name: fields[name] for name in chosen}, chosen
 
 
-def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan | None:
+def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan:
     """What the axes of the fields are; those of samples stay in the order of the file."""
     arrays = {}
     for name, known in fields.items():
@@ -225,7 +225,7 @@ def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingP
             kept = ["other" if axis == "channel" else axis for axis in plan.axes[:-1]]
             axes: Any = (*kept, plan.axes[-1])
             arrays[name] = replace(plan, axes=axes, role=known.role, unit=known.units)
-    return ReadingPlan(arrays=arrays) if arrays else None
+    return ReadingPlan(arrays=arrays)
 
 
 def _channels_first(variable: Hdf5Variable) -> bool:

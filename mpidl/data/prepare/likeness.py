@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.reading.plan import OPEN
-from mpidl.data.schema.field import Field
+from mpidl.data.reading.training import label_kind, training_options
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -32,18 +32,13 @@ def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
     Args:
         given: What the user says, which counts more.
     """
-    plan = earlier.plan or OPEN
-    known = {
-        column: field.reference or {}
-        for name, field in earlier.fields.items()
-        if field.role == "feature"
-        for column in field.columns or (name,)
-    }
-    labels = plan.label_columns or tuple(
-        n for n, field in earlier.fields.items() if field.role == "label"
+    features, labels = (
+        {name: field for name, field in earlier.fields.items() if field.role == role}
+        for role in ("feature", "label")
     )
-    said = plan.with_words(given.get("plan", OPEN))
-    return {"label": labels, "known": known, **given, "plan": said}
+    kinds = [label_kind(field.classes, field.class_names) for field in labels.values()]
+    given = {"label": (earlier.plan or OPEN).label_columns or tuple(labels), **given}
+    return training_options(features, labels, next(iter(kinds), None), earlier.plan, given)
 
 
 def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
@@ -59,14 +54,18 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
         if words and before.class_names:
             tables[name] = _numbers(words, before.class_names, where)
 
-    def change(name: str, found: NDArray[Any], start: int) -> NDArray[Any]:
-        if name in tables:
-            return np.asarray(tables[name][found])
-        return found.astype(fields[name].dtype, copy=False) if _is_real(name) else found
+    continuous = {
+        name
+        for name, before in fields.items()
+        if np.dtype(before.dtype).kind == "f"
+        and np.dtype(source.fields[name].dtype).kind in "iuf"
+        and not source.fields[name].class_names
+    }
 
-    def _is_real(name: str) -> bool:
-        kinds: list[Field] = [one[name] for one in (fields, source.fields) if name in one]
-        return len(kinds) == 2 and all(np.dtype(one.dtype).kind == "f" for one in kinds)
+    def change(name: str, array: NDArray[Any], start: int) -> NDArray[Any]:
+        if name in tables:
+            return np.asarray(tables[name][array])
+        return array.astype(fields[name].dtype, copy=False) if name in continuous else array
 
     names: Any = {name: {"class_names": fields[name].class_names} for name in tables}
     return source.with_arrays(change).with_metadata(names)

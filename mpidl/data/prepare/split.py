@@ -18,9 +18,13 @@ Numbers = NDArray[np.int64]
 def parse_split(text: str, names: str) -> dict[str, float]:
     """The parts that `--split` and `--split-names` describe: name -> fraction.
 
+    For three fractions, the default names "train,test" become "train,validation,test".
+
     Raises:
         ConfigError: They are no fractions that add up to 1, or not as many names.
     """
+    if names == "train,test" and text.count(",") == 2:
+        names = "train,validation,test"
     parts = [name.strip() for name in names.split(",")]
     try:
         fractions = [float(word) for word in text.split(",")]

@@ -19,12 +19,14 @@ from mpidl.data.conventions.axes import (
     seems_first,
 )
 from mpidl.data.reading.plan import OPEN, ArrayPlan, Axes, ReadingPlan
+from mpidl.data.reading.training import UNTRAINED, TrainingData
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 
 Channels = Literal["first", "last"]
 SIZES = "their sizes"
+TRAINED = "the shape of the training data"
 _FEW = (1, 3, 4)  # channels of gray and color images
 _IMAGE: Axes = ("y", "x", "channel")
 _TURNED: Axes = ("channel", "y", "x")
@@ -32,7 +34,11 @@ _OTHER: Axes = ("other",) * 31
 
 
 def channels_last(
-    source: Source, channels: Channels | None, where: str, said: ReadingPlan = OPEN
+    source: Source,
+    channels: Channels | None,
+    where: str,
+    said: ReadingPlan = OPEN,
+    training: TrainingData = UNTRAINED,
 ) -> Source:
     """The source with the channels of its samples as their last axis.
 
@@ -42,11 +48,14 @@ def channels_last(
             stay where they are.
         said: By the user, or by a trained model, which gives its reasons: samples get the order
             that those of the model have.
+        training: The sample shapes of a trained model decide if no plan does.
 
     Raises:
         DataError: Images may have their channels first, or there are none to transpose.
     """
     first = source.read(0, min(1, source.samples))
+    if channels is None:
+        source = _with_trained_axes(source, first, said, training, where)
     found = _find_axes(source, first, channels, where, said)
     if channels == "first" and not any("channel" in one.axes[:-1] for one in found.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
@@ -69,6 +78,35 @@ def channels_last(
     ]
     source = replace(source, plan=plan, notes=(*source.notes, *notes))
     return _turned(source, moved) if moved else source
+
+
+def _with_trained_axes(
+    source: Source, first: Arrays, said: ReadingPlan, training: TrainingData, where: str
+) -> Source:
+    """Name the axes that no plan covers so that samples get the shape that a model was trained on.
+
+    Arrays that the model does not use keep their axes, so that no guess can reject them.
+    """
+    has_features = bool(training.features) and training.features.keys() <= first.keys()
+    plans = {}
+    for name, array in first.items():
+        shape = array.shape[1:]
+        planned = read_axes(name, array.ndim, said, where) or _model(name, array.ndim, said)
+        if len(shape) < 2 or planned.axes:
+            continue
+        named = of_samples((source.plan or OPEN).array(name).axes)
+        arranged = tuple(shape[place] for place in arrangement(named))
+        unused = has_features and name not in {*training.features, *training.labels, *source.labels}
+        turned = (*shape[:-3], *shape[-2:], *shape[-3:-2])
+        if named and training.has_shape(name, arranged):
+            continue
+        if unused or training.has_shape(name, shape):
+            plans[name] = ArrayPlan(("sample", *_OTHER[: len(shape)]), why=TRAINED)
+        elif not named and len(shape) > 2 and training.has_shape(name, turned):
+            plans[name] = ArrayPlan(("sample", *_OTHER[: len(shape) - 3], *_TURNED), why=TRAINED)
+    if not plans:
+        return source
+    return replace(source, plan=(source.plan or OPEN).with_words(ReadingPlan(arrays=plans)))
 
 
 def _find_axes(

@@ -20,8 +20,10 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
+from mpidl.data.reading.training import UNTRAINED, TrainingData
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, describe_field
 from mpidl.data.schema.meaning import Reference
+from mpidl.data.sources.legacy import accept_legacy_arguments
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
 from mpidl.registry import NoOptions
@@ -61,6 +63,7 @@ class Roles:
         plan: What the user, or a trained model, says of columns, arrays and series.
         apart: Labels are given apart: no column is one.
         few: Some of the samples are enough, if there are many: about so many; 0: all are needed.
+        training: Shapes and label kind of the training data, if a model is to read the samples.
     """
 
     features: tuple[str, ...] = ()
@@ -70,6 +73,7 @@ class Roles:
     plan: ReadingPlan = OPEN
     apart: bool = False
     few: int = 0
+    training: TrainingData = UNTRAINED
 
     @property
     def label(self) -> str | None:
@@ -86,6 +90,7 @@ class Roles:
 NO_ROLES = Roles()
 
 
+@accept_legacy_arguments
 @dataclass(frozen=True)
 class Source:
     """Raw data with random access to its samples.
@@ -132,11 +137,9 @@ class Source:
     @cached_property
     def fields(self) -> dict[str, Field]:
         """The fields by the first sample and `metadata`; classes and statistics are not counted."""
-        first, label = self.read(0, min(1, self.samples)), self.label
+        first = self.read(0, min(1, self.samples))
         return {
-            name: describe_field(
-                array, infer_role(name, array, label), self.metadata.get(name, FieldMetadata())
-            )
+            name: describe_field(array, self.role(name, array), self.metadata.get(name, {}))
             for name, array in first.items()
         }
 
@@ -188,6 +191,10 @@ class Source:
             return change(name, self.read_field(name, start, stop), start)
 
         return replace(self, read=read, column=column)
+
+    def role(self, name: str, array: NDArray[Any]) -> Role:
+        """Return the role of a field: the declared role, else a guess from some of its samples."""
+        return self.metadata.get(name, {}).get("role") or infer_role(name, array, self.label)
 
     def number(self, index: int) -> int:
         """The number in the files of the sample `index`."""

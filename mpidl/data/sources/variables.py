@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from mpidl.data.conventions.axes import (
     sample_axis,
 )
 from mpidl.data.conventions.cf_time import to_seconds
-from mpidl.data.conventions.packing import Packing
+from mpidl.data.conventions.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.reading.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
 from mpidl.data.schema.meaning import ASIDE, UNPACKED, Reference
 from mpidl.data.sources.source import LABEL_NAMES, Roles
@@ -61,6 +61,7 @@ class ChosenVariables:
         notes: What was left out, for people.
         said: By the user, or a trained model.
         packed: Variables whose numbers a model knows as they are stored.
+        ranges: Whether numbers outside `valid_range`, `valid_min` and `valid_max` are missing.
     """
 
     names: tuple[str, ...]
@@ -69,12 +70,13 @@ class ChosenVariables:
     whole: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
     said: ReadingPlan = field(default=OPEN)
-
     packed: frozenset[str] = frozenset()
+    ranges: bool = True
 
     def packing(self, dataset: Any, name: str) -> Packing:
         """What the numbers of a variable stand for in one dataset."""
-        return packing_of(dataset[name], self.said.missing_in(name)).kept(name in self.packed)
+        packing = packing_of(dataset[name], self.said.missing_in(name)).kept(name in self.packed)
+        return packing if self.ranges else replace(packing, marks=Marks(packing.marks.values))
 
 
 def choose_variables(
@@ -111,7 +113,8 @@ def choose_variables(
         dimensions = [find_dimension(dim, described) for dim in described[name][0]]
         said = read_axes(name, len(dimensions), roles.plan, str(path))
         plans[name] = said or name_axes(dimensions)
-    dim = options.dim or _sample_dimension(dataset, plans, path)
+    dim = options.dim or _trained_dimension(dataset, plans, roles)
+    dim = dim or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
     names = tuple(wanted or fitting)
     plans = {name: _along(plans[name], dataset[name].dims, dim) for name in names}
@@ -120,7 +123,31 @@ def choose_variables(
     notes = _left_out(dataset, usual, names, dim)
     if not options.dim and not roles.known:
         notes += _doubtful_samples(dataset, plans, dim)
-    return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed)
+    ranges = not roles.training.unplanned
+    notes += () if ranges else _ignored_ranges(dataset, names)
+    return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges)
+
+
+def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:
+    """Return a note for each variable with a valid range."""
+    marks = {name: packing_of(dataset[name]).marks for name in names}
+    limits = {name: Marks((), mark.low, mark.high) for name, mark in marks.items()}
+    return tuple(note_ignored_marks(name, mark) for name, mark in limits.items() if mark != Marks())
+
+
+def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Roles) -> str | None:
+    """Return the sample dimension if the file has the axis order of a model's training data."""
+    for name, shape in roles.training.features.items():
+        if name not in plans or plans[name].why == SAID or not dataset[name].dims:
+            continue
+        dims, stored = dataset[name].dims, roles.plan.array(name).axes
+        # Releases without reading plans took the first dimension unless --dim named another.
+        if roles.training.unplanned and sorted(dataset[name].shape[1:]) == sorted(shape):
+            return str(dims[0])
+        place = sample_axis(stored) if len(stored) == len(dims) else None
+        if place is not None and _along(plans[name], dims, dims[place]).axes == stored:
+            return str(dims[place])
+    return None
 
 
 def _is_label(name: str, roles: Roles) -> bool:

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.data.formats import open_source
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import MpidlError
-from mpidl.inference.inputs.samples import is_dataset
+from mpidl.inference.inputs.samples import is_dataset, open_as_trained
 from mpidl.inference.predict import Predictor
+from mpidl.task import InputSpec
 
 Shapes = dict[str, tuple[int, ...]]
 
@@ -36,16 +36,16 @@ def follow_samples(
     if type(predictor) is not Predictor or len(predictor.task.input_shape) < 2:
         return
     look = f"looking at {', '.join(map(str, paths))}"
-    shapes = context.on_root(lambda: _shapes(paths, options or {}), look, Shapes)
+    shapes = context.on_root(lambda: _shapes(paths, predictor.spec, options or {}), look, Shapes)
     with context.fail_together(look):
         predictor.follow(shapes)
 
 
-def _shapes(paths: Sequence[Path], options: Mapping[str, Any]) -> Shapes:
+def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) -> Shapes:
     """The shapes of all fields; none where whoever reads the samples will say what is wrong."""
     with suppress(MpidlError, OSError):
         if is_dataset(paths):
             return {n: field.shape for n, field in load_manifest(paths[0]).fields.items()}
-        first = open_source(paths, **options).read(0, 1)
-        return {name: array.shape[1:] for name, array in first.items()}
+        fields = open_as_trained(paths, spec, options).fields
+        return {name: field.shape for name, field in fields.items()}
     return {}

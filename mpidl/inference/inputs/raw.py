@@ -140,6 +140,12 @@ class RawSamples:
     def _renumber(self) -> NDArray[np.int64] | None:
         """Number of a class here -> that of the model, where both have words for them."""
         ours, theirs = self._spec.target.class_names, self._source.class_names
+        if theirs and self._spec.target.classes is None:
+            raise DataError(
+                f"the target must hold numbers, but holds strings such as {theirs[0]!r}",
+                where=self._where,
+                remedy=NAME_IT,
+            )
         if not ours or not theirs or ours == theirs:
             return None
         numbers = {word: number for number, word in enumerate(ours)}

@@ -13,12 +13,12 @@ from mpidl.assembly.evaluate import CheckedReader
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.formats import open_source
-from mpidl.data.reading.plan import OPEN
+from mpidl.data.reading.training import label_kind, training_options
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.series.windows import Windows, cut_series
-from mpidl.data.sources.source import together
+from mpidl.data.sources.source import Source, together
 from mpidl.errors import DataError, notice
 from mpidl.files import reading
 from mpidl.inference.inputs.ids import Columns, find_key, make_ids
@@ -152,33 +152,44 @@ def open_raw(
         DataError: They do not fit the model, or cannot be read.
     """
     where = ", ".join(map(str, paths))
-    given = as_trained(task.spec, options or {})
-    known = given["known"]
-    source = open_source(paths, **given)
-    with together(given.get("context"), f"opening {where}"):
-        if windows := Windows.known(known.values()):
-            source = cut_series(source, windows, where, targets=scored)
+    source = open_as_trained(paths, task.spec, options or {}, scored=scored)
+    with together((options or {}).get("context"), f"opening {where}"):
         samples = RawSamples(source, task, where, scored=scored)
         for text in source.notes if loud else ():
             notice(text)
         return samples
 
 
-def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Options of `open_source` that read files as those that a model was trained on.
+def open_as_trained(
+    paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any], *, scored: bool = False
+) -> Source:
+    """Open raw files the way a model's training data were read. Every command goes through here.
+
+    Collective if `options` contain a context.
 
     Args:
-        options: Those that a user gives, which count more.
+        options: Arguments of `open_source` from the user, which take precedence.
+        scored: Whether the targets are needed too.
+
+    Raises:
+        DataError: The files cannot be read.
     """
-    known = {
-        name: field.reference or {}
-        for field in spec.features
-        for name in field.columns or (field.name,)
-    }
-    given = {"known": known, "missing": bool(spec.missing), **options}
-    if spec.plan is not None:
-        given["plan"] = spec.plan.with_words(given.get("plan", OPEN))
-    return given
+    where = ", ".join(map(str, paths))
+    given = as_trained(spec, options)
+    source = open_source(paths, **given)
+    with together(given.get("context"), f"opening {where}"):
+        windows = Windows.known(given["known"].values())
+        return cut_series(source, windows, where, targets=scored) if windows else source
+
+
+def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `open_source` for a model's inputs, overridden by `options`."""
+    target = spec.target
+    features, labels = (
+        {field.name: field for field in fields} for fields in (spec.features, target.fields)
+    )
+    kind = label_kind(target.classes, target.class_names)
+    return training_options(features, labels, kind, spec.plan, options)
 
 
 def is_dataset(paths: Sequence[Path]) -> bool:

@@ -211,7 +211,7 @@ class PredictionJob:
                 overwrite=self.settings.overwrite,
                 class_names=layout.notes.class_names,
                 seal_for=layout.seal_for,
-                ids=self.settings.ids,
+                ids=self.settings.ids or ("first" if self.predictor.trained_by_0_2 else ""),
             )
         if file != out:
             file.unlink()

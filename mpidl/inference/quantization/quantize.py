@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -17,7 +18,9 @@ from mpidl.assembly.build import build_loss
 from mpidl.assembly.evaluate import evaluate
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
+from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
+from mpidl.inference.inputs.samples import SampleSource, is_dataset, open_raw, open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
@@ -76,16 +79,30 @@ def quantize(
 
 
 def score(predictor: Predictor, folder: str, context: Context) -> Evaluation:
-    """Loss and metrics on a data set. Collective."""
-    reader = open_signed(folder, context, driver="posix")
-    try:
+    """Return loss and metrics on a dataset or a raw file. Collective."""
+    path = Path(folder)
+    data: Reader | SampleSource
+    if path.exists() and not is_dataset([path]):
+        data = open_samples([path], predictor.task, context, scored=True)
+    else:
+        data = open_signed(folder, context, driver="posix")
+    with closing(data):
         with context.fail_together("checking the data"):
-            predictor.task.check(reader.manifest, folder)
-            reader.select([*predictor.spec.field_names, *predictor.task.extra_fields])
+            if isinstance(data, Reader):
+                predictor.task.check(data.manifest, folder)
+                data.select([*predictor.spec.field_names, *predictor.task.extra_fields])
         loss = build_loss(predictor.config.loss, predictor.task, predictor.ops)
-        return evaluate(predictor.model, loss, predictor.inputs, reader, context)
-    finally:
-        reader.close()
+        return evaluate(predictor.model, loss, predictor.inputs, data, context)
+
+
+def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
+    """Return the input fields of up to `count` samples of a dataset or a raw file."""
+    path = Path(folder)
+    if not is_dataset([path]):
+        samples = open_raw([path], predictor.task, loud=False)
+        return samples.read(0, min(count, len(samples)))
+    with Reader(folder, driver="posix", fields=predictor.spec.field_names) as reader:
+        return reader.read([(0, min(count, len(reader)))])
 
 
 def measure(
@@ -94,14 +111,12 @@ def measure(
     """Samples a second of forward passes on this rank, medians of rounds that take turns.
 
     Args:
-        folder: The data set whose first samples pass.
+        folder: The dataset or raw file whose first samples are used.
         batch: Samples of a pass.
     """
     with context.fail_together("measuring"):
-        reader = Reader(folder, driver="posix", fields=predictors[0].spec.field_names)
-        count = min(batch, len(reader))
-        arrays = reader.read([(0, count)])
-        reader.close()
+        arrays = first_samples(predictors[0], folder, batch)
+        count = len(next(iter(arrays.values())))
         features = predictors[0].inputs.features(arrays)
 
         def passes(predictor: Predictor, times: int) -> float:

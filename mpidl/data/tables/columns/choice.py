@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from mpidl.data.reading.plan import OPEN, ColumnPlan
+from mpidl.data.reading.plan import OPEN, ColumnPlan, Kind
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.kinds import is_id
@@ -85,9 +85,33 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
                 where=where,
                 remedy="choose with --label",
             )
+    features = features or _unnamed_features(names, labels, roles)
+    said |= _trained_kinds(said, labels, features, roles)
     optional = bool(roles.known) and not roles.labels
     series = () if plan.series is None else (*plan.series.by, *plan.series.order)
     return ColumnRoles(labels, features, learned, said, optional, series)
+
+
+def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles) -> tuple[str, ...]:
+    """Return all columns but the labels if a model without a reading plan takes that many."""
+    others = tuple(n for n in names if n not in labels and roles.plan.column(n).kind != "drop")
+    fits = roles.training.unplanned and [*roles.training.features.values()] == [(len(others),)]
+    return others if fits else ()
+
+
+def _trained_kinds(
+    said: Mapping[str, ColumnPlan], labels: Sequence[str], features: Sequence[str], roles: Roles
+) -> dict[str, ColumnPlan]:
+    """Return plans for the columns whose kind follows from the training data, not from a guess."""
+    training = roles.training
+    kinds: dict[str, Kind | None] = dict.fromkeys(features if training.unplanned else (), "number")
+    kinds |= dict.fromkeys(labels, training.label_kind)
+    plans = {name: said.get(name, ColumnPlan()) for name in kinds}
+    return {
+        name: structs.replace(plan, kind=kinds[name], why="as in the training data")
+        for name, plan in plans.items()
+        if kinds[name] and not plan.kind
+    }
 
 
 def _of_role(names: Sequence[str], said: Mapping[str, ColumnPlan], role: str) -> tuple[str, ...]:

@@ -347,8 +347,10 @@ def _classes(column: Column) -> ColumnPlan:
 
 def _numbered_classes(column: Column) -> ColumnPlan:
     """Whole numbers that a user calls classes: as they are if they count from 0, else as names."""
-    values = column.profile.values
-    if values == list(range(len(values))):
+    values, said = column.profile.values, column.said
+    # A stored plan (it has a reason) fixes the numbering, whichever classes this file contains.
+    are_indices = not said.words if said.why else values == list(range(len(values)))
+    if are_indices:
         return column.plan("class", "as requested")
     words = tuple(f"{value:.0f}" if value == round(value) else f"{value:g}" for value in values)
     return column.plan("class", "as requested", words=words)

@@ -174,3 +174,7 @@ def test_several_labels_and_roles_that_clash(tmp_path: Path) -> None:
     assert main([*shard, "--overwrite", "--label", "u", "--feature", "u"]) == 1
     assert main([*shard, "--overwrite", "--feature", "w"]) == 1
     assert main([*shard, "--overwrite", "--stratify"]) == 1
+
+
+def test_three_fractions_have_default_names() -> None:
+    assert list(parse_split("0.8,0.1,0.1", "train,test")) == ["train", "validation", "test"]
