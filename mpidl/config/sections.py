@@ -157,7 +157,6 @@ class ModelConfig(OpenChoice, frozen=True):
     size: str = ""
     weights: str | None = None
     frozen: tuple[str, ...] = ()
-    code: str = ""
 
     def check(self, place: Place) -> None:
         """Note what is frozen without having learned anything."""
@@ -203,7 +202,6 @@ class LossConfig(OpenChoice, frozen=True):
     NONE: ClassVar[str] = AUTO
 
     name: Annotated[str, OneOf(LOSSES, AUTO)] = AUTO
-    code: str = ""
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import importlib
-import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
 
 from msgspec.structs import force_setattr
 
@@ -89,18 +88,21 @@ class OpenChoice(Choice, frozen=True):
 
     SECTION: ClassVar[str]
 
-    if TYPE_CHECKING:  # subclasses declare it last, to keep their positional arguments
-        code: str = ""
+    code: str = ""
 
     def __post_init__(self) -> None:
-        """Accept the positional arguments of 0.3.0, which had `code` before the name."""
-        if not re.fullmatch("([0-9a-f]{64})?", str(getattr(self, self.KEY))):
+        """Accept the positional arguments of 0.2.0, which had no `code` before the name."""
+        value = self.code
+        if not value or (value != self.NONE and value not in self.REGISTRY):
             return
-        fields = fields_of(type(self))[1:]  # after `options`: the name, ..., `code`
-        values = [getattr(self, field.name) for field in fields]
-        for field, shifted in zip(fields, [*fields[1:], fields[0]], strict=True):
-            value = values[fields.index(shifted)]
-            force_setattr(self, field.name, field.default if value == shifted.default else value)
+        force_setattr(self, "code", "")
+        # Move each argument to the next field. The first default ends the positional arguments.
+        for field in fields_of(type(self))[2:]:
+            displaced = getattr(self, field.name)
+            force_setattr(self, field.name, value)
+            if displaced == field.default:
+                return
+            value = displaced
 
     @property
     def chosen(self) -> Any:
@@ -135,6 +137,8 @@ class OpenChoice(Choice, frozen=True):
         name, registry = tree.get(cls.KEY, ""), cls.REGISTRY
         if is_code(name) and isinstance(registry, OpenRegistry):
             tree = {**tree, "code": registry.find(name, str(tree.get("code", ""))).sha256}
+        elif tree.get("code"):  # `__post_init__` would take it for a name, which may be code
+            tree = {**tree, "code": ""}
         return super().read(tree, place)
 
     @classmethod

@@ -87,6 +87,7 @@ def forge(model):
         {"name": "other.py:net", "size": "tiny"},
         {"name": "other.py:net", "size": "tiny", "code": "0" * 64},
         {"name": "other.py:net", "code": "0" * 64, "options": {"code": ""}},
+        {"name": "mlp", "code": "other.py:net"},
         {"name": "mlp", "options": {"name": "other.py:net"}},
     ],
     ids=str,
@@ -192,6 +193,12 @@ def test_sections_take_the_positional_arguments_of_all_releases():
     assert ModelConfig(NoOptions(), "mlp", "tiny", "w.h5") == ModelConfig(
         name="mlp", size="tiny", weights="w.h5"
     )
+    for positional in (("mlp",), ("mlp", ""), ("", "mlp")):
+        mixed = ModelConfig(NoOptions(), *positional, weights="w.h5")
+        assert mixed == ModelConfig(name="mlp", weights="w.h5")
+    assert ModelConfig(NoOptions(), "mlp", size="tiny") == ModelConfig(name="mlp", size="tiny")
+    assert ModelConfig(NoOptions(), "mlp", "", "w.h5") == ModelConfig(name="mlp", weights="w.h5")
+    assert ModelConfig(NoOptions(), "", name="mlp") == ModelConfig(name="mlp")
     assert ModelConfig(NoOptions(), "", "mlp") == ModelConfig(name="mlp")
     assert ModelConfig(NoOptions(), "a" * 64, "n.py:N", "tiny", "w.h5", ("x",)) == ModelConfig(
         name="n.py:N", size="tiny", weights="w.h5", frozen=("x",), code="a" * 64
