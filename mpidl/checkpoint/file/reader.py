@@ -34,6 +34,7 @@ from mpidl.files import reading
 from mpidl.models.added import add_former_defaults
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import RunState
+from mpidl.own.allowed import distrust
 
 READ_BYTES = 64 << 20  # of what is only verified, at a time
 Score = Callable[[float, Mapping[str, float]], float]
@@ -215,7 +216,8 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
 
 
 def _completed(meta: Meta) -> Meta:
-    """With the options of the model that came after the release that wrote the file."""
+    """Add the model options of later releases, and mark the settings as not the user's own."""
+    meta.config.update(distrust(meta.config))
     if "model" in meta.config:
         meta.config["model"] = add_former_defaults(meta.config["model"])
     return meta
