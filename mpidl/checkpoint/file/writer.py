@@ -19,6 +19,7 @@ from mpidl.checkpoint.file.blocks import write_pieces
 from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.layout import add_metadata, lay_out
 from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
+from mpidl.checkpoint.lock.file import RunLockError, verify_lock
 from mpidl.checkpoint.progress import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
 from mpidl.checkpoint.snapshot.selection import select
@@ -142,12 +143,14 @@ def begin_writing(
 
     def conclude(meta: Meta, parts: Sequence[PartChecksum]) -> None:
         if context.is_root:
+            verify_lock(path)  # the job may have been suspended while it wrote
             if not seal_for:
                 add_metadata(unfinished, msgspec.structs.replace(meta, parts=tuple(parts)))
             publish(unfinished, path)
             note_saved(path, meta.step)
             finish()
 
+    context.on_root(partial(verify_lock, path), f"checking the lock of {path.parent}")
     tasks = _write(path, held, context, conclude, seal_for, local)
     writing = Writing(path, tasks, context, background=background)
     writing.advance()
@@ -181,6 +184,8 @@ def _write(
                 part for one in context.allgather_object(mine, list[PartChecksum]) for part in one
             ]
         yield f"finishing {path}", lambda: conclude(meta, parts)
+    except RunLockError:
+        raise  # the partial file may belong to the other job by now
     except MpidlError as error:
         if context.is_root:
             unfinished.unlink(missing_ok=True)
