@@ -125,7 +125,10 @@ class Injector:
                 self._strike(fault)
 
     def _strike(self, fault: Fault) -> None:
-        self.waiting.remove(fault)
+        try:
+            self.waiting.remove(fault)
+        except ValueError:  # another communicating thread has just triggered it
+            return
         if fault.delay:  # in C code that keeps Python's lock it comes at its end
             timer = threading.Timer(fault.delay, self._happen, (fault,))
             timer.daemon = True

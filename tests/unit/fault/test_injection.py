@@ -64,3 +64,12 @@ def test_a_full_disk_refuses_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with pytest.raises(OSError, match="No space left"), (tmp_path / "x").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, 9)
     injector.close()
+
+
+def test_a_fault_that_two_threads_reach_together_happens_once(tmp_path: Path) -> None:
+    injector = Injector(parse("error:0@backward=3", 1), 0, tmp_path)
+    injector.close()
+    injector.waiting = list(injector.faults)
+    with pytest.raises(SimulatedError):
+        injector._strike(injector.faults[0])
+    injector._strike(injector.faults[0])  # the second thread had already seen it as pending
