@@ -13,25 +13,28 @@ import pytest
 
 from mpidl.cli.main import make_parser
 from mpidl.config import build_config
+from tests.jobs.manual import pages as manual
 from tests.paths import ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*.md")])
 PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
+# tests/jobs/manual runs the shell and Python blocks of the README, docs/start and docs/how-to
+OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
 
 
-def blocks(language: str) -> list[Any]:
-    """Parameters: a page and its blocks in a language, which go on from each other."""
+def blocks(language: str, pages: list[Path]) -> list[Any]:
+    """Return test parameters: a page and its blocks in a language, which continue one another."""
     found = []
-    for page in PAGES:
+    for page in pages:
         texts = [text for name, text in BLOCK.findall(page.read_text()) if name == language]
         if texts:
             found.append(pytest.param(page, texts, id=str(page.relative_to(ROOT))))
     return found
 
 
-@pytest.mark.parametrize(("page", "texts"), blocks("python"))
+@pytest.mark.parametrize(("page", "texts"), blocks("python", OTHER_PAGES))
 def test_python_examples_run(
     page: Path, texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -43,7 +46,7 @@ def test_python_examples_run(
         exec(compile(text, str(page), "exec"), names)
 
 
-@pytest.mark.parametrize(("page", "texts"), blocks("toml"))
+@pytest.mark.parametrize(("page", "texts"), blocks("toml", PAGES))
 def test_toml_examples_are_valid(page: Path, texts: list[str]) -> None:
     notes: list[str] = []
     for text in texts:
@@ -60,7 +63,7 @@ def commands(text: str) -> Iterator[list[str]]:
             yield words[words.index("mpidl") + 1 :]
 
 
-@pytest.mark.parametrize(("page", "texts"), blocks("bash"))
+@pytest.mark.parametrize(("page", "texts"), blocks("bash", OTHER_PAGES))
 def test_commands_are_understood(page: Path, texts: list[str]) -> None:
     for text in texts:
         for arguments in commands(text):

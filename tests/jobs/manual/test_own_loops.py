@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import sys
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
@@ -31,24 +29,6 @@ def test_a_simulation_trains_in_place_and_goes_on_in_the_next_job(tmp_path: Path
     assert ended.status == 0, ended.err
     assert "cycle 10:" not in ended.out
     assert float(ended.out.rpartition(":")[2]) < 0.2
-
-
-def test_the_program_of_the_page_for_paddle(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Two ranks do what one does."""
-    paddle = pytest.importorskip("paddle")
-    page = (ROOT / "docs" / "how-to" / "python.md").read_text()
-    (program,) = re.findall(r"```py\n(import numpy as np\nimport paddle\n.*?)```", page, re.DOTALL)
-    monkeypatch.chdir(tmp_path)
-    Path("script.py").write_text(program.replace("import mpidl", "paddle.seed(3)\nimport mpidl"))
-    found = []
-    for ranks in 1, 2:
-        ended = finish(start(ranks, sys.executable, "script.py"))
-        assert ended.status == 0, ended.err
-        found.append(paddle.load(f"model-{ranks - 1}.pdparams"))
-    for name, alone in found[0].items():
-        np.testing.assert_allclose(found[1][name], alone, rtol=1e-4, atol=1e-5)
 
 
 def test_some_ranks_train_while_others_simulate(tmp_path: Path) -> None:

@@ -1,63 +1,109 @@
-"""docs/how-to/pytorch.md: its program as it stands, and what users do to such runs."""
+"""docs/how-to/pytorch.md, and what users do to runs of its module."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-import shlex
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.comm.context import init
 from mpidl.data import Reader
 from tests.jobs.helpers import Job, mpidl
-from tests.paths import ROOT
+from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.terminal import Terminal
 
 pytest.importorskip("torch")
-FILE = re.compile(r"^`([\w.]+)` [^\n]*:\n\n```\w+\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+PAGE = "docs/how-to/pytorch.md"
+FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[model]"}
+NAMES = "data.py", "net.py", "loss.py", "run.toml"
+
+
+@checks(PAGE, **FILES, commands="python data.py")
+def test_module(terminal, data, net, loss, config, commands):
+    folder = terminal.folder
+    for name, block in zip(NAMES, (data, net, loss, config), strict=True):
+        terminal.save(name, block)
+    terminal.run(commands)
+    assert (folder / "runs/houses/code/net.py").read_bytes() == (folder / "net.py").read_bytes()
+    rows = Reader(folder / "data/houses/test", context=init()).read([(0, 400)])
+    predicted = pd.read_csv(folder / "prices.csv")["value"]
+    session = pytest.importorskip("onnxruntime").InferenceSession(folder / "houses.onnx")
+    exported = session.run(["value"], {name: rows[name] for name in ("picture", "facts")})[0]
+    np.testing.assert_allclose(exported.reshape(-1), predicted, rtol=1e-4, atol=1e-4)
+    assert np.mean((predicted - rows["price"]) ** 2) < 0.5 * np.var(rows["price"])
+
+
+@checks(PAGE, program="from_torch(net")
+def test_conversion(terminal, program):
+    expected = "net(torch.zeros(4, 3, 16, 16)).detach()"
+    terminal.python(program, f"np.testing.assert_allclose(outputs, {expected}, atol=1e-5)")
+
+
+SAME_ON_ALL_RANKS = """
+replicas = hvd.allgather(model[0].weight.detach()[None])
+assert len(replicas) == 2 and torch.equal(*replicas)
+"""
+NEW_SAMPLES = """
+import numpy as np
+if hvd.rank() == 0:
+    np.savez("new.npz", x=x.numpy())
+    np.save("expected.npy", model(x).argmax(1).numpy())
+"""
+
+
+@checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
+def test_custom_loop(terminal, loop, loader, save, commands):
+    folder = terminal.folder
+    keep = "torch.save(model.state_dict(), f'{hvd.rank()}.pt')"
+    terminal.python(loop, SAME_ON_ALL_RANKS, keep, ranks=2)
+    for path in ckpt.list_checkpoints(folder / "runs/loop")[:2]:  # as if killed after epoch 3
+        path.unlink()
+    terminal.python(
+        loop,
+        "straight = torch.load(f'{hvd.rank()}.pt')",
+        "assert all(map(torch.equal, model.parameters(), straight.values()))",
+        *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS, save, NEW_SAMPLES),
+        ranks=2,
+    )
+    terminal.isolate_network()
+    with terminal.serving(commands, "runs/loop/endpoint.json"):
+        assert terminal.read_json("runs/loop/endpoint.json")["models"] == ["loop"]
+    labels = pd.read_csv(folder / "predictions.csv")["label"]
+    np.testing.assert_array_equal(labels, np.load(folder / "expected.npy"))
+    assert (folder / "loop.onnx").is_file()
+
+
+DDP = """
+import torch
+torch.distributed.init_process_group("gloo")  # has no effect
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model(torch.full((1, 1), float(torch.distributed.get_rank()))).sum().backward()
+assert model.module.weight.grad.item() == 0.5
+"""
+
+
+@checks(PAGE, lines="init_process_group()")
+def test_process_group(terminal, lines):
+    terminal.python(lines, DDP, ranks=2)
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The files of the page, the data, and the trained run."""
-    made = tmp_path_factory.mktemp("pytorch")
-    files = dict(FILE.findall((ROOT / "docs" / "how-to" / "pytorch.md").read_text()))
-    assert set(files) == {"data.py", "net.py", "loss.py", "run.toml"}
-    for name, text in files.items():
-        (made / name).write_text(text)
-    with contextlib.chdir(made):
-        subprocess.run([sys.executable, "data.py"], check=True)
-        lines = [line for line in blocks("bash").splitlines() if "mpidl" in line]
-        assert len(lines) == 4
-        for line in lines:
-            words = shlex.split(line)
-            ranks = int(words[words.index("-n") + 1]) if "mpirun" in words else 1
-            job = mpidl(ranks, *words[words.index("mpidl") + 1 :])
-            assert job.status == 0, job.err
-    return made
-
-
-def blocks(language: str) -> str:
-    """All blocks of the page in a language."""
-    page = (ROOT / "docs" / "how-to" / "pytorch.md").read_text()
-    return "".join(re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
-
-
-def test_the_program_of_the_page(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(folder)
-    assert (folder / "runs/houses/code/net.py").read_bytes() == (folder / "net.py").read_bytes()
-    rows = Reader(folder / "data/houses/test", context=init()).read([(0, 400)])
-    wanted = np.genfromtxt(folder / "prices.csv", delimiter=",", names=True)["value"]
-    session = pytest.importorskip("onnxruntime").InferenceSession("houses.onnx")
-    found = session.run(["value"], {name: rows[name] for name in ("picture", "facts")})[0]
-    np.testing.assert_allclose(found.reshape(-1), wanted, rtol=1e-4, atol=1e-4)
-    assert np.mean((wanted - rows["price"]) ** 2) < 0.5 * np.var(rows["price"])
+    """Return a directory with the files of the page, the dataset and the trained run."""
+    terminal = Terminal(tmp_path_factory.mktemp("pytorch"))
+    for name, excerpt in zip(NAMES, FILES.values(), strict=True):
+        terminal.save(name, find_block(PAGE, excerpt))
+    terminal.run("python data.py")
+    terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
+    with contextlib.chdir(terminal.folder):
+        assert train().status == 0
+    return terminal.folder
 
 
 def train(*words: str, ranks: int = 2) -> Job:

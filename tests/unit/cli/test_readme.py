@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import argparse
 import re
-import shlex
 
 import pytest
 
-from mpidl.cli.main import COMMANDS, load_command, make_parser
+from mpidl.cli.main import COMMANDS, load_command
 from mpidl.extras import EXTRAS
 from tests.paths import ROOT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
-FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)  # tests/test_docs.py reads these
+FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)  # other tests run these
 
 
 def named() -> list[str]:
@@ -43,13 +42,6 @@ def test_each_command_in_a_text_exists(text: str) -> None:
             parser = action.choices.get(words[1], parser)
     flags = {word.partition("=")[0] for word in words if word.startswith("--")}
     assert flags <= parser._option_string_actions.keys()
-
-
-@pytest.mark.parametrize(
-    "text", re.findall(r"^    (?:mpirun -n \d )?mpidl (.*)$", TEXTS["README.md"], re.MULTILINE)
-)
-def test_each_example_of_the_readme_is_a_valid_command(text: str) -> None:
-    make_parser().parse_args(shlex.split(text, comments=True))
 
 
 def test_each_extra_is_in_the_table() -> None:

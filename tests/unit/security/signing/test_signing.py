@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import re
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +19,9 @@ from mpidl.security.signing import files as signing
 from mpidl.security.signing.envelope import IN_TOTO, Envelope
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.paths import ROOT
 from tests.unit.security.certified import EXAMPLES, Authority, new_ec, write_identity, write_key
-from tests.unit.security.site import Site
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
-CONSOLE = re.compile(r"^```(?:console|bash|sh)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 CURVES = (ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())
 
 
@@ -50,26 +44,6 @@ def signer(tmp_path: Path) -> Signer:
 @pytest.fixture
 def trusted(tmp_path: Path, signer: Signer) -> TrustedSigners:
     return TrustedSigners.load([tmp_path / "k.pub"])
-
-
-def test_the_commands_in_the_manual_work_as_typed(site: Site, tmp_path: Path) -> None:
-    pages = (page.read_text() for page in (ROOT / "docs").rglob("*.md"))
-    found = [block for page in pages for block in CONSOLE.findall(page) if "model_signing" in block]
-    assert {"certificate", "key"} <= set(re.findall(r"model_signing verify (\w+)", str(found)))
-    shutil.copytree(site.folder, tmp_path / ".config" / "mpidl")
-    (tmp_path / "data" / "train").mkdir(parents=True)
-    (tmp_path / "data" / "train" / "manifest.json").write_text("{}")
-    gone = ("MPIDL_KEYS", "MPIDL_SITE")
-    variables = {name: value for name, value in os.environ.items() if name not in gone}
-    for block in found:
-        done = subprocess.run(
-            ["bash", "-ec", block],
-            cwd=tmp_path,
-            env=variables | {"HOME": str(tmp_path)},
-            capture_output=True,
-            text=True,
-        )
-        assert done.returncode == 0, block + done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("curve", CURVES, ids=lambda curve: curve.name)

@@ -1,0 +1,186 @@
+"""Run blocks of the manual as a reader would: in fresh processes, in an empty directory."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.jobs.helpers import environment, mpidl, wait_until
+from tests.jobs.manual.pages import Block, output_pattern
+
+TIME_LIMIT = 300  # seconds per block
+# The reader has no settings of mpidl, no enclosing batch job, and only the default directories
+HIDDEN = ("MPIDL_", "XDG_", "SLURM_", "MAKE", "MFLAGS", "PYTHONDONTWRITEBYTECODE")
+
+
+class Process:
+    """A running shell script, with stdout and stderr in one log file."""
+
+    def __init__(self, command: list[str], log: Path, **options: Any) -> None:
+        self.log = log
+        with log.open("w") as file:
+            streams: dict[str, Any] = {"stdout": file, "stderr": file, "stdin": subprocess.DEVNULL}
+            self.popen = subprocess.Popen(command, start_new_session=True, **streams, **options)
+
+    @property
+    def output(self) -> str:
+        return self.log.read_text(errors="replace")
+
+    def wait_for(self, condition: Callable[[], object]) -> None:
+        """Wait until `condition()` is true; fail if the script ends first."""
+        with contextlib.suppress(AssertionError):
+            wait_until(condition, lambda: self.popen.poll() is not None)
+        assert condition(), self.output
+
+    def finish(self, status: int = 0) -> str:
+        """Wait for the script, assert its exit status, and return its output."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.popen.wait(TIME_LIMIT)
+        assert self.popen.returncode == status, self.output
+        return self.output
+
+    def stop(self) -> None:
+        """End the script and its children. SIGTERM comes first, so that mpirun ends its ranks."""
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with contextlib.suppress(ProcessLookupError, AssertionError):
+                os.killpg(self.popen.pid, number)
+                wait_until(self._group_is_gone, _after_polls(1000))
+
+    def _group_is_gone(self) -> bool:
+        self.popen.poll()
+        os.killpg(self.popen.pid, 0)  # raises ProcessLookupError once the last process has ended
+        return False
+
+
+def _after_polls(count: int) -> Callable[[], bool]:
+    polls = itertools.count()
+    return lambda: next(polls) > count
+
+
+class Terminal:
+    """A shell session with its own HOME. Exported variables carry over from block to block.
+
+    Attributes:
+        folder: The working directory, empty at first.
+        bin: A directory at the front of PATH, for mock commands.
+        used: The blocks that were run, saved or compared so far.
+    """
+
+    def __init__(self, base: Path) -> None:
+        self.base = base
+        self.folder, self.home, self.bin = base / "work", base / "home", base / "bin"
+        for path in (self.folder, self.home, self.bin, base / "logs"):
+            path.mkdir(mode=0o700)
+        self.env = {key: text for key, text in environment().items() if not key.startswith(HIDDEN)}
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        self.env |= {
+            "HOME": str(self.home),
+            "PATH": f"{self.bin}:{self.env['PATH']}",
+            "MPLCONFIGDIR": str(cache / "matplotlib"),  # rebuilding its font list takes seconds
+        }
+        self.used: set[Block] = set()
+        self._processes: list[Process] = []
+        self._namespace: list[str] = []
+
+    def text(self, source: Block | str) -> str:
+        """Return the text of a block, and count the block as checked."""
+        if isinstance(source, str):
+            return source
+        self.used.add(source)
+        return source.text
+
+    def start(self, source: Block | str) -> Process:
+        """Start shell commands in the background. The first command that fails ends them."""
+        log = self.base / "logs" / f"{len(self._processes)}.log"
+        script = f"{self.text(source)}\nenv -0 > {shlex.quote(f'{log}.env')}"
+        command = [*self._namespace, "bash", "-e", "-o", "pipefail", "-c", script]
+        self._processes.append(Process(command, log, cwd=self.folder, env=self.env))
+        return self._processes[-1]
+
+    def run(self, source: Block | str, status: int = 0) -> str:
+        """Run shell commands, assert their exit status, and return their output."""
+        process = self.start(source)
+        output = process.finish(status)
+        print(f"$ {self.text(source)}\n{output}")  # pytest shows it if the test fails
+        if status == 0:
+            variables = Path(f"{process.log}.env").read_text().split("\0")[:-1]
+            self.env = dict(variable.split("=", 1) for variable in variables)
+        return output
+
+    def save(self, name: str, *sources: Block | str) -> None:
+        """Write blocks, and lines of the test between them, to a file."""
+        (self.folder / name).write_text("\n".join(map(self.text, sources)) + "\n")
+
+    def python(self, *sources: Block | str, ranks: int = 0) -> str:
+        """Run blocks and the test's assertions as one script, under mpirun if `ranks` is given."""
+        self.save("script.py", *sources)
+        return self.run(f"mpirun -n {ranks} python script.py" if ranks else "python script.py")
+
+    def assert_shown(self, block: Block, output: str) -> None:
+        """Assert that `output` contains the output that a page shows, apart from its numbers."""
+        assert re.search(output_pattern(self.text(block)), output), f"{block}:\n{block.text}"
+
+    def prepare(self, *commands: str) -> dict[str, Any]:
+        """Run mpidl commands that a page presupposes, and return the last one's JSON result.
+
+        They run on the shared rank pool, which is faster than fresh processes.
+        """
+        with contextlib.chdir(self.folder):
+            for command in commands:
+                job = mpidl(1, *shlex.split(command), "--json")
+                assert job.status == 0, job.err
+        return job.result
+
+    def read_json(self, name: str) -> Any:
+        return json.loads((self.folder / name).read_text())
+
+    def install(self, name: str, script: str) -> None:
+        """Put a mock command on PATH."""
+        (self.bin / name).write_text(script)
+        (self.bin / name).chmod(0o755)
+
+    def log_in(self, user: str) -> None:
+        """Set the user name, and supply the passphrase of keys from a file instead of a prompt."""
+        passphrase = self.home / "passphrase"
+        passphrase.touch(0o600)
+        passphrase.write_text("five words that do not belong together\n")
+        self.env |= {"USER": user, "LOGNAME": user, "MPIDL_PASSPHRASE_FILE": str(passphrase)}
+
+    def isolate_network(self) -> None:
+        """Run later commands in a network namespace, so that default ports cannot collide."""
+        unshare = "unshare --map-root-user --net --uts sh -c"
+        holder = self.start(
+            f"exec {unshare} 'ip link set lo up && hostname localhost && echo up && exec sleep 900'"
+        )
+        try:
+            holder.wait_for(lambda: holder.output == "up\n")
+        except AssertionError:
+            pytest.skip(f"the example's fixed ports need a network namespace: {holder.output}")
+        self._namespace = f"nsenter -t {holder.popen.pid} -U -n -u --preserve-credentials".split()
+        self.env |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+        self.env = {key: text for key, text in self.env.items() if "_proxy" not in key.lower()}
+
+    @contextlib.contextmanager
+    def serving(self, source: Block | str, endpoint: str) -> Iterator[Process]:
+        """Run commands that end with a server, from when it has written the file `endpoint`."""
+        server = self.start(source)
+        server.wait_for((self.folder / endpoint).exists)
+        yield server
+        server.stop()
+
+    def close(self) -> None:
+        """End all processes that are still running."""
+        for process in reversed(self._processes):
+            if process.popen.returncode != 0:
+                process.stop()

@@ -1,0 +1,49 @@
+"""docs/how-to/large-models.md."""
+
+from __future__ import annotations
+
+import math
+import re
+
+import h5py
+import numpy as np
+
+from tests.jobs.manual import inputs
+from tests.jobs.manual.pages import checks
+
+PAGE = "docs/how-to/large-models.md"
+
+
+@checks(PAGE, plan="mpidl plan", commands="mpidl serve")
+def test_plan_predict_and_serve(terminal, plan, commands):
+    folder = terminal.folder
+    inputs.train_gpt(terminal, "large")
+    config = (folder / "large.toml").read_text()
+    terminal.save("run.toml", config.replace("batch = 16", "batch = 64, micro_batches = 64"))
+    terminal.save("machine.json", "{}")
+    section = terminal.run(plan).rpartition("[parallel]")[2]
+    assert math.prod(map(int, re.findall(r"^\w+ = (\d+)$", section, re.MULTILINE))) == 64
+
+    (folder / "data/new").symlink_to("large/test")
+    terminal.prepare("predict runs/large data/new --out whole.h5")
+    terminal.isolate_network()
+    with terminal.serving(commands, "runs/large/endpoint.json"):
+        assert terminal.read_json("runs/large/endpoint.json")["models"] == ["large"]
+    with h5py.File(folder / "out.h5") as sharded, h5py.File(folder / "whole.h5") as whole:
+        for name in whole:
+            np.testing.assert_allclose(sharded[name], whole[name], rtol=1e-4, atol=1e-5)
+
+
+SHARDED = """
+from mpidl import Division, ParallelConfig, create_ops, init
+from mpidl.nn import Model
+layers, part = Division.of(ParallelConfig(tensor=2), init()).divide(pair((8,), 3), (8,))
+model = Model(layers, (8,), create_ops("numpy"), part=part)
+assert model.parameters.values.size < 0.6 * 4096 * (8 + 1 + 3)
+"""
+
+
+@checks(PAGE, rules="def pair(", loop="DividedStep(")
+def test_model_parallel_programs(terminal, rules, loop):
+    terminal.python(rules, SHARDED, ranks=2)
+    terminal.python(loop, "assert 3 < sums.loss / sums.count < 6  # near ln 256", ranks=2)

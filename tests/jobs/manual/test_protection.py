@@ -1,0 +1,131 @@
+"""docs/how-to/protection.md."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+from tests.jobs.manual import inputs
+from tests.jobs.manual.pages import checks
+
+pytest.importorskip("cryptography")
+PAGE = "docs/how-to/protection.md"
+
+
+@pytest.fixture(autouse=True)
+def ada(terminal):
+    terminal.log_in("ada")
+
+
+def make_site(terminal, *identities):
+    """Create a site in the default directories, with identities such as "person ada"."""
+    issue = [f"mpidl keys issue --{identity}" for identity in identities]
+    terminal.run("\n".join(["mpidl keys init cluster.example.org", *issue]))
+
+
+def is_encrypted(path):
+    return path.read_bytes()[1:6] == b"MPIDL"
+
+
+@checks(PAGE, site="cat > security.toml", job="train.sh", server="serve.sh", audit="--unfinished")
+def test_walkthrough(terminal, slurm, site, job, server, audit):
+    arrays = inputs.vectors(300)
+    np.savez(terminal.folder / "mine.npz", **arrays)
+    np.save(terminal.folder / "new.npy", arrays["x"][:3])
+    terminal.run(site)
+    terminal.run(job)
+    assert "all messages encrypted" in slurm.wait(slurm.jobs[0])
+    checkpoint = terminal.folder / "runs/7/checkpoints/step-00000015.h5"
+    assert is_encrypted(checkpoint) and checkpoint.with_suffix(".h5.sig").is_file()
+    assert "label,probability_0" in terminal.run(server)
+    output = terminal.run(audit)
+    assert all(text in output for text in ("intact: ", "train.started", "equal: all bits"))
+
+
+@checks(PAGE, commands="--job j17")
+def test_encrypted_ranks(terminal, commands):
+    make_site(terminal, "person ada --submit")
+    inputs.prepare_run(terminal)
+    output = terminal.run(commands)
+    assert "encrypted" in output and "done after 2 epoch" in output
+
+
+@checks(PAGE, commands="mpidl rewrap")
+def test_sealed_files(terminal, commands):
+    folder = terminal.folder
+    make_site(terminal, "person alice", "person bob", "service trainer")
+    inputs.write_photos(folder / "scans", 2, size=8)
+    terminal.prepare("shard scans --out scans-plain")
+    terminal.save("run.toml", 'data.train = "scans-sealed"', 'model.name = "mlp"')
+    assert "done after" in terminal.run(commands)
+    files = [*folder.glob("scans-sealed/*"), *folder.glob("scans-plain/*")]
+    assert files and all(map(is_encrypted, files))
+    keys = terminal.home / ".config/mpidl/keys"
+    for name, status in (("bob", 0), ("trainer", 1)):
+        shutil.copytree(keys / name, terminal.base / name / name)
+        terminal.run(f"MPIDL_KEYS={terminal.base / name} mpidl unseal scans-sealed --check", status)
+
+
+@checks(PAGE, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
+@checks(PAGE, audit="mpidl audit show", trace="checkpoint.loaded")
+@checks(PAGE, certificate="verify certificate", key="verify key")
+def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certificate, key):
+    folder = terminal.folder
+    make_site(terminal, "person ada")
+    terminal.env |= {"LOGS": str(folder / "logs"), "HEADS": str(folder / "heads")}
+    np.savez(folder / "mine.npz", **inputs.vectors(100))
+    terminal.prepare("shard mine.npz --out data --split 0.8,0.2")
+    terminal.save(
+        "run.toml",
+        'data = { train = "data/train", validation = "data/test" }\nmodel.name = "mlp"',
+        'train = { epochs = 1, global_batch = 16, output = "runs/a" }\noptim.lr = 0.001',
+        'security = { identity = "ada", audit = { folder = "logs", heads = "heads" } }',
+    )
+    terminal.run(
+        "mpirun -n 2 mpidl train run.toml --set train.max_steps=3\n"
+        "mpirun -n 2 mpidl train run.toml --resume\n"
+        "openssl x509 -in ~/.config/mpidl/keys/ada/signing-certificate.pem -noout -pubkey > ada.pub"
+    )
+    output = terminal.run(audit)
+    terminal.assert_shown(trace, output)
+    records = map(json.loads, (folder / "audit.jsonl").read_text().splitlines())
+    assert "intact" in output and {record["user"] for record in records} == {"ada"}
+
+    assert terminal.run(sign).count("person:ada") >= 2
+    assert (folder / "data/train/model.sig").is_file()
+    assert (folder / "runs/a/checkpoints/best.h5.sig").is_file()
+    terminal.assert_shown(shown, terminal.run(bundle))
+    for block in (certificate, key):
+        assert "Verification succeeded" in terminal.run(block)
+
+
+@checks(PAGE, shown="differential privacy: epsilon")
+def test_differential_privacy(terminal, shown):
+    inputs.prepare_run(terminal, more="privacy = { clip = 1.0, epsilon = 3.0 }")
+    terminal.assert_shown(shown, terminal.run("mpidl train run.toml"))
+
+
+@checks(PAGE, setup="ada.request", policy="roles.annotator", queries="policy check")
+@checks(PAGE, token="--audience serve ", root="renew-root")
+def test_site_administration(terminal, setup, policy, queries, token, root):
+    site = terminal.home / ".config/mpidl/site"
+    terminal.env["MPIDL_SITE"] = str(site)
+    # The numbered steps take place on two machines and over a year; bob joins in between
+    for number, line in enumerate(terminal.text(setup).splitlines(), 1):
+        if number == 7:
+            (site / "policy.toml").write_text(terminal.text(policy))
+            terminal.run("MPIDL_KEYS=~/authority mpidl keys issue --person bob")
+        terminal.run(f"export MPIDL_KEYS=~/{'ada' if number in (4, 6) else 'authority'}\n{line}")
+    assert (terminal.home / "ada/ada/signing-certificate.pem").is_file()
+    assert list((terminal.home / "authority/portal/retired").iterdir())
+
+    terminal.save("new.toml", policy, '[[grants]]\nrole = "admin"\nsubjects = ["person:ada"]')
+    assert terminal.run(queries).count("allowed") == 4
+    terminal.run(token)
+    assert (terminal.folder / "lab.token").read_text().count(".") == 2
+    former_root = (site / "root.pem").read_text()
+    terminal.run(root)
+    assert (site / "root.pem").read_text() != former_root

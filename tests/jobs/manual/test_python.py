@@ -1,0 +1,105 @@
+"""docs/how-to/python.md. Blocks that continue one another run as one script."""
+
+from __future__ import annotations
+
+import re
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from mpidl import checkpoint as ckpt
+from tests.jobs.manual.clone import make_clone
+from tests.jobs.manual.pages import checks, stated
+
+PAGE = "docs/how-to/python.md"
+SAME_ON_ALL_RANKS = """
+from mpi4py import MPI
+replicas = MPI.COMM_WORLD.allgather(model.parameters.values.tobytes())
+assert len(replicas) == 2 and len(set(replicas)) == 1
+"""
+
+
+@checks(PAGE, fit='model="mlp", epochs=5', launch="trees.py")
+def test_fit_on_two_ranks(terminal, fit, launch):
+    terminal.save("trees.py", fit, "assert list(run.predict(x[:3])) == list(y[:3])")
+    terminal.run(launch)
+    assert [path.name for path in terminal.folder.glob("runs/mlp-*")] == ["mlp-1"]
+
+
+RESULTS = """
+assert len(run.metrics["accuracy"]) == 5 and (run.path / "training.png").is_file()
+assert run.predict_proba(x[:3]).shape == (3, 3) and list(run.classes) == ["fir", "oak", "pine"]
+assert run.evaluate(x, y)["accuracy"] > 0.9
+"""
+PUBLIC_NAMES = """
+assert samples["features"].shape == (10, 20) and samples["label"].shape == (10,)
+assert predictor.predict(samples)["probability"].shape == (10, 3)
+"""
+
+
+@checks(PAGE, fit='model="mlp", epochs=5', results="run.plot()", table="pd.DataFrame({")
+@checks(PAGE, settings="batch_size=128", resume="mpidl.load(", error="epoch=5")
+@checks(PAGE, names="mpidl.Trainer(", commands="mpidl evaluate runs/mine")
+def test_session(terminal, fit, results, table, settings, resume, error, names, commands):
+    output = terminal.python(
+        *(fit, results, RESULTS),
+        *(table, "assert trees.predict(table[:9].drop(columns='tree')).shape == (9,)"),
+        *(settings, "assert len(run.metrics['accuracy']) == 3"),
+        *(resume, "assert len(run.metrics['accuracy']) == 5"),
+        *(error, names, PUBLIC_NAMES),
+        "pd.DataFrame(x[:9]).add_prefix('x').to_csv('new.csv', index=False)",
+        "np.save('truth.npy', y[:9])",
+    )
+    assert "has no argument 'epoch'" in output and "did you mean 'epochs'?" in output
+
+    terminal.isolate_network()
+    with terminal.serving(commands, "runs/mine/endpoint.json") as server:
+        assert terminal.read_json("runs/mine/endpoint.json")["models"] == ["mine"]
+        assert "done after 20 epoch" in server.output
+    predicted = pd.read_csv(terminal.folder / "predictions.csv")["class"]
+    assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
+
+
+@checks(PAGE, loop='"local_sgd", steps=8', resume="optimizer.resume(", steps="TrainingStep(")
+def test_fleet_loop(terminal, loop, resume, steps):
+    terminal.python(loop, SAME_ON_ALL_RANKS, resume, steps, "assert sums.count == 64", ranks=2)
+    saved = ckpt.list_checkpoints(terminal.folder / "runs/loop")
+    assert [path.name for path in saved] == ["step-00000100.h5", "step-00000050.h5"]
+
+    straight = ckpt.read_checkpoint(saved[0]).buffers
+    saved[0].unlink()
+    terminal.python(loop, resume, "assert first == 50", ranks=2)
+    np.testing.assert_equal(dict(ckpt.read_checkpoint(saved[0]).buffers), dict(straight))
+
+
+@checks(PAGE, command="in_situ.py")
+def test_in_situ_example(terminal, command):
+    make_clone(terminal)
+    error = float(re.search(r"relative error .*: (.*)", terminal.run(command))[1])
+    assert 100 * error == pytest.approx(stated(PAGE, "relative error of about {} %"), rel=0.5)
+
+
+@checks(PAGE, simulation="def learn(", part="world.Split")
+def test_in_situ_lines(terminal, simulation, part):
+    terminal.python(
+        *(simulation, "assert sums.count == 20 and guess.shape == (1, 8)"),
+        *(part, "assert world.rank == 3 or fleet.worker_num() == 3"),
+        ranks=4,
+    )
+
+
+@checks(PAGE, program="import paddle")
+def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
+    paddle = pytest.importorskip("paddle")
+    models = []
+    for ranks in (1, 2):
+        terminal.python("import paddle; paddle.seed(3)", program, ranks=ranks)
+        models.append(paddle.load(str(terminal.folder / f"model-{ranks - 1}.pdparams")))
+    for name, expected in models[0].items():
+        np.testing.assert_allclose(models[1][name], expected, rtol=1e-4, atol=1e-5)
+
+
+@checks(PAGE, program="async_op=True")
+def test_collectives(terminal, program):
+    terminal.python(program, "assert x.tolist() == [1, 1, 1]  # the mean 0.5, summed", ranks=2)

@@ -1,0 +1,79 @@
+"""docs/how-to/resuming.md."""
+
+from __future__ import annotations
+
+import json
+
+from mpidl import checkpoint as ckpt
+from tests.jobs.manual import inputs
+from tests.jobs.manual.clone import make_clone
+from tests.jobs.manual.pages import checks
+
+PAGE = "docs/how-to/resuming.md"
+KILLED = 128 + 9
+
+
+def recoveries(run):
+    records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [record for record in records if record["kind"] == "recovery"]
+
+
+def last_step(run):
+    return ckpt.step_in_name(ckpt.list_checkpoints(run / "checkpoints")[0])
+
+
+@checks(PAGE, keepalive="keepalive", commands="mpidl why")
+def test_resume(terminal, keepalive, commands):
+    inputs.prepare_run(terminal)
+    terminal.prepare("train run.toml --set train.max_steps=30")
+    terminal.run(keepalive)
+    assert terminal.env["PRTE_MCA_oob_tcp_keepalive_probes"] == "8"
+    assert "resuming at step 30" in terminal.run(commands)
+    assert last_step(terminal.folder / "runs/mine") == 40
+
+
+@checks(PAGE, shown="is locked")
+def test_second_job_is_rejected(terminal, shown):
+    inputs.prepare_run(terminal, epochs=100_000)
+    first = terminal.start("SLURM_JOB_ID=4711 mpidl train run.toml")
+    first.wait_for(lambda: "epoch 1/" in first.output)
+    output = terminal.run("mpidl train run.toml --overwrite", status=1)
+    terminal.assert_shown(shown, output)
+    assert first.popen.poll() is None
+
+
+@checks(PAGE, program="best_interval")
+def test_checkpoint_interval(terminal, program):
+    assert terminal.python(program, "print(round(seconds / 60))") == "12\n"
+
+
+@checks(PAGE, command="kill:2@step=50", shown="ended without a message")
+def test_killed_job_is_explained_and_resumes(terminal, command, shown):
+    inputs.prepare_run(terminal, epochs=3)
+    assert "SIMULATED FAULT" in terminal.run(command, status=KILLED)
+    terminal.assert_shown(shown, terminal.run("mpidl why runs/mine"))
+    assert "resuming at step 40" in terminal.run(command)
+    assert (terminal.folder / "runs/mine/simulated-faults.txt").is_file()
+    assert last_step(terminal.folder / "runs/mine") == 60
+
+
+@checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
+def test_fault_tolerance(terminal, plain, faults, shown):
+    inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')
+    assert "done after 3 epoch" in terminal.run(plain)
+    terminal.assert_shown(shown, terminal.run(faults))
+    assert len(recoveries(terminal.folder / "runs/shrink")) == 2
+    assert last_step(terminal.folder / "runs/shrink") == 60
+
+
+@checks(PAGE, command="--no-kill")
+def test_fault_tolerant_batch_job(terminal, slurm, command):
+    make_clone(terminal)
+    inputs.prepare_run(terminal)
+    (terminal.folder / "run.toml").rename(terminal.folder / "my-run.toml")
+    slurm.hold()
+    terminal.run(command)
+    (job,) = slurm.jobs
+    job["command"] += ["--simulate", "kill:2@step=10"]
+    assert "lost rank 2" in slurm.release(job)
+    assert len(recoveries(terminal.folder / "runs/mine")) == 1

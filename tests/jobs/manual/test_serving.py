@@ -1,0 +1,121 @@
+"""docs/how-to/serving.md. The servers listen on their default ports in a network namespace."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import tomllib
+
+import numpy as np
+import pytest
+
+from mpidl.serving.settings import read_settings
+from tests.jobs.manual import inputs
+from tests.jobs.manual.clone import make_clone
+from tests.jobs.manual.pages import checks
+
+PAGE = "docs/how-to/serving.md"
+POLICY = 'version = 1\nsite = "lab"\ngrants = [{ role = "client", subjects = ["person:ada"] }]'
+
+
+def train_cnn(terminal):
+    np.savez(terminal.folder / "images.npz", **inputs.images(100))
+    inputs.train_model(terminal, "cnn", "images.npz", '{ name = "cnn", channels = [4] }')
+    np.save(terminal.folder / "x.npy", inputs.images(5)["image"])
+
+
+def expected_labels(terminal):
+    terminal.prepare("predict runs/cnn x.npy --out expected.npz --overwrite")
+    return np.load(terminal.folder / "expected.npz")["label"]
+
+
+@checks(PAGE, serve="mpidl serve runs/cnn ", rest="health/ready", grpc="import tritonclient")
+@checks(PAGE, load="bench serve", shown="p99 ms", query="histogram_quantile")
+def test_clients(terminal, serve, rest, grpc, load, shown, query):
+    train_cnn(terminal)
+    terminal.isolate_network()
+    with terminal.serving(serve, "runs/cnn/endpoint.json"):
+        output = terminal.run(rest)
+        assert output.startswith("200\n") and '"error"' not in output
+        assert re.search(r'"outputs":.*"probability".*"data"', output)
+        assert re.search(r"mpidl_\w+", terminal.text(query))[0] + "{" in output
+        probabilities = terminal.python(grpc).strip("[]\n").split()
+        assert sum(map(float, probabilities)) == pytest.approx(1, abs=1e-3)
+        terminal.assert_shown(shown, terminal.run(load))
+    assert (terminal.folder / "load.png").is_file()
+
+
+@checks(PAGE, requests="models/trees")
+def test_table_columns(terminal, requests):
+    table = inputs.plants(90)[["height", "species"]].assign(soil=["clay", "sand"] * 45)
+    table.to_csv(terminal.folder / "trees.csv", index=False)
+    inputs.train_model(terminal, "trees", "trees.csv", '{ name = "mlp" }', "--label species")
+    terminal.isolate_network()
+    with terminal.serving("mpidl serve runs/trees", "runs/trees/endpoint.json"):
+        output = terminal.run(requests)
+    metadata, end = json.JSONDecoder().raw_decode(output)
+    assert all(name in str(metadata) for name in ("columns", "soil", "classes", "pine"))
+    assert [tensor["shape"] for tensor in json.loads(output[end:])["outputs"]][:2] == [[2], [2, 3]]
+
+
+@checks(PAGE, requests="generate_stream")
+def test_text_generation(terminal, requests):
+    inputs.train_gpt(terminal, "gpt")
+    terminal.isolate_network()
+    with terminal.serving("mpidl serve runs/gpt", "runs/gpt/endpoint.json"):
+        output = terminal.run(requests)
+    assert '"text_output"' in output and '"details"' in output
+    assert re.search(r'data: .*"done": ?true', output)
+
+
+@checks(PAGE, serve="--identity server", keys="mpidl keys show", models="[server]")
+@checks(PAGE, security="[security]", outliers="outlier_share")
+def test_access_control(terminal, serve, keys, models, security, outliers):
+    folder = terminal.folder
+    train_cnn(terminal)
+    (folder / "runs/old").symlink_to("cnn")
+    (folder / "runs/new/checkpoints").mkdir(parents=True)
+    best = folder / "runs/cnn/checkpoints/best.h5"
+    shutil.copy(best, folder / "runs/new/checkpoints/step-00000900.h5")
+    terminal.save("models.toml", models)
+    terminal.log_in("admin")
+    terminal.run(
+        "mpidl keys init lab\n"
+        "mpidl keys issue --person ada\n"
+        f"echo '{POLICY}' > ~/.config/mpidl/site/policy.toml\n"
+        "mpidl policy sign ~/.config/mpidl/site/policy.toml"
+    )
+    terminal.isolate_network()
+    with terminal.serving(serve, "endpoint.json"):
+        query = "mpidl query models.toml --model both --input x.npy --output out.npz"
+        assert "authentication failed" in terminal.run(query, status=1)
+        terminal.run(f"{query} --identity ada")
+    np.testing.assert_array_equal(np.load(folder / "out.npz")["label"], expected_labels(terminal))
+    assert "browser-root.pem" in terminal.run(keys)
+
+    tree = tomllib.loads(terminal.text(security) + terminal.text(outliers))
+    settings = read_settings(tree, folder / "models.toml")
+    assert settings.security.clients == "tokens" and settings.models["cnn"].outlier_share == 0.2
+
+
+@checks(PAGE, job="serve.sbatch runs/cnn\n", tunnel="ssh -N", on_node="srun --jobid")
+def test_batch_job(terminal, slurm, job, tunnel, on_node):
+    make_clone(terminal)
+    train_cnn(terminal)
+    terminal.run(job)
+    labels = np.load(terminal.folder / "out.npz")["label"]
+    np.testing.assert_array_equal(labels, expected_labels(terminal))
+    log = (terminal.folder / "mpidl-serve-4711.out").read_text()
+    terminal.assert_shown(tunnel, log)
+    assert "label,probability_0" in terminal.run(on_node)
+
+
+@checks(PAGE, job="--channel")
+def test_requests_as_files(terminal, slurm, job):
+    make_clone(terminal)
+    train_cnn(terminal)
+    terminal.env["SCRATCH"] = str(terminal.home)
+    terminal.run(job)
+    labels = np.load(terminal.folder / "out.npz")["label"]
+    np.testing.assert_array_equal(labels, expected_labels(terminal))

@@ -1,0 +1,46 @@
+"""docs/how-to/not-learning.md and docs/how-to/slow.md."""
+
+from __future__ import annotations
+
+from tests.jobs.manual import inputs
+from tests.jobs.manual.pages import checks
+
+NOT_LEARNING, SLOW = "docs/how-to/not-learning.md", "docs/how-to/slow.md"
+
+
+def is_png(path):
+    return path.read_bytes().startswith(b"\x89PNG")
+
+
+@checks(NOT_LEARNING, diagnose="mpidl report", rates="rates.png")
+@checks(SLOW, profile="mpidl doctor")
+def test_diagnosis(terminal, diagnose, rates, profile):
+    folder = terminal.folder
+    inputs.prepare_run(terminal)
+    terminal.prepare(
+        "train run.toml", "train run.toml --set train.output=runs/other --set train.seed=7"
+    )
+    for block, terms in ((diagnose, ("train.seed", "recall", "precision")), (profile, ("MPI",))):
+        (folder / "runs/mine/report.html").unlink()
+        output = terminal.run(block)
+        assert all(term in output for term in terms)
+        assert (folder / "runs/mine/report.html").is_file()
+    assert is_png(folder / "p.png")
+
+    comparison = terminal.run(rates).rpartition("done after")[2]
+    assert "0.002" in comparison and "0.0002" in comparison and is_png(folder / "rates.png")
+
+
+@checks(SLOW, commands="mpidl tune")
+def test_all_reduce_benchmark_and_tuning(terminal, commands):
+    assert "native" in terminal.run(commands)
+    assert is_png(terminal.folder / "all-reduce.png")
+    assert (terminal.home / ".config/mpidl/tune.json").is_file()
+
+
+@checks(SLOW, heterogeneous="--unlike", scaling="bench network")
+def test_planning(terminal, heterogeneous, scaling):
+    output = terminal.run(heterogeneous)
+    assert "equal shares" in output and "shares by speed" in output
+    assert "4096" in terminal.run(scaling).replace(",", "")
+    assert terminal.read_json("machine.json")
