@@ -18,17 +18,17 @@ from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.own_rows import find_own_rows
 from mpidl.backend import Array, create_ops
+from mpidl.checkpoint.settings import read_stored_config
 from mpidl.checkpoint.snapshot.placement import load_part
 from mpidl.collectives import broadcast, recv, send
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
-from mpidl.config import build_config
 from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
-from mpidl.inference.predict import Predictor
+from mpidl.inference.predict import Predictor, read_trained_spec
 from mpidl.parallel.ranks import Division
 
 PARAMETERS = ("parameters", "state")  # what of a checkpoint is needed
@@ -58,8 +58,8 @@ class DividedPredictor(Predictor):
         held = ckpt.load_snapshot(file, context, Admission.of_site().file, PARAMETERS)
         self.ops = create_ops_together(backend, context)
         with context.fail_together(f"building the model of {file}"):
-            self.config = build_config(held.meta.config, str(file))
-            self.spec = ckpt.read_input_spec(held.meta, str(file))
+            self.config = read_stored_config(held.meta, file)
+            self.spec = read_trained_spec(held.meta, file)
             self.task = self.config.task.create(self.spec)
             if not self.task.divisible:
                 raise ConfigError(

@@ -17,9 +17,9 @@ from mpidl.assembly.build import build_for_data, refuse_other_parameters
 from mpidl.assembly.inputs import Inputs
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
+from mpidl.checkpoint.settings import read_stored_config
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context, init
-from mpidl.config import build_config
 from mpidl.data.admission import Admission
 from mpidl.data.reading.plan import OPEN
 from mpidl.data.schema.field import Arrays
@@ -65,8 +65,8 @@ class Predictor:
         saved = ckpt.load_for(context, find, f"loading {path}")
         self.ops: Ops = create_ops_together(backend, context)
         with context.fail_together(f"building the model of {saved.path}"):
-            self.config = build_config(saved.meta.config, str(saved.path))
-            self.spec = _read_spec(saved)
+            self.config = read_stored_config(saved.meta, saved.path)
+            self.spec = read_trained_spec(saved.meta, saved.path)
             self.task: Task = self.config.task.create(self.spec)
             self.scoring_ops = self.ops
             self.model: Model = build_for_data(self.config.model, self.task, self.ops)
@@ -156,13 +156,13 @@ class Predictor:
         return self.task.predictions(self.outputs(arrays))
 
 
-def _read_spec(saved: ckpt.Checkpoint) -> InputSpec:
+def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
     """Return the inputs of a checkpoint, with an empty plan if `mpidl index` of 0.3.0 stored none.
 
     A missing plan otherwise makes readers ignore `valid_range`, for which such a model has learned
     to take the mean. Checkpoints of earlier releases do not have the key "plan" at all.
     """
-    spec = ckpt.read_input_spec(saved.meta, str(saved.path))
-    if spec.plan is None and spec.missing and "plan" in saved.meta.inputs:
+    spec = ckpt.read_input_spec(meta, str(path))
+    if spec.plan is None and spec.missing and "plan" in meta.inputs:
         return msgspec.structs.replace(spec, plan=OPEN)
     return spec
