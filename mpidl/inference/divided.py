@@ -123,15 +123,12 @@ class GroupPart:
             and at.tensor == at.expert == 0
         }
 
-    def outputs(
-        self, fields: Fields, arrays: Arrays | None = None, out: NDArray[np.float32] | None = None
-    ) -> None:
-        """Pass samples through the model.
+    def outputs(self, fields: Fields, arrays: Arrays | None = None) -> Array:
+        """Pass samples through the model and return this rank's buffer for `gather_outputs`.
 
         Args:
             fields: Input fields of the samples, (n, *field shape) each.
             arrays: These, on the lead.
-            out: (n, *output shape), filled on the lead.
         """
         predictor, through = self.predictor, self.predictor.through
         held = self._share(fields, arrays)
@@ -141,7 +138,7 @@ class GroupPart:
             dtype = predictor.model.parameters.compute_dtype
             own = self._space.get("outputs", (count, *through.own_shape), dtype)
         through.run(x, own)
-        self._bring(own, out)
+        return own
 
     def _share(self, fields: Fields, arrays: Arrays | None) -> dict[str, NDArray[Any]]:
         """What this rank needs of the samples that the lead has."""
@@ -175,7 +172,7 @@ class GroupPart:
         own[...] = parts[0]
         return own
 
-    def _bring(self, own: Array, out: NDArray[np.float32] | None) -> None:
+    def gather_outputs(self, own: Array, out: NDArray[np.float32] | None) -> None:
         """Fill the lead's memory with the outputs of the ranks of the last stage."""
         replica, divided = self.division.replica, self.predictor.through.samples.divided
         for rank, part in self._sources.items():

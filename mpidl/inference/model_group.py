@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import fields, replace
 from functools import partial
@@ -167,14 +167,29 @@ class ModelGroup:
         found: GroupCommand = objects.unpack(data, GroupCommand)
         return found
 
-    def _follow(self, command: GroupCommand, *given: Any) -> Any:
-        """This rank's part of a command; its error, or that of another rank. Collective."""
+    def _follow(
+        self,
+        command: GroupCommand,
+        arrays: Arrays | None = None,
+        out: NDArray[np.float32] | None = None,
+    ) -> Any:
+        """Run this rank's part of a command. Raise the error of any rank. Collective."""
+        result = self._agree(command, partial(self._work, command, arrays))
+        if command.what == "pass":
+            # A separate phase: after a failed pass, no rank may send outputs that nobody receives
+            self._agree(command, partial(self._models[command.model].gather_outputs, result, out))
+        return result
+
+    def _agree(self, command: GroupCommand, work: Callable[[], Any]) -> Any:
+        """Call `work`, and raise on all ranks if it raises on any rank. Collective."""
         error, found = None, None
         try:
-            found = self._work(command, *given)
+            found = work()
         except Exception as caught:
             error = caught
         with self._patience(error):
+            if error is not None and command.what == "pass":
+                self._models[command.model].predictor.through.drain()
             try:
                 self.context.raise_on_all(error, "using the model")
             except MpidlError:
@@ -183,7 +198,7 @@ class ModelGroup:
                 raise
         return found
 
-    def _work(self, command: GroupCommand, *given: Any) -> Any:
+    def _work(self, command: GroupCommand, arrays: Arrays | None) -> Any:
         if command.what == "open":
             division = replace(self._division)  # it will know how the samples of this model are cut
             path = Path(command.path)
@@ -192,7 +207,7 @@ class ModelGroup:
         elif command.what == "close":
             self._models.pop(command.model).close()
         elif command.what == "pass":
-            self._models[command.model].outputs(command.fields, *given)
+            return self._models[command.model].outputs(command.fields, arrays)
         elif command.what == "cache":
             self._models[command.model].make_cache(*command.cache)
         elif command.what == "decode":

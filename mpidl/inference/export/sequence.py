@@ -28,7 +28,7 @@ def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
     table = graph.table(layer, f"{layer.name}.weight")
     y = Value(graph.node("Gather", [table, x.name], axis=0), layer.output_shape(x.shape))
     if layer.positions:
-        y = graph.apply("Add", y, graph.constant(weights(layer, "positions")))
+        y = graph.apply("Add", y, graph.constant(weights(layer, "positions")[: x.shape[0]]))
     return y
 
 
