@@ -10,12 +10,21 @@ from pathlib import Path
 
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError, DataError, MpidlError, notice
+from mpidl.errors import (
+    CheckpointError,
+    ConfigError,
+    DataError,
+    MpidlError,
+    SecurityError,
+    ShapeError,
+    notice,
+)
 from mpidl.fault.flight import FOLDER, jobs
 from mpidl.fault.recorder import Recorder
 from mpidl.train.observers.events import Observer, RunResult, RunStart
 
 KEPT = 5  # jobs of a run
+BAD_INPUT = (CheckpointError, ConfigError, DataError, SecurityError, ShapeError)
 
 
 class FlightObserver(Observer):
@@ -64,7 +73,7 @@ class FlightObserver(Observer):
         error = sys.exc_info()[1]
         if self._recorder is not None:
             self._recorder.close(error)
-            is_bad_input = isinstance(error, (ConfigError, DataError)) and error.agreed
+            is_bad_input = isinstance(error, BAD_INPUT) and error.agreed
             if is_bad_input and not self._has_started:
                 self._discard(self._recorder.path)
             elif not self._has_started:
