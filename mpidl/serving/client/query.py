@@ -22,7 +22,7 @@ from mpidl.serving.access.login import Login
 from mpidl.serving.client.rest import Client, ModelDescription
 from mpidl.serving.protocol.endpoint import Endpoint, read_endpoint
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec
-from mpidl.task import TASKS, InputSpec
+from mpidl.task import TASKS, InputSpec, Task
 
 Arrays = dict[str, NDArray[Any]]
 REQUEST_BYTES = 16 << 20  # of one request; below any server's max_request_bytes by default
@@ -67,25 +67,37 @@ READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": _read
 
 
 def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
-    """The inputs of a model from a file: arrays as they are, anything else as in its training.
+    """Return the inputs of a model from a file, read like the model's training data.
+
+    Arrays and CSV rows that do not fit this way are taken as they are, which allows a single
+    sample without a batch axis, or the flattened elements of an array in each row.
 
     Raises:
         DataError: The file cannot be read, or does not fit.
     """
-    if path.suffix in READERS or not model.spec:
+    if not model.spec:
         return fit_inputs(read_arrays(path), model, path)
+    may_be_plain = path.suffix in READERS
+    try:
+        task = _task_of(model)
+        may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in task.spec.features)
+        samples = open_raw([path], task)
+        return fit_inputs(samples.read(0, len(samples)), model, path)
+    except MpidlError:
+        if not may_be_plain:
+            raise
+    return fit_inputs(read_arrays(path), model, path)
+
+
+def _task_of(model: ModelDescription) -> Task:
     try:
         spec = msgspec.json.decode(model.spec, type=InputSpec)
-        task = TASKS[spec.task](TASKS[spec.task].Options(), spec)
+        return TASKS[spec.task](TASKS[spec.task].Options(), spec)
     except (msgspec.MsgspecError, KeyError) as error:  # of a newer server
         raise PlatformError(
             f"the server describes the model {model.name!r} in a way that is not known here",
             remedy="install the release of mpidl that the server has, or send a .npz file",
         ) from error
-    if path.suffix == ".csv" and not any(field.columns for field in spec.features):
-        return fit_inputs(read_arrays(path), model, path)  # a line holds the elements of an array
-    samples = open_raw([path], task)
-    return fit_inputs(samples.read(0, len(samples)), model, path)
 
 
 def check_input_file(path: Path) -> None:
