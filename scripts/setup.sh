@@ -247,6 +247,7 @@ cuda) cuda_environment; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 torch) torch_package; exit 0 ;;
 slurm) more=(slurm-wlm munge) ;;
+arm) more=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user) ;;
 links) more=(iproute2 nftables vde2 vde-wirefilter) ;;
 esac
 if [ "${#more[@]}" != 0 ]; then
