@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import subprocess
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ ROOT = Path(__file__).parent.parent
 
 ACCUMULATOR = {"float": "float", "double": "double", "f16": "float", "bf16": "float"}
 COMMON = ("-DCOLS=128", "-DWHOLE=1", "-DHEAD=64")  # constants of kernels on tensor cores
+Compiler = Callable[[str, list[str]], tuple[bytes, str]]
 MARK = "## Registers and shared memory"
 ENTRY = re.compile(
     r"Compiling entry function '(\w+)'.*?(\d+) bytes spill stores, (\d+) bytes spill loads"
@@ -55,7 +57,7 @@ def compile_cubin(code: str, options: list[str]) -> tuple[bytes, str]:
 
 
 def report(
-    family: str, real: str, architecture: str, *more: str
+    family: str, real: str, architecture: str, *more: str, compiler: Compiler = compile_cubin
 ) -> tuple[bytes, str, dict[str, tuple[int, int, int]]]:
     """Machine code, log, and (registers, bytes of shared memory, bytes spilled) for each kernel of
     a family; `more`: further options of the compiler.
@@ -68,7 +70,7 @@ def report(
         "--ptxas-options=-v",
         *more,
     ]
-    cubin, log = compile_cubin(kernels.cuda_source(family), options)
+    cubin, log = compiler(kernels.cuda_source(family), options)
     found = {}
     for name, stores, loads, registers, rest in ENTRY.findall(log):
         shared = re.search(r"(\d+) bytes smem", rest)

@@ -9,10 +9,11 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import math
+import os
 import re
 import subprocess
-import tempfile
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ import ml_dtypes
 import numpy as np
 
 from mpidl.backend.headers import structs
+from tests.paths import cache_folder
 
 HEADER = Path(__file__).with_name("host_cuda.h")
 KERNEL = re.compile(
@@ -37,7 +39,6 @@ SCALARS = {
     "float": np.float32,
     "double": np.float64,
 }
-CACHE = Path(tempfile.gettempdir()) / "mpidl-host-kernels"
 
 
 class HostModule:
@@ -158,6 +159,12 @@ def _meeting(code: str) -> Callable[[str], bool]:
     return meets
 
 
+@cache
+def _compiler_version() -> str:
+    command = ["g++", "-dumpfullversion", "-dumpmachine"]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
 def _compile(
     code: str, options: Sequence[str], signatures: dict[str, list[tuple[str, bool]]]
 ) -> Path:
@@ -174,13 +181,10 @@ def _compile(
             f"{{ return launch(call_{name}, g, b, a, c, s); }}"
         )
     text = "\n".join([HEADER.read_text(), code, *launchers])
-    key = hashlib.sha256((text + " ".join(options)).encode()).hexdigest()[:20]
-    CACHE.mkdir(exist_ok=True)
-    library = CACHE / f"{key}.so"
+    key = hashlib.sha256(repr((text, tuple(options), _compiler_version())).encode()).hexdigest()
+    library = cache_folder("mock-gpu") / f"{key[:20]}.so"
     if not library.exists():
-        source = CACHE / f"{key}.cpp"
-        source.write_text(text)
-        partial = library.with_suffix(f".{id(text)}.partial")
+        partial = library.with_suffix(f".{os.getpid()}.{id(text)}.partial")
         flags = [option for option in options if option.startswith(("-D", "-I"))]
         command = [
             "g++",
@@ -189,10 +193,11 @@ def _compile(
             "-shared",
             "-fPIC",
             *flags,
-            str(source),
+            "-xc++",
+            "-",
             "-o",
             str(partial),
         ]
-        subprocess.run(command, check=True, capture_output=True, text=True)
+        subprocess.run(command, input=text, check=True, capture_output=True, text=True)
         partial.replace(library)
     return library

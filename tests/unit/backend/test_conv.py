@@ -121,7 +121,7 @@ def test_all_ways_to_compile_a_tile_fit_a_multiprocessor_twice(
     family: str, real: str, width: int
 ) -> None:
     pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installed")
-    from scripts.kernel_report import report
+    from tests.standin.nvrtc import report
 
     exact = int(real == "float" and width == 64)
     tile = f"-DCOLS={width}", "-DWHOLE=1", f"-DEXACT={exact}"

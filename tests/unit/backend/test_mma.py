@@ -122,7 +122,7 @@ def test_what_a_gpu_refuses_is_an_error() -> None:
 @pytest.mark.parametrize("real", ["f16", "bf16", "float"])
 def test_the_instructions_assemble(real: str, architecture: str) -> None:
     pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installed")
-    from scripts.kernel_report import compile_cubin
+    from tests.standin.nvrtc import compile_cubin
 
     options = [f"--gpu-architecture={architecture}", f"-DREAL={real}", "-DACC=float"]
     for code in (MULTIPLY.replace("CALL", CALLS[real]), LOAD.replace("WAIT", "copy_wait<0>();")):
