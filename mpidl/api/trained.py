@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +16,11 @@ from mpidl.assembly.build import build_loss
 from mpidl.assembly.evaluate import pass_size
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.raw import RawSamples
-from mpidl.inference.inputs.samples import SampleSource, open_samples
+from mpidl.inference.inputs.samples import SampleSource, as_trained, open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec, InputSpec
 
@@ -97,11 +97,9 @@ class Trained:
             follow_samples(predictor, paths, context, options)
             return open_samples(paths, predictor.task, context, scored=scored, options=options)
         task = predictor.task
-        known: Mapping[str, Any] = {
-            name: field.reference or {} for field in self.spec.features for name in field.columns
-        }
+        stored = self._table_roles()
         x, y = take_column(pair)
-        features = read_features(x, known, tokens=task.gives_tokens)
+        features = read_features(x, stored.known, tokens=task.gives_tokens, stored=stored)
         remedy = 'train the model with missing="mean", or leave such samples out'
         check_complete(features, None, missing=bool(self.spec.missing), remedy=remedy)
         arrays = self._fitting(features)
@@ -126,6 +124,13 @@ class Trained:
             },
         )
         return RawSamples(source, task, "x", scored=scored)
+
+    def _table_roles(self) -> Roles:
+        """Return what the model stored about the columns of its training table."""
+        if not any(field.columns for field in self.spec.features):
+            return NO_ROLES
+        stored = as_trained(self.spec, {})
+        return Roles(known=stored["known"], plan=stored["plan"], training=stored["training"])
 
     def _label(self) -> str:
         return next((field.name for field in self.spec.target.fields), LABEL)

@@ -6,7 +6,6 @@ multiplied as such. 'mpidl predict' and 'mpidl evaluate' take the file in place 
 
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -36,7 +35,7 @@ class QuantizeCommand(Command, frozen=True):
         storage: Type of the parameters that are not int8; they are loaded as float32.
         prune: Set this share of each matrix to 0, the elements of smallest magnitude.
         fold: Fold batch norms into convolutions.
-        data: A sharded data set (default: the run's validation set, else its test set).
+        data: A dataset or a raw file (default: the run's validation set, else its test set).
         batch: Samples of a measured pass.
         overwrite: Replace an existing file.
     """
@@ -118,17 +117,16 @@ def _texts(before: Predictor, after: Predictor, folder: str) -> dict[str, tuple[
     """
     import numpy as np
 
-    from mpidl.data.storage.reader import Reader
     from mpidl.generation.engine import Engine
     from mpidl.generation.measure import perplexity, tokens_per_second
+    from mpidl.inference.quantization.quantize import first_samples
 
     try:
         Engine(before.model)
     except ConfigError:
         return {}
     (field,) = before.spec.features
-    with closing(Reader(folder, driver="posix", fields=[field.name])) as reader:
-        windows = reader.read([(0, min(WINDOWS, len(reader)))])[field.name].astype(np.int64)
+    windows = first_samples(before, folder, WINDOWS)[field.name].astype(np.int64)
     ways: dict[str, Contender] = {
         "before": (before.model, "float"),
         "after": (after.model, "float"),

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from mpidl.api.inputs.columns import is_frame, read_frame
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.meaning import Reference
+from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 
 FEATURES = "features"  # the name of a lone field, as of tables in files
@@ -71,7 +72,11 @@ def to_numeric_array(data: Any, name: str) -> NDArray[Any]:
 
 
 def read_features(
-    data: Any, known: Mapping[str, Reference] | None = None, *, tokens: bool = False
+    data: Any,
+    known: Mapping[str, Reference] | None = None,
+    *,
+    tokens: bool = False,
+    stored: Roles = NO_ROLES,
 ) -> Features:
     """The inputs of some samples as numbers.
 
@@ -79,9 +84,10 @@ def read_features(
         data: An array, what can become one, a DataFrame, or several by their names.
         known: Columns that a model was trained on, for a DataFrame.
         tokens: Whole numbers are tokens, and stay what they are.
+        stored: The reading plan and the training data of that model, for a DataFrame.
     """
     if is_frame(data):
-        table = read_frame(data, known)
+        table = read_frame(data, known, stored)
         return Features({FEATURES: table.values}, {FEATURES: table.columns}, table.notes)
     given = data if isinstance(data, Mapping) else {FEATURES: data}
     arrays = {str(name): _numbers(value, _place(name), tokens) for name, value in given.items()}

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.meaning import Reference
-from mpidl.data.sources.source import Roles
+from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 
 
@@ -31,12 +32,15 @@ def is_frame(data: Any) -> bool:
     return hasattr(data, "columns") and hasattr(data, "dtypes") and not isinstance(data, np.ndarray)
 
 
-def read_frame(frame: Any, known: Mapping[str, Reference] | None = None) -> NumberColumns:
+def read_frame(
+    frame: Any, known: Mapping[str, Reference] | None = None, stored: Roles = NO_ROLES
+) -> NumberColumns:
     """The columns of a DataFrame as numbers.
 
     Args:
         frame: The DataFrame.
         known: The columns that a model was trained on; none: of training data.
+        stored: The reading plan and the training data of that model.
 
     Raises:
         DataError: A column cannot become numbers, or lacks a name of its own.
@@ -44,7 +48,7 @@ def read_frame(frame: Any, known: Mapping[str, Reference] | None = None) -> Numb
     from mpidl.data.tables.frame import FrameTable
     from mpidl.data.tables.read import read_table
 
-    roles = Roles(missing=True, known=known or {}, apart=True)
+    roles = replace(stored, missing=True, known=known or {}, apart=True)
     source = read_table(FrameTable(frame), roles, "x")
     found = source.read(0, source.samples)
     if others := [name for name in found if name not in ("features", "id")]:
