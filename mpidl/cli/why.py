@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
-from mpidl.errors import DataError
+from mpidl.errors import DataError, notice
 from mpidl.files import meant, read_toml
 
 if TYPE_CHECKING:
@@ -92,6 +92,8 @@ def find_run(named: Path) -> Path:
             where=f"job {status.job}",
             remedy=f"read its log: {status.log}",
         )
+    if status.reason:  # a job that was rejected before its first step has no flight records
+        notice(f"the last error in the log of job {status.job}: {status.reason}")
     return Path(status.folder)
 
 
