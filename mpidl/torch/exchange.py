@@ -86,6 +86,10 @@ class GradientExchange:
         self._listen()
         self._begin()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as None: `torch.save(module)` includes the attributes of its parameters."""
+        return type(None), ()
+
     def _listen(self) -> None:
         """Hear of gradients, in place of whoever did before."""
         self._hooks = []

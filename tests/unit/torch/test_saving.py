@@ -190,3 +190,10 @@ def test_a_model_that_no_file_makes_again_is_named(folder: Path) -> None:
     (folder / "run" / "checkpoints").mkdir(parents=True)
     with pytest.raises(ConfigError, match="another folder"):
         hvd.save_model("run", module, REAL, y)
+
+
+def test_torch_saves_a_module_that_has_a_distributed_optimizer(tmp_path: Path) -> None:
+    module = torch.nn.Linear(2, 2)
+    hvd.DistributedOptimizer(torch.optim.SGD(module.parameters(), lr=0.1))
+    torch.save(module, tmp_path / "module.pt")
+    assert torch.equal(torch.load(tmp_path / "module.pt", weights_only=False).weight, module.weight)
