@@ -63,6 +63,7 @@ def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str
     paths = [file] if file is not None else []
     if resumes and not paths:
         paths = ckpt.list_checkpoints(Path(config.train.output) / "checkpoints")
+    is_new_run = not paths
     paths = paths or ([weights] if weights.suffix == ckpt.SUFFIX else [])
     if not paths:
         return {}
@@ -71,10 +72,24 @@ def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str
         suppress(CheckpointError),
         open_checkpoint(paths[0]) as held,
     ):  # who loads it will raise that
-        model = read_meta(held, paths[0]).config.get("model", {})
+        meta = read_meta(held, paths[0])
+        model = meta.config.get("model", {})
         if model.get("name") == config.model.name:
-            return {key: model[key] for key in ADDED[config.model.name] if key in model}
+            added = {key: model[key] for key in ADDED[config.model.name] if key in model}
+            if is_new_run and config.model.name == "gpt":
+                return _inherit_generation_options(config, meta, added)
+            return added
     return {}
+
+
+def _inherit_generation_options(
+    config: Config, meta: ckpt.Meta, stored: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the context and EOS token of a gpt checkpoint, except those that the user has set."""
+    if positions := meta.parameters.get("embedding1.positions"):
+        stored = stored | {"context": positions[1][0]}  # includes the window that it was trained on
+    given = asdict(config.model.options)
+    return {key: value for key, value in stored.items() if not given[key]}
 
 
 class FormerRelease:

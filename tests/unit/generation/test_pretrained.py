@@ -99,6 +99,18 @@ def test_a_new_run_resumes_without_a_note(folder: Path, context: Any) -> None:
     assert notes == []
 
 
+def test_fine_tuning_a_checkpoint_inherits_unset_options(folder: Path, context: Any) -> None:
+    train(configure(folder, steps=1, model=", context = 0"), context)
+    sizes = 'name = "gpt", width = 8, depth = 1, heads = 2, tied = true'
+    for extra, eos in ("", (5,)), (", eos_token_id = [7]", (7,)):
+        (folder / "next.toml").write_text(
+            f'data.train = "{folder}/data"\nmodel = {{ weights = "{folder}/run", {sizes}{extra} }}'
+        )
+        config = follow_checkpoint(load_config(folder / "next.toml"), context, print)
+        assert config.model.to_tree()["context"] == WINDOW
+        assert model_eos_tokens(config.model) == eos
+
+
 @pytest.mark.parametrize(
     ("config", "generation", "expected"),
     [(5, None, (5,)), (5, [1, 2], (1, 2)), (0, None, (0,)), (None, None, ()), (50256, None, ())],
