@@ -65,3 +65,10 @@ def test_others_are_missing_as_before() -> None:
 )
 def test_moved_split_and_renamed_names_resolve(old: str, new: str) -> None:
     assert find(old) is find(new)
+
+
+def test_package_that_was_a_module_provides_its_names() -> None:
+    with pytest.warns(DeprecationWarning, match="mpidl.serving.load.measure.percentiles"):
+        former = find("mpidl.serving.load:percentiles")
+    assert former is find("mpidl.serving.load.measure:percentiles")
+    assert not hasattr(import_module("mpidl.serving.load"), "no_such_name")
