@@ -195,5 +195,5 @@ def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
         f"class {number} of {target.names!r} is {words[1]} here, but {words[0]} in the training "
         "data",
         where=where,
-        remedy="shard both from files with the same classes, or write the labels as numbers",
+        remedy=OTHER_DATA,
     )

@@ -16,7 +16,10 @@ from mpidl.errors import DataError
 
 Shape = tuple[int, ...]
 Numbers = tuple[float, ...]
-OTHER_DATA = "use the data set the model was made for, or train a new model"
+OTHER_DATA = (
+    "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
+    "a new model"
+)
 
 
 class FieldSpec(msgspec.Struct, frozen=True):
@@ -68,8 +71,6 @@ class FieldSpec(msgspec.Struct, frozen=True):
             columns = field.columns if field else ()
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
-                remedy = "give both the same columns; where words differ, shard one table of all "
-                remedy += "rows with --split"
             raise DataError(what, where=where, remedy=remedy)
         refuse_other(self.name, field, self, where, "the training data")
 
