@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 
 import numpy as np
@@ -59,7 +60,9 @@ def test_sealed_files(terminal, commands):
     make_site(terminal, "person alice", "person bob", "service trainer")
     inputs.write_photos(folder / "scans", 2, size=8)
     terminal.prepare("shard scans --out scans-plain")
-    terminal.save("run.toml", 'data.train = "scans-sealed"', 'model.name = "mlp"')
+    terminal.save(
+        "run.toml", 'data.train = "scans-sealed"', 'model.name = "mlp"\ntrain.global_batch = 4'
+    )
     assert "done after" in terminal.run(commands)
     files = [*folder.glob("scans-sealed/*"), *folder.glob("scans-plain/*")]
     assert files and all(map(is_encrypted, files))
@@ -94,7 +97,7 @@ def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certi
     records = map(json.loads, (folder / "audit.jsonl").read_text().splitlines())
     assert "intact" in output and {record["user"] for record in records} == {"ada"}
 
-    assert terminal.run(sign).count("person:ada") >= 2
+    assert terminal.run(sign).count("intact: ") == 2
     assert (folder / "data/train/model.sig").is_file()
     assert (folder / "runs/a/checkpoints/best.h5.sig").is_file()
     terminal.assert_shown(shown, terminal.run(bundle))
@@ -123,7 +126,7 @@ def test_site_administration(terminal, setup, policy, queries, token, root):
     assert list((terminal.home / "authority/portal/retired").iterdir())
 
     terminal.save("new.toml", policy, '[[grants]]\nrole = "admin"\nsubjects = ["person:ada"]')
-    assert terminal.run(queries).count("allowed") == 4
+    assert re.findall(r"grant (\d)", terminal.run(queries)) == ["1", "1", "3", "4"]
     terminal.run(token)
     assert (terminal.folder / "lab.token").read_text().count(".") == 2
     former_root = (site / "root.pem").read_text()
