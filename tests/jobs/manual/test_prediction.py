@@ -102,7 +102,8 @@ CONVERTED = """
 import numpy as np, onnxruntime
 model = Model([Flatten(), Doubled(2)], task.input_shape, create_ops("numpy"))
 model.parameters.initialize(seed=0)
-session = onnxruntime.InferenceSession(build_onnx(model, task, {}).SerializeToString())
+program = build_onnx(model, task, dtypes={"image": "float32"})
+session = onnxruntime.InferenceSession(program.SerializeToString())
 x = np.random.default_rng(0).uniform(0, 255, (3, 28, 28)).astype(np.float32)
 expected = model.forward(((x - 73) / 90).reshape(3, *task.input_shape), train=False)[0]
 np.testing.assert_allclose(session.run(["raw"], {"image": x})[0], expected, atol=1e-4)
