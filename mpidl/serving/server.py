@@ -300,7 +300,7 @@ async def encode_columns(version: Version, inputs: Inputs) -> tuple[Inputs, tupl
     table = version.table
     if table is None or table.is_encoded(inputs):
         return inputs, ()
-    # About a millisecond per column, during which the event loop must serve other clients
+    # The table reader takes milliseconds, during which the event loop must serve other clients
     return await asyncio.to_thread(table.encode, inputs, version.settings.max_batch_size)
 
 

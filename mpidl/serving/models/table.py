@@ -8,9 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.reading.plan import OPEN, ColumnPlan
+from mpidl.data.reading.plan import ColumnPlan
 from mpidl.data.series.windows import Windows
-from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError
 from mpidl.inference.inputs.samples import as_trained
@@ -40,9 +39,15 @@ class TableInput:
         self._field = field
         self._other_fields = {other.name for other in spec.features} - {field.name}
         options = as_trained(spec, {})
-        self._plan = options.get("plan", OPEN)
+        self._plan = options["plan"]
         known = {name: options["known"][name] for name in field.columns}
-        self._roles = Roles(missing=options["missing"], known=known, plan=self._plan, apart=True)
+        self._roles = Roles(
+            missing=options["missing"],
+            known=known,
+            plan=self._plan,
+            apart=True,
+            training=options["training"],
+        )
         self.columns = _group_categories(field.columns, self._plan.columns)
         names = [repr(name) for name in list(self.columns)[:LISTED_COLUMNS]]
         if len(self.columns) > LISTED_COLUMNS:
@@ -100,7 +105,6 @@ class TableInput:
         columns = [(name, array) for name, array in inputs if name not in self._other_fields]
         try:
             source = read_table(RequestTable(columns, max_rows), self._roles, "the request")
-            source = order_columns(source, {FEATURES: self._field.columns})
             self._check_columns(source.metadata.get(FEATURES, {}).get("columns", ()))
             features = source.read_field(FEATURES, 0, source.samples)
             self._check_finite(features)
@@ -110,9 +114,9 @@ class TableInput:
         return [(self._field.name, features), *tensors], source.notes
 
     def _check_columns(self, feature_names: Sequence[str]) -> None:
-        """Reject a table that shares no column with a model that stored no reading plan."""
+        """Reject other columns. The reader accepts them if the model has no reading plan."""
         if tuple(feature_names) != self._field.columns:
-            raise DataError("has none of the columns that the model was trained on")
+            raise DataError("has other columns than those that the model was trained on")
 
     def _check_finite(self, features: NDArray[np.float32]) -> None:
         infinite = np.argwhere(np.isinf(features))

@@ -234,6 +234,9 @@ def test_a_model_without_a_reading_plan() -> None:
     assert table is not None and table.columns == {"soil": ["clay", "sand"], "height": []}
     inputs = [("height", np.array([2.0])), ("soil", np.array([b"sand"], object))]
     assert table.encode(inputs, 4)[0][0][1].tolist() == [[0, 1, 2]]
+    heights = np.array([1.0, 2.0, 3.0, -999.0])  # 0.2.0 took this for a number
+    several = [("height", heights), ("soil", np.array([b"clay"] * 4, object))]
+    assert table.encode(several, 4)[0][0][1][:, 2].tolist() == heights.tolist()
     for bad in ([("other", np.ones(1))], [inputs[0], ("soil", np.array([b"\xff"], object))]):
         with pytest.raises(InvalidRequest, match="'soil'"):
             table.encode(bad, 4)
