@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pyarrow as arrow
 import pytest
 from pyarrow import csv, parquet
 
 from mpidl.data.formats import open_source
+from mpidl.data.reading.words import read_words
 from mpidl.data.tables.text import blocks as text_blocks
 from mpidl.data.tables.text import scan as text_scan
 from mpidl.errors import DataError
@@ -52,3 +54,23 @@ def test_all_ranks_refuse_what_one_of_them_has(path: Path) -> None:
     path.write_text("\n".join(["id,size,y", *(f"{row},{row},1" for row in range(50)), "50,four,1"]))
     with pytest.raises(DataError, match="line 52 has 'four' in column 'size'"):
         on_ranks(3, lambda rank: open_source([path], context=rank))
+
+
+@pytest.mark.parametrize("repeated", [5, 1499])
+def test_many_distinct_strings_are_judged_alike_on_any_number_of_ranks(tmp_path, repeated):
+    """A profile keeps only some strings; which ones must not depend on the partition."""
+    names = [f"n{row:04d}" for row in range(1500)]
+    names[750] = names[repeated]
+    path = tmp_path / "a.parquet"
+    parquet.write_table(arrow.table({"name": names[::-1], "x": np.arange(1500.0)}), path)
+    for ranks in (2, 5):
+        plans = on_ranks(ranks, lambda rank: open_source([path], context=rank).plan)
+        assert plans == [open_source([path]).plan] * ranks
+
+
+def test_thousands_of_series_keep_distinct_codes(tmp_path):
+    path = tmp_path / "a.csv"
+    path.write_text("station,x\n" + "".join(f"s{row // 2},{row}.5\n" for row in range(3000)))
+    plan = read_words(["station=series"])
+    for source in on_ranks(2, lambda rank: open_source([path], plan=plan, context=rank)):
+        assert len(np.unique(source.values("station"))) == 1500

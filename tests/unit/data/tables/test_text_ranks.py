@@ -156,3 +156,18 @@ def test_a_file_that_changes_is_refused(tmp_path: Path, change: str) -> None:
     path.write_text(change)
     with pytest.raises(DataError, match="has changed while it was read"):
         rows_of(table)
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.usefixtures("small")
+def test_blocks_do_not_depend_on_the_number_of_ranks(tmp_path, seed):
+    """The blocks determine which rows are sampled to choose the column types."""
+    words = random.Random(seed).choices(WORDS, k=40)
+    path = tmp_path / "a.csv"
+    path.write_bytes(write([(str(n), word, f"{n / 7:.3f}") for n, word in enumerate(words)], seed))
+
+    def blocks(context):
+        return [(slot.block.start, slot.block.size) for slot in open_text([path], context).every]
+
+    for ranks in (2, 3, 5):
+        assert on_ranks(ranks, blocks) == [blocks(None)] * ranks
