@@ -56,11 +56,11 @@ def test_all_ranks_refuse_what_one_of_them_has(path: Path) -> None:
         on_ranks(3, lambda rank: open_source([path], context=rank))
 
 
-@pytest.mark.parametrize("repeated", [5, 1499])
+@pytest.mark.parametrize("repeated", [5, 1498])
 def test_many_distinct_strings_are_judged_alike_on_any_number_of_ranks(tmp_path, repeated):
     """A profile keeps only some strings; which ones must not depend on the partition."""
     names = [f"n{row:04d}" for row in range(1500)]
-    names[750] = names[repeated]
+    names[repeated + 1] = names[repeated]
     path = tmp_path / "a.parquet"
     parquet.write_table(arrow.table({"name": names[::-1], "x": np.arange(1500.0)}), path)
     for ranks in (2, 5):
