@@ -8,6 +8,8 @@ import csv
 import json
 import os
 import zlib
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import numpy as np
 import pytest
@@ -48,6 +50,12 @@ def run():
 
     yield run_command
     pools.close()
+
+
+def on_all_rank_counts(function):
+    """Return `function(ranks)` for each of `RANKS`. The jobs mostly wait, so they overlap."""
+    with ThreadPoolExecutor(len(RANKS)) as executor:
+        return list(executor.map(function, RANKS))
 
 
 def write_inputs(case, root):
@@ -126,30 +134,31 @@ def test_shard(case, run, tmp_path):
     commands.append(([*inputs["many"], *split, *["--stratify"] * has_classes], ["train", "test"]))
     if case in ("csv", "hdf5"):
         commands += [([*inputs[size], "--shared"], [""]) for size in ("few", "many")]
-    for number, (arguments, parts) in enumerate(commands):
-        folders = [tmp_path / f"data-{number}-{ranks}" for ranks in RANKS]
-        notes = [
-            run(ranks, "shard", *arguments, *shard_options(case), "--out", folder)["notes"]
-            for ranks, folder in zip(RANKS, folders, strict=True)
-        ]
+
+    def shard(arguments, ranks):
+        out = "--out", tmp_path / f"data{ranks}", "--overwrite"
+        return run(ranks, "shard", *arguments, *shard_options(case), *out)["notes"]
+
+    for arguments, parts in commands:
+        notes = on_all_rank_counts(partial(shard, arguments))
         assert notes[1:] == notes[:-1]
-        for folder in folders[1:]:
+        for ranks in RANKS[1:]:
             for part in parts:
-                assert_same_dataset(folder / part, folders[0] / part)
+                assert_same_dataset(tmp_path / f"data{ranks}" / part, tmp_path / "data1" / part)
 
 
 @pytest.mark.parametrize("case", ["hdf5", "netcdf"])
 @pytest.mark.parametrize("options", [(), ("--sample", "0.4", "--checksum")])
 def test_index(case, options, run, tmp_path):
-    for size, arguments in write_inputs(case, tmp_path).items():
-        folders = [tmp_path / f"{size}-{ranks}" for ranks in RANKS]
-        results = [
-            run(ranks, "index", *arguments, *options, "--out", folder)
-            for ranks, folder in zip(RANKS, folders, strict=True)
-        ]
+    def index(arguments, ranks):
+        out = "--out", tmp_path / f"data{ranks}", "--overwrite"
+        return run(ranks, "index", *arguments, *options, *out)
+
+    for arguments in write_inputs(case, tmp_path).values():
+        results = on_all_rank_counts(partial(index, arguments))
         assert results[1:] == results[:-1]
-        for folder in folders[1:]:
-            assert_same_dataset(folder, folders[0])
+        for ranks in RANKS[1:]:
+            assert_same_dataset(tmp_path / f"data{ranks}", tmp_path / "data1")
 
 
 @pytest.mark.parametrize("case", WRITERS)
@@ -159,9 +168,9 @@ def test_evaluate_and_predict(case, run, tmp_path):
     config = CONFIG.format(folder=tmp_path, model=GPT if case.startswith("text") else MLP)
     (tmp_path / "run.toml").write_text(config)
     run(1, "train", tmp_path / "run.toml")
-    model, out = tmp_path / "run", tmp_path / "predictions.csv"
 
-    def results(ranks, arguments):
+    def results(arguments, ranks):
+        model, out = tmp_path / "run", tmp_path / f"predictions{ranks}.csv"
         predict = ["predict", model, *arguments, "--out", out, "--overwrite"]
         outcome = {"metrics": run(ranks, *predict, "--metrics"), "table": read_table(out)}
         if len(arguments) == 1 or str(arguments[1]).startswith("--"):  # --data takes one path
@@ -171,8 +180,8 @@ def test_evaluate_and_predict(case, run, tmp_path):
         return outcome
 
     for arguments in (*inputs.values(), [tmp_path / "data"]):
-        expected = results(1, arguments)
+        expected, *others = on_all_rank_counts(partial(results, arguments))
         if case.partition(":")[0] in (*TABLES, "images", "webdataset") and len(arguments) > 1:
             assert "key" in expected["table"][0]
-        for ranks in RANKS[1:]:
-            assert_close(results(ranks, arguments), expected, 1e-5)
+        for outcome in others:
+            assert_close(outcome, expected, 1e-5)
