@@ -9,6 +9,7 @@ import msgspec
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.lock.file import verify_lock
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
@@ -29,6 +30,7 @@ def begin_run(config: Config, context: Context, prepare: Callable[[], None], bes
     former = NodeStore(output, context, config.checkpoint.local)
 
     def begin() -> None:
+        verify_lock(output / "config.json")  # loading weights or a checkpoint can take long
         prepare()
         tree = config.to_tree() | {WRITER: {"version": mpidl.__version__, "best": best}}
         text = msgspec.json.format(msgspec.json.encode(tree), indent=2)
