@@ -67,11 +67,10 @@ class FieldSpec(msgspec.Struct, frozen=True):
         if field is None or field.shape != self.shape:
             found = "no such field" if field is None else f"shape {field.shape}"
             what = f"the model takes {self.name!r} of shape {self.shape}, the data set has {found}"
-            remedy = OTHER_DATA
             columns = field.columns if field else ()
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
-            raise DataError(what, where=where, remedy=remedy)
+            raise DataError(what, where=where, remedy=OTHER_DATA)
         refuse_other(self.name, field, self, where, "the training data")
 
 
