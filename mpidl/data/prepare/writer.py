@@ -366,7 +366,7 @@ class _Writer:
 
     @property
     def _step(self) -> int:
-        """The number of samples that are read at a time."""
+        """Return the number of samples that are read at a time."""
         sample_bytes = sum(field.sample_bytes for field in self.fields.values())
         return max(1, READ_BYTES // max(1, sample_bytes))
 

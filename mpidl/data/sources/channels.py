@@ -54,8 +54,8 @@ def channels_last(
         DataError: Images may have their channels first, or there are none to transpose.
     """
     first = source.read(0, min(1, source.samples))
-    if channels is None:
-        source = _with_trained_axes(source, first, said, training, where)
+    if channels is None and training.features:
+        source = _with_trained_axes(source, first, said, training)
     found = _find_axes(source, first, channels, where, said)
     if channels == "first" and not any("channel" in one.axes[:-1] for one in found.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
@@ -81,18 +81,18 @@ def channels_last(
 
 
 def _with_trained_axes(
-    source: Source, first: Arrays, said: ReadingPlan, training: TrainingData, where: str
+    source: Source, first: Arrays, said: ReadingPlan, training: TrainingData
 ) -> Source:
     """Name the axes that no plan covers so that samples get the shape that a model was trained on.
 
     Arrays that the model does not use keep their axes, so that no guess can reject them.
     """
-    has_features = bool(training.features) and training.features.keys() <= first.keys()
+    has_features = training.features.keys() <= first.keys()
     plans = {}
     for name, array in first.items():
         shape = array.shape[1:]
-        planned = read_axes(name, array.ndim, said, where) or _model(name, array.ndim, said)
-        if len(shape) < 2 or planned.axes:
+        planned = said.array(name).axes or _model(name, array.ndim, said).axes
+        if len(shape) < 2 or planned or len(said.axes) == array.ndim:
             continue
         named = of_samples((source.plan or OPEN).array(name).axes)
         arranged = tuple(shape[place] for place in arrangement(named))

@@ -20,6 +20,7 @@ from tests.jobs.data.inputs import WRITERS
 from tests.jobs.helpers import Job, environment
 from tests.jobs.pool import Pools
 
+pytestmark = pytest.mark.timeout(300)  # the first test also starts 11 ranks
 RANKS = (1, 2, 3, 5)
 SEED = int(os.environ.get("MPIDL_TEST_SEED", "0"))
 TABLES = ("csv", "parquet", "hdf5-table")
