@@ -54,6 +54,17 @@ def _config_tensor(spec: TensorSpec) -> dict[str, Any]:
     return {"name": spec.name, "data_type": datatype, "dims": list(spec.shape)}
 
 
+def _config_parameters(version: Version) -> dict[str, dict[str, str]]:
+    about, weight = version.about, version.settings.weight
+    parameters = {"task": about.task, "checkpoint": about.file, "weight": f"{weight:g}"}
+    if version.coder is not None:
+        parameters["generate"] = "true"
+    if about.spec:
+        parameters["spec"] = about.spec
+    parameters |= schema_as_strings(version)
+    return {key: {"string_value": value} for key, value in parameters.items()}
+
+
 def describe_config(version: Version) -> dict[str, Any]:
     """The configuration of a model."""
     settings, about = version.settings, version.about
@@ -62,12 +73,6 @@ def describe_config(version: Version) -> dict[str, Any]:
         "all": {"all": {}},
         "specific": {"specific": {"versions": list(settings.specific)}},
     }
-    parameters = {"task": about.task, "checkpoint": about.file, "weight": f"{settings.weight:g}"}
-    if version.coder is not None:
-        parameters["generate"] = "true"
-    if about.spec:
-        parameters["spec"] = about.spec
-    parameters |= schema_as_strings(version)
     return {
         "name": version.model,
         "platform": PLATFORM,
@@ -95,5 +100,5 @@ def describe_config(version: Version) -> dict[str, Any]:
                 "count": sum(worker.alive for worker in version.workload.workers),
             }
         ],
-        "parameters": {key: {"string_value": value} for key, value in parameters.items()},
+        "parameters": _config_parameters(version),
     }
