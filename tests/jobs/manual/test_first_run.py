@@ -85,7 +85,7 @@ def test_neural_operator(terminal, commands):
 @checks(PAGE, commands="vorticity")
 def test_rollout(terminal, commands):
     shrink(terminal, "vorticity/make_data.py", samples=48, test_samples=8, frames=5, size=16)
-    shrink(terminal, "vorticity/run.toml", epochs=3, epoch_samples=192, width=12, modes=5)
+    shrink(terminal, "vorticity/run.toml", epochs=4, width=12, modes=5)
     error = final(terminal.run(commands), "relative l2")
     with h5py.File(terminal.folder / "data/vorticity/test.h5") as file:
         frames = file["vorticity"][:].reshape(8, 5, -1)

@@ -42,7 +42,8 @@ def test_clients(terminal, serve, rest, grpc, load, shown, query):
         assert re.search(r"mpidl_\w+", terminal.text(query))[0] + "{" in output
         probabilities = terminal.python(grpc).strip("[]\n").split()
         assert sum(map(float, probabilities)) == pytest.approx(1, abs=1e-3)
-        terminal.assert_shown(shown, terminal.run(load))
+        # On a busy machine, notes about late requests appear between the rows
+        terminal.assert_shown(shown, re.sub(r"mpidl: note: .*\n", "", terminal.run(load)))
     assert (terminal.folder / "load.png").is_file()
 
 
