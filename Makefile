@@ -20,7 +20,7 @@ SAMPLE := data/fashion-mnist
 CONFIG ?= examples/fashion-mnist/cnn.toml
 
 .PHONY: bench-gpu test-gpu help setup setup-run data train test test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
-        test-gpu test-peer setup-peers setup-torch soak fuzz test-faults test-starts test-promise lint docs bench lock \
+        test-full test-arm test-peer setup-peers setup-torch soak fuzz test-faults test-starts test-promise lint docs bench lock \
         mpi-env clean distclean kernel-report
 
 help: ## list the targets
@@ -88,6 +88,12 @@ setup-peers: setup ## install PyTorch and transformers, for comparison only
 
 kernel-report: setup ## registers and shared memory of the CUDA kernels, into kernels/README.md
 	@$(PY) scripts/kernel_report.py
+
+test-full: test test-peer test-arm ## make test, then PyTorch as a reference, aarch64 and fresh mpiruns
+	$(MAKE) test-fresh JOBS="-k 'test_train or serial'"
+
+test-arm: setup ## cross-compile the C kernels for aarch64, and compare them with NumPy under qemu
+	@scripts/test.sh arm
 
 test-peer: setup-peers ## compare a whole step with PyTorch
 	@scripts/test.sh peer

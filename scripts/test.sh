@@ -1,18 +1,41 @@
 #!/usr/bin/env bash
-# test.sh [lint|unit|cuda|mpi|jobs|slurm|mpis|peer]...: runs these sections of the tests (default:
-# all but mpis and peer). Every mpirun has a time limit, so that a hang fails fast. Each section
-# ends with its slowest tests; at the end: the time of each section, and whether all passed, which
-# is also the exit status. The linters and the tests with CuPy run beside the section after them,
-# and SLURM, where jobs mostly wait, beside the whole jobs.
+# test.sh [SECTION]...: runs these sections of the tests (default: lint unit cuda mpi slurm jobs;
+# on request: peer, arm, mpis). Every mpirun has a time limit, so that a hang fails fast. The
+# summary gives the time and result of each section and what was skipped for a missing dependency.
+# With CI=true a missing dependency is a failure. Lint and the CuPy tests run concurrently with the
+# next section, and SLURM, whose jobs mostly wait, concurrently with the whole jobs.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 [ $# = 0 ] && set -- lint unit cuda mpi slurm jobs
+venv=${MPIDL_VENV:-.venv}
 # Else each of some hundred ranks would compile all modules, and pytest on each prepare all tests
 python -m compileall -q -j 0 mpidl tests
 export PYTHONDONTWRITEBYTECODE=
 # For tests that start MPI without a launcher
 for variable in ${MPI_ENV:-}; do export "${variable?}"; done
-failed=0 times='' beside=''
+failed=0 times='' beside='' missing=''
+
+needs() {  # needs TESTS REASON COMMAND...: if the command fails, record that the tests cannot run
+    local result=skipped
+    "${@:3}" >/dev/null 2>&1 && return
+    [[ $missing == *" $1: "* ]] && return 1
+    [ "${CI:-}" != true ] || { result=FAILED; failed=$((failed + 1)); }
+    missing+=$(printf '%10s%-7s %s: %s' '' "$result" "$1" "$2")$'\n'
+    return 1
+}
+
+check_libraries() {  # the tests that need these are spread over the sections, and skip themselves
+    needs "tests of the C kernels" "they were not built (install gcc, then make setup)" \
+        python -c 'from mpidl.backend.kernels import load_library; assert load_library()'
+    needs "tests with PyTorch" "it is not installed (make setup-torch)" installed torch
+    needs "tests on the mock GPU" "g++ is not installed" command -v g++
+}
+
+installed() {  # installed MODULE...
+    python -c 'import importlib.util as u, sys; assert all(map(u.find_spec, sys.argv[1:]))' "$@"
+}
+
+has_slurm() { [ "$(id -u)" = 0 ] && hash slurmctld slurmd munged; }
 
 note() {  # note NAME BEGIN STATUS: record the time of a section, and failure
     local result=passed
@@ -64,26 +87,32 @@ job_tests() {  # two at a time, since jobs often wait; by themselves those that 
 }
 
 contract_tests() {  # with the real CuPy, of what needs no device
-    scripts/setup.sh cuda
-    if [ ! -x "${MPIDL_VENV:-.venv}/cuda/bin/python" ]; then echo "skipped: no CuPy"; return; fi
-    PYTHONPATH=. "${MPIDL_VENV:-.venv}/cuda/bin/python" -m pytest -q --durations=3 tests/contract
+    PYTHONPATH=. "$venv/cuda/bin/python" -m pytest -q --durations=3 tests/contract
 }
 
 for what in "$@"; do
     case $what in
     lint) beside lint make --no-print-directory lint ;;
     unit)
+        check_libraries
         section "unit tests" \
             tests -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder \
-            -m "not mpi and not slurm and not peer" \
+            -m "not mpi and not slurm and not peer and not arm" \
             --ignore=tests/jobs --ignore=tests/contract --ignore=tests/ranks tests
         ;;
-    cuda) beside "CuPy without a GPU" contract_tests ;;
+    cuda)
+        scripts/setup.sh cuda
+        needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" &&
+            beside "CuPy without a GPU" contract_tests
+        ;;
     mpi)
+        check_libraries
         for ranks in 1 2 3 4; do section "MPI tests, $ranks rank(s)" mpi_tests "$ranks"; done
         ;;
     jobs)
         scripts/setup.sh mpi mpich@5.0.2 # of tests/jobs/exchange/test_mpis.py
+        needs "jobs under MPICH" "it could not be installed" test -d "$venv/mpi/mpich@5.0.2"
+        check_libraries
         section "whole jobs under mpirun" job_tests
         ;;
     mpis)
@@ -95,14 +124,23 @@ for what in "$@"; do
         ;;
     slurm)
         scripts/setup.sh slurm
-        beside "SLURM" tests -m slurm tests/unit/cluster
+        needs SLURM "it needs root and the packages slurm-wlm and munge" has_slurm &&
+            beside "SLURM" tests -m slurm tests/unit/cluster
         ;;
-    peer) section "PyTorch as a reference" tests -m peer tests ;;
-    *) echo "usage: $0 [lint|unit|cuda|mpi|jobs|slurm|mpis|peer]..." >&2; exit 2 ;;
+    peer)
+        needs "PyTorch as a reference" "run make setup-peers" installed torch transformers &&
+            section "PyTorch as a reference" tests -m peer tests
+        ;;
+    arm)
+        scripts/setup.sh arm
+        needs "C kernels on aarch64" "it needs gcc-aarch64-linux-gnu and qemu-user" \
+            hash aarch64-linux-gnu-gcc qemu-aarch64 && section "C kernels on aarch64" tests tests/arm
+        ;;
+    *) echo "usage: $0 [lint|unit|cuda|mpi|jobs|slurm|mpis|peer|arm]..." >&2; exit 2 ;;
     esac
 done
 
 end_beside
-printf '\n=== time of each section (%d s)\n%s' "$SECONDS" "$times"
+printf '\n=== time of each section (%d s)\n%s' "$SECONDS" "$times$missing"
 if [ "$failed" != 0 ]; then printf '\n%s section(s) failed\n' "$failed"; exit 1; fi
-printf '\nall sections passed\n'
+printf '\nall sections%s passed\n' "${missing:+ that could run}"

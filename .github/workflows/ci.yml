@@ -23,10 +23,10 @@ jobs:
         run: |
           apt-get update
           apt-get install -y --no-install-recommends \
-              ca-certificates git make python3 python3-venv
+              ca-certificates g++ git make python3 python3-venv
       - uses: actions/checkout@v4
       - uses: actions/cache@v4
         with:
-          path: ~/.cache/mpidl # the wheel of parallel h5py
+          path: ~/.cache/mpidl # the wheel of parallel h5py, CuPy, and the builds of the tests
           key: h5py-${{ hashFiles('requirements/dev.txt', 'scripts/setup.sh') }}
-      - run: make test
+      - run: .ci/run
