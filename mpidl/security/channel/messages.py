@@ -178,7 +178,7 @@ class Messages:
         sealed, number = self.session.pool.take(plain.size + OVERHEAD), self._sent[dest, tag]
         self._sent[dest, tag] = number + 1
         sender = self.session.sender(self.members[dest])
-        sender.seal((self.name, tag, number), plain.size, plain, sealed)
+        self.session.guarded(sender.seal, (self.name, tag, number), plain.size, plain, sealed)
         return sealed
 
     def _post(self, plain: Raw, total: int, dest: int, tag: int) -> SealedRequest:
@@ -192,7 +192,8 @@ class Messages:
             piece = plain[index * RECORD : (index + 1) * RECORD]
             sealed = memory[at : at + piece.size + OVERHEAD]
             at += sealed.size
-            sender.seal((self.name, tag, number + index), total, piece, sealed)
+            place = self.name, tag, number + index
+            self.session.guarded(sender.seal, place, total, piece, sealed)
             request.add(self.comm.Isend(sealed, dest, tag))
         return request
 

@@ -118,6 +118,9 @@ class Sender:
             total: Bytes of the whole message.
             plain: (n,) uint8, the record.
             out: (n + OVERHEAD,) uint8.
+
+        Raises:
+            SecurityError: The cipher failed; `out` must not be sent.
         """
         with self._lock:
             self._bytes += plain.size
@@ -129,7 +132,11 @@ class Sender:
             epoch = self._chain.epoch
             key = self._chain.keys[epoch]
         HEADER.pack_into(out, 0, epoch, count, total)
-        key.run(NUMBERS.pack(epoch, count), PLACE.pack(*place, total), plain, out[HEAD:])
+        if not key.run(NUMBERS.pack(epoch, count), PLACE.pack(*place, total), plain, out[HEAD:]):
+            raise SecurityError(
+                f"cannot encrypt a message to another rank: {self._chain.suite} failed in OpenSSL",
+                remedy="check the OpenSSL installation of this node, then start again",
+            )
 
 
 class Receiver:

@@ -145,7 +145,7 @@ class Session:
             return self._ends[member]
 
     def guarded(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function; a record that is not genuine ends the job."""
+        """Call a function; a record that cannot be encrypted or authenticated ends the job."""
         try:
             return function(*args)
         except SecurityError as error:

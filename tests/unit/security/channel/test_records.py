@@ -104,6 +104,16 @@ def both(suite: str = AES, limits: KeyLimits | None = None) -> tuple[Sender, Rec
     return Sender(suite, SECRET, limits or KeyLimits()), Receiver(suite, SECRET, 1)
 
 
+def test_a_failed_encryption_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    class FailingKey:
+        def run(self, *args: Any) -> bool:
+            return False
+
+    monkeypatch.setattr(records, "make_key", lambda *args, **options: FailingKey())
+    with pytest.raises(SecurityError, match="cannot encrypt"):
+        seal(both()[0], 0, b"gradients")
+
+
 def seal(sender: Sender, number: int, plain: bytes, tag: int = 5, comm: bytes = COMM) -> Any:
     out = np.empty(len(plain) + OVERHEAD, np.uint8)
     sender.seal((comm, tag, number), len(plain), np.frombuffer(plain, np.uint8), out)
