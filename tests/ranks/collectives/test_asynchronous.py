@@ -118,7 +118,7 @@ def test_the_order_is_kept_across_kinds_and_arrays_used_twice(context: Any, grou
 
 def test_each_handle_of_a_fused_message_gets_its_own_error(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     odd = context.rank == 1
     arrays = [np.ones(4) for _ in range(5)]
     with Blocked(group):
@@ -141,7 +141,7 @@ def test_each_handle_of_a_fused_message_gets_its_own_error(context: Any, group: 
 
 def test_fused_arrays_of_another_cut_are_told_apart(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     sizes = (1, 2) if context.rank == 0 else (2, 1)
     with Blocked(group):
         handles = [dist.all_reduce(np.ones(size), group=group, async_op=True) for size in sizes]
@@ -154,7 +154,7 @@ def test_fused_arrays_of_another_cut_are_told_apart(context: Any, group: Any) ->
 
 def test_grouped_arrays_of_another_cut_are_told_apart(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     for sizes in ((3, 5), (5, 3)), ((3, 3), (6,)), ((0, 4), (4, 0)):
         arrays = [np.ones(size) for size in sizes[context.rank == 1]]
         with pytest.raises(CollectiveError, match=r"rank 0: .* arrays fused"):
@@ -168,7 +168,7 @@ def test_grouped_arrays_of_another_cut_are_told_apart(context: Any, group: Any) 
 
 def test_complex_numbers_are_not_twice_as_many_real_ones(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     for op in ("sum", "mean"):
         x = np.ones(5, np.complex64) if context.rank == 1 else np.ones(10, np.float32)
         with pytest.raises(CollectiveError, match=r"10 x float32.*5 x complex64"):
@@ -177,7 +177,7 @@ def test_complex_numbers_are_not_twice_as_many_real_ones(context: Any, group: An
 
 def test_an_infinity_does_not_hide_that_another_array_overflows(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     infinite, large, fine = (
         np.full(1, np.inf, np.float16),
         np.full(3, 60000, np.float16),
@@ -220,7 +220,7 @@ def test_threads_that_begin_at_once_share_one_channel(
 
 def test_ranks_that_start_other_operations_are_told(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     x = np.ones(3, np.float32)
     with pytest.raises(CollectiveError, match="the ranks disagree"):
         if context.rank == 0:
@@ -290,7 +290,7 @@ def test_means_of_those_who_have_not_joined(context: Any, dtype: Any) -> None:
 
 def test_a_mean_of_integers_among_the_active_does_not_wrap(context: Any) -> None:
     if dist.size() < 3:
-        return
+        pytest.skip("needs at least 3 ranks")
     if dist.rank() > 0:
         with pytest.raises(CollectiveError, match="could overflow"):
             dist.all_reduce(np.full(3, 200, np.uint8), op="mean")

@@ -165,7 +165,7 @@ def test_the_other_collectives(context: Any) -> None:
 
 def test_send_and_receive(context: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     for dtype in (np.float32, ml_dtypes.bfloat16):
         if context.rank == 0:
             collectives.send(np.arange(5).astype(dtype), 1, comm=context.comm)
@@ -199,7 +199,7 @@ def test_wrong_buffers_are_refused(context: Any) -> None:
 
 def test_ranks_that_disagree_are_told_who_does_what(context: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     odd = context.rank == context.size - 1
     with pytest.raises(
         CollectiveError, match=rf"rank {context.size - 1}: .* of 5 x float32"
@@ -231,7 +231,7 @@ def test_ranks_that_disagree_are_told_who_does_what(context: Any) -> None:
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "native"])
 def test_overflow_is_an_error_on_every_rank(context: Any, algorithm: str) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     with pytest.raises(CollectiveError, match=r"float16 overflow.*element 2; rank 0 .* 60000"):
         all_reduce(
             np.array([0, 1, 60000, 0], np.float16),

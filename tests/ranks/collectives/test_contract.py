@@ -193,7 +193,7 @@ def test_what_only_the_root_brings_is_refused_on_all_ranks(context: Any) -> None
 
 def test_ranks_that_want_another_operation_are_told(context: Any, group: Group) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     group.guard = "on" if group.fast is None else "auto"
     for one, other in (("sum", "mean"), ("max", "min"), ("mean", "sum")):
         for length in (3, 100_000, 3_000_000):
@@ -215,7 +215,7 @@ def test_ranks_that_want_another_operation_are_told(context: Any, group: Group) 
 @pytest.mark.parametrize("what", ["reduce", "broadcast", "gather", "scatter"])
 def test_ranks_with_another_root_are_told(context: Any, group: Group, what: str) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     mine = int(context.rank == context.size - 1)
     for length in (context.size, 100_000):
         with pytest.raises(
@@ -247,7 +247,7 @@ def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
     from mpidl.comm.monitoring.activity import CollectiveCall
 
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     x, number = np.ones(3), NUMBERS[np.dtype(np.float64).num]
     tag = message_tag(3, number, call_hash(CollectiveCall("all_reduce", None, "sum")))
     if context.rank == 0:

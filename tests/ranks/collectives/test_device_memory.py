@@ -107,7 +107,7 @@ def test_not_a_number_survives_every_operation(group: Group, cupy: Any) -> None:
 
 def test_exact_sums_follow_the_tree(group: Group, cupy: Any) -> None:
     if group.size == 3:
-        return  # not a power of two
+        pytest.skip("needs a rank count that is a power of two")
     parts = [
         np.random.default_rng(rank).standard_normal(20_001).astype("f4")
         for rank in range(group.size)
@@ -127,7 +127,7 @@ def test_half_sums_are_rounded_once(group: Group, cupy: Any) -> None:
 
 def test_float16_overflow_is_told_on_all_ranks(group: Group, cupy: Any) -> None:
     if group.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     with pytest.raises(CollectiveError, match="float16 overflow"):
         all_reduce(cupy.full(10, 60_000, np.float16), comm=group)
 

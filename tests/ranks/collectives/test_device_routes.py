@@ -47,7 +47,7 @@ def words(context: Any) -> str:
 
 def test_ranks_that_share_a_gpu_use_messages(context: Any, cupy: Any) -> None:
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     with configured("devices=1"):
         cupy.cuda.Device(0).use()
         found = words(context)
@@ -58,7 +58,7 @@ def test_a_missing_library_is_named_with_its_remedy(
     context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     if context.rank == context.size - 1:  # one rank is enough
         monkeypatch.setattr(sys.modules["cupy.cuda.nccl"], "available", False)
     assert "libnccl not found: pip install nvidia-nccl-cu12" in words(context)
@@ -68,7 +68,7 @@ def test_links_that_a_trial_has_found_broken_are_not_used(
     context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     monkeypatch.setattr("mpidl.backend.cuda.checks.ways.ways_of", lambda device: {"nccl": False})
     assert "its trial has failed: mpidl doctor --gpu tells more" in words(context)
 
@@ -77,7 +77,7 @@ def test_a_library_that_fails_is_not_waited_for(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
 
     def refuse(self: Any, *args: Any) -> None:
         raise played.NcclError("unhandled cuda error")

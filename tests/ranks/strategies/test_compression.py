@@ -49,7 +49,7 @@ def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_bytes_on_the_wire(context: Any, group: Any, name: str) -> None:
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     known = {"fp16": 1.99, "bf16": 1.99, "int8": 3.9, "sign": 25, "topk": 45, "powersgd": 20}
     least = known.get(name, 1.01)
     length = 1 << 20
@@ -97,7 +97,7 @@ def test_the_long_run_mean_of_16_bit_sums_is_unbiased(context: Any, group: Any, 
 
 def test_a_sum_that_float16_cannot_hold_ends_the_run(context: Any, group: Any) -> None:
     if context.size < 2:
-        return
+        pytest.skip("needs at least 2 ranks")
     values = np.ones(5000, np.float32)
     values[77] = 60000
     with pytest.raises(

@@ -107,7 +107,7 @@ def test_all_ranks_begin_with_the_model_of_rank_0(
 ) -> None:
     kind = STRATEGIES[name]
     if not kind.training_ranks(kind.Options(**options), context.size):
-        return
+        pytest.skip("needs more ranks than servers")
     fleet.init(name, **options)
     model = Model([Dense(4), BatchNorm(synchronized=False), Dense(3)], (6,), NumpyOps())
     model.parameters.values[...] = model.parameters.state[...] = context.rank + 1

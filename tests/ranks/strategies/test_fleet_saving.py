@@ -65,7 +65,7 @@ def test_a_resumed_loop_is_the_same_to_the_bit(
 ) -> None:
     kind = STRATEGIES[name]
     if not kind.training_ranks(kind.Options(**options), context.size):
-        return
+        pytest.skip("needs more ranks than servers")
     fleet.init(name, **options)
     whole = make()
     train(whole, range(6), context.rank)

@@ -215,7 +215,7 @@ def test_a_server_uses_every_gradient_once(
 def test_staleness_zero_is_synchronous(context: Any) -> None:
     """Each round uses the mean of the workers' gradients once: what an all-reduce would do."""
     if context.size == 1:
-        return
+        pytest.skip("needs at least 2 ranks")
     parameters = flat_of(50)
     strategy = ParameterServer(parameters, context, ParameterServer.Options(staleness=0))
     strategy.optimizer = SGD(strategy.shard, parameters.ops, momentum=0.9)
@@ -236,7 +236,7 @@ def test_one_sided_servers_use_every_step_once(
     context: Any, staleness: int | None, servers: int
 ) -> None:
     if servers >= context.size:
-        return
+        pytest.skip("needs more ranks than servers")
     parameters = flat_of(100)
     options = OneSidedParameterServer.Options(servers=servers, staleness=bound(staleness))
     strategy = OneSidedParameterServer(parameters, context, options)
