@@ -134,7 +134,8 @@ for what in "$@"; do
     arm)
         scripts/setup.sh arm
         needs "C kernels on aarch64" "it needs gcc-aarch64-linux-gnu and qemu-user" \
-            hash aarch64-linux-gnu-gcc qemu-aarch64 && section "C kernels on aarch64" tests tests/arm
+            hash aarch64-linux-gnu-gcc qemu-aarch64 &&
+            section "C kernels on aarch64" tests tests/arm
         ;;
     *) echo "usage: $0 [lint|unit|cuda|mpi|jobs|slurm|mpis|peer|arm]..." >&2; exit 2 ;;
     esac

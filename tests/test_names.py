@@ -15,6 +15,7 @@ REGISTRIES = {
     "mpidl/augment",
     "mpidl/cli",
     "mpidl/data/formats",
+    "mpidl/former/tables",
     "mpidl/models",
     "mpidl/nn/layers",
     "mpidl/nn/torch/convert",

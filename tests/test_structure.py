@@ -69,7 +69,9 @@ def code_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 
 def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    args = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
+    """Count the parameters. Those of a `@model` that are keyword-only are its settings."""
+    is_model = any(ast.unparse(line).startswith("model(") for line in node.decorator_list)
+    args = [*node.args.posonlyargs, *node.args.args, *(() if is_model else node.args.kwonlyargs)]
     return len([arg for arg in args if arg.arg not in ("self", "cls")])
 
 

@@ -119,7 +119,7 @@ class _Shape:
     tokens: Array
     launch: Callable[[], None] | None = None
     allocations: int = -1
-    logits: Array = None
+    logits: Any = None
 
     @classmethod
     def make(cls, ops: Ops, rows: Host) -> _Shape:

@@ -66,7 +66,8 @@ def test_a_loop_of_ones_own(
     x = np.random.default_rng(99).standard_normal((200, 6)).astype(np.float32)
     hits = float((model.forward(x)[0].argmax(axis=1) == x[:, :3].argmax(axis=1)).mean())
     assert hits > 0.8, (name, options, hits)
-    assert optimizer.report()["sent_bytes"] >= 0
+    sent = sum(context.allgather_object(int(optimizer.report()["sent_bytes"]), int))
+    assert (sent > 0) == (context.size > 1 and name != "hogwild")  # which shares memory
 
 
 def test_wrong_options_are_refused_on_all_ranks(context: Any) -> None:

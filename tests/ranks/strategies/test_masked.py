@@ -100,7 +100,8 @@ def test_a_run_of_all_reduce(context: Any) -> None:
         parameters.gradients[:LENGTH] = part_of(context.rank)
         strategy.on_gradients_ready(0, parameters.length)
         sums = strategy.step(StepScalars(loss=1.0, count=2), lambda: None)
-        assert sums.loss == context.size and strategy.report()["sent_bytes"] >= 0
+        assert sums.loss == context.size
+        assert (strategy.report()["sent_bytes"] > 0) == (context.size > 1)
         found: np.ndarray = parameters.gradients[:LENGTH].copy()
         return found
 
