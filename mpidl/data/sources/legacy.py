@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from mpidl.data.reading.plan import OPEN, ArrayPlan, Axes, ReadingPlan
+from mpidl.data.reading.plan import OPEN, ArrayPlan, Axis, ReadingPlan
 from mpidl.former.warning import warn
 
 if TYPE_CHECKING:
@@ -76,7 +76,8 @@ def _convert(source: Source, legacy: Mapping[str, Any]) -> dict[str, Any]:
 
 def _levels(dimensions: int) -> ArrayPlan:
     """Return the axes of a field whose samples are (..., levels, latitude, longitude)."""
-    leading: Axes = ("other",) * (dimensions - 3)
+    other: Axis = "other"
+    leading = [other] * (dimensions - 3)
     return ArrayPlan(("sample", *leading, "channel", "y", "x"), why="the importer names its levels")
 
 
