@@ -72,22 +72,14 @@ class ShardCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Shard. Collective."""
         from mpidl.data.formats import open_source
-        from mpidl.data.prepare.likeness import fit_to, load_earlier, options_like
+        from mpidl.data.prepare.likeness import fit_to, load_earlier
         from mpidl.data.prepare.writer import WriteOptions, write_parts
-        from mpidl.data.reading.plan import OPEN, ReadingPlan, SeriesPlan
         from mpidl.observe.progress import Progress
 
         context = init()
         with context.fail_together("reading the options"):
-            given = self.reading.for_source()
-            if self.missing == "mean":
-                given["missing"] = True
             earlier = load_earlier(self.like) if self.like else None
-            if earlier is not None:
-                given = options_like(earlier, given)
-            if _windows(self, given) is not None:
-                given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given.get("plan", OPEN))
-            given["context"] = context
+            given = _source_options(self, earlier) | {"context": context}
         source = open_source(self.source, **given)
         with context.fail_together("cutting the series"):
             if earlier is not None:
@@ -113,6 +105,21 @@ class ShardCommand(Command, frozen=True):
         for note in notes if context.is_root else ():
             notice(note)
         return _summary(self, manifests, notes, show=context.is_root and not self.json)
+
+
+def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, Any]:
+    """Return the arguments of `open_source` from the command line and the --like dataset."""
+    from mpidl.data.prepare.likeness import options_like
+    from mpidl.data.reading.plan import OPEN, ReadingPlan, SeriesPlan
+
+    given = args.reading.for_source()
+    if args.missing == "mean":
+        given["missing"] = True
+    if earlier is not None:
+        given = options_like(earlier, given)
+    if _windows(args, given) is not None:
+        given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given.get("plan", OPEN))
+    return given
 
 
 def _given_parts(
