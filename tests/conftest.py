@@ -26,7 +26,8 @@ hypothesis.settings.load_profile("mpidl")
 # Files with few tests that take long: where files are divided among processes, they come first
 LONG = re.compile(
     "test_(device_is_busy|mixed_precision|models|docs|names|gpu|prove|device_step|network|train|"
-    "fault_tolerance|matrix|absent_ranks|soak|serial_hdf5|starts|own_data|first_run|protection)"
+    "fault_tolerance|matrix|absent_ranks|soak|serial_hdf5|starts|own_data|first_run|protection|"
+    "rank_independence|pytorch)"
 )
 
 
