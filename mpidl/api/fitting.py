@@ -197,8 +197,6 @@ def _store(
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)
     validation = call.given.get("validation", "auto")
-    if "test" in sections.get("data", {}) and "validation" not in call.given:
-        validation = None  # data.test replaces the default split, and selects the model
     request = GivenData(call.x, call.y, call.test, options.partitioned, validation)
     return place(request, wish, storage, context)
 
@@ -207,6 +205,8 @@ def _choose(
     call: FitCall, sections: Tree, stored: SampleFolders, earlier: Earlier | None, ranks: int
 ) -> Tree:
     """All settings of a new run. On one rank."""
+    if "test" in sections.get("data", {}) and "validation" not in call.given:
+        stored = replace(stored, validation=None)  # data.test replaces the default split
     if earlier is not None:
         tree = earlier.settings(sections, load_manifest(stored.train).fields)
         tree["data"] |= {"train": str(stored.train)}

@@ -304,8 +304,8 @@ class TrainConfig(Section, frozen=True):
         output: Folder of the run.
         log_every: Steps between records in metrics.jsonl.
         max_steps: End the run after this many steps; 0: at the end of the epochs.
-        patience: End the run when the test data were evaluated so many times in a row without a
-            better result; best.h5 is the best one. 0: at the end of the epochs.
+        patience: Early stopping: stop after this many evaluations on the validation set without
+            improvement. 0 disables it.
         shares: Samples of a batch for each rank: "even"; "measured": by the speed of the ranks,
             after the first steps and again between epochs; or a list of one number a rank, in
             proportion to which they are divided. With allreduce and zero.

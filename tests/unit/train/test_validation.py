@@ -178,8 +178,14 @@ def test_fit_holds_out_disjoint_splits(arguments, expected):
     assert {split: len(unique) for split, unique in rows.items()} == expected
     assert len(set().union(*rows.values())) == sum(expected.values())
     lines = (run.path / "metrics.jsonl").read_text().splitlines()
+    assert bool(run.test_metrics) == (len(expected) == 3)
     tested = [r["samples"] for r in map(json.loads, lines) if r["kind"] == "test"]
     assert tested == ([expected["test"]] if len(expected) == 3 else [])
+
+
+def test_fit_with_the_setting_data_test_selects_by_it():
+    run = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, data={"test": "data/test"})
+    assert run.metrics["samples"] == [45] and not run.test_metrics
 
 
 def test_fit_uses_all_splits_of_a_folder_and_rejects_too_large_fractions():
