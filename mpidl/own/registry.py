@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Mapping
 from typing import Any, ClassVar, Self, TypeVar
 
-from msgspec.structs import force_setattr
+import msgspec
 
 from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, fields_of
@@ -95,11 +95,11 @@ class OpenChoice(Choice, frozen=True):
         value = self.code
         if not value or (value != self.NONE and value not in self.REGISTRY):
             return
-        force_setattr(self, "code", "")
+        msgspec.structs.force_setattr(self, "code", "")
         # Move each argument to the next field. The first default ends the positional arguments.
         for field in fields_of(type(self))[2:]:
             displaced = getattr(self, field.name)
-            force_setattr(self, field.name, value)
+            msgspec.structs.force_setattr(self, field.name, value)
             if displaced == field.default:
                 return
             value = displaced

@@ -77,9 +77,11 @@ class Trainer:
         self.output = Path(config.train.output)
         self._lock = RunLock(self.output)
         self._lock.acquire(context)
-        usual = default_observers(config, context, say) if observers is None else observers
-        self.observers = [*usual, *security_observers(config, context)]
+        self.observers: list[Observer] = []
         with self._closing_if_failed():
+            usual = default_observers(config, context, say) if observers is None else observers
+            self.observers += usual
+            self.observers += security_observers(config, context)
             self.parts = assemble(config, context, self.observers, say)
             choose_best_metric(config.task.best, self.parts, context, say)
         self.at = Position()

@@ -67,6 +67,18 @@ def _flight(folder: Path) -> Target:
     return Target([content], by_file(folder / f"other{flight.SUFFIX}", flight.read))
 
 
+@target("lock of a run directory", "mpidl.checkpoint.lock.holder")
+def _lock(folder: Path) -> Target:
+    from mpidl.checkpoint.lock.holder import LockHolder
+
+    def read(content: bytes) -> None:
+        if (holder := LockHolder.parse(content)) is not None:
+            holder.is_active(folder)
+            holder.describe()
+
+    return Target([msgspec.json.encode(LockHolder.of_this_process(folder, "launch"))], read)
+
+
 @target("restarts of a checkpoint", "mpidl.checkpoint.restarts")
 def _restarts(folder: Path) -> Target:
     from mpidl.checkpoint.restarts import NAME, read_restarts

@@ -229,7 +229,7 @@ def test_a_table_with_other_words_is_refused_with_their_names() -> None:
     checked = task(choose_task(held, config("mlp")).spec)
     with pytest.raises(DataError, match="only one of them has soil=sand") as caught:
         checked.check(manifest((2,), statistics=statistics, columns=columns[::2]), "other")
-    assert "--split" in caught.value.remedy
+    assert "--like" in caught.value.remedy
 
 
 def test_tokens_beyond_the_vocabulary_are_found_before_the_first_step() -> None:
