@@ -197,6 +197,8 @@ def _store(
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)
     validation = call.given.get("validation", "auto")
+    if "validation" in sections.get("data", {}):
+        validation = None  # the setting names the validation set, so none is split off
     request = GivenData(call.x, call.y, call.test, options.partitioned, validation)
     return place(request, wish, storage, context)
 
@@ -211,6 +213,8 @@ def _choose(
         tree = earlier.settings(sections, load_manifest(stored.train).fields)
         tree["data"] |= {"train": str(stored.train)}
         for split, folder in (("validation", stored.validation), ("test", stored.test)):
+            if split in sections.get("data", {}):
+                continue
             tree["data"].pop(split, None)
             if folder is not None:
                 tree["data"][split] = str(folder)
@@ -241,9 +245,10 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
             where=str(path),
             remedy="load the folder, and leave out output; save(...) copies a run",
         )
-    if "validation" in call.given:
-        remedy = 'give x as well, or name a dataset: data={"validation": FOLDER}'
-        raise ConfigError("validation cannot be given without x", where=WHERE, remedy=remedy)
+    for split, value in (("validation", call.given.get("validation")), ("test", call.test)):
+        if value is not None and not (isinstance(value, str) and value == "auto"):
+            remedy = f'give x as well, or name a dataset: data={{"{split}": FOLDER}}'
+            raise ConfigError(f"{split} cannot be given without x", where=WHERE, remedy=remedy)
     epochs = call.given.get("epochs")
     if about.complete and not epochs:
         raise ConfigError(

@@ -21,6 +21,7 @@ from mpidl.comm.startup import launcher
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot, plot_run
+from mpidl.paths import expand_path
 from mpidl.task import is_share
 from mpidl.task.metrics import describe_metrics
 
@@ -219,7 +220,7 @@ class Run:
             ConfigError: There is something already.
             RunLockError: A job is training in that folder.
         """
-        target, context = Path(path), current()
+        target, context = Path(expand_path(str(path), "path")), current()
         with speaking_python(alone=True):
             if context is None or context.is_root:
                 check_unlocked(target)
@@ -294,4 +295,4 @@ def load(path: Path | str) -> Run:
         CheckpointError: There is no run.
     """
     with speaking_python(alone=True):
-        return Run(path)
+        return Run(expand_path(str(path), "path"))

@@ -13,6 +13,7 @@ from mpidl.assembly.own_model import is_module, name_model
 from mpidl.comm.startup.binding import allowed_cores
 from mpidl.config import Config, build_config
 from mpidl.config.beside import EXPANDED
+from mpidl.config.moved import WRITER
 from mpidl.config.suggest import Block, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect
 from mpidl.config.suggest.facts import Setting
@@ -230,6 +231,8 @@ def write_settings(tree: Tree, path: Path) -> str:
         for name, section in tree.items()
         if section
     ]
+    why = "while train.output has this value, it means the directory that holds this file"
+    blocks.append(Block(WRITER, (Setting("output", tree["train"]["output"], why),)))
     header = (
         "The settings of this run, which began in Python.",
         f"Go on with more ranks: mpirun -n 4 mpidl train {path} --resume",

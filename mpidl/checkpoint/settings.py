@@ -18,7 +18,7 @@ def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
     """
     run = run_directory(checkpoint)
     offer_copies(run / "code")
-    trained_on = meta.origins[-1].data if meta.origins else ()
+    trained_on = meta.origins[-1].data if meta.origins else None
     return locate_inputs(distrust(meta.config), run, trained_on)
 
 

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
 from mpidl.config.beside import EXPANDED, check_inputs, find_beside
-from mpidl.config.moved import locate_inputs
+from mpidl.config.moved import WRITER as WRITER
+from mpidl.config.moved import follow_run_settings
 from mpidl.config.sections import (
     BackendConfig,
     CheckpointConfig,
@@ -48,7 +49,6 @@ from mpidl.sync import RunInfo
 from mpidl.task import AUTO, check_loss
 
 Note = Callable[[str], None]
-WRITER = "mpidl"  # section of config.json in the folder of a run, which can be read as settings
 DIGITS = "0123456789"
 FAR = 100  # times the run: a warm-up that long is a slip
 # Settings of 0.1.0 that have other names since, by section: mpidl.migrations.settings_1
@@ -236,7 +236,7 @@ def load_config(
         note(f"{path} has settings of mpidl 0.1.0 ({', '.join(found)}): they mean what they meant")
         tree = settings_1.migrate(tree)
     if (Path(path).parent / "checkpoints").is_dir():  # the run.toml of a run, which may have moved
-        tree = locate_inputs(tree, Path(path).parent, cwd_first=True)
+        tree = follow_run_settings(tree, Path(path).parent)
     given = {override(tree, text): text for text in overrides or []}
     tree = find_beside(expand_settings(_rename_former(tree), EXPANDED), Path(path), note)
     _follow_weights(tree, note)

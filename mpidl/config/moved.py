@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from mpidl.config.beside import CODE
+from mpidl.data.admission import manifest_digest
 from mpidl.data.staging.sources import is_remote
+from mpidl.errors import MpidlError
+from mpidl.own.code import SUFFIX
 from mpidl.paths import map_settings
 
+WRITER = "mpidl"  # the section of a run's config.json and run.toml that holds no settings
 DATASETS = "data.train", "data.validation", "data.test"
 MOVABLE = (*DATASETS, "model.weights", "task.distill.run")
 # `mpidl.fit` names stored samples by their content and keeps them next to the run directory
@@ -25,7 +29,11 @@ def run_directory(checkpoint: Path) -> Path:
 
 
 def locate_inputs(
-    tree: dict[str, Any], run: Path, trained_on: Iterable[str] = (), *, cwd_first: bool = False
+    tree: dict[str, Any],
+    run: Path,
+    trained_on: Mapping[str, str] | None = None,
+    *,
+    cwd_first: bool = False,
 ) -> dict[str, Any]:
     """Return the stored settings of a run with input paths that are valid in this process.
 
@@ -34,8 +42,8 @@ def locate_inputs(
 
     Args:
         run: The directory in which the run is now.
-        trained_on: The absolute paths of its datasets during training, for a run that was moved
-            without them.
+        trained_on: The absolute path and manifest digest of each dataset during training. A
+            candidate with one of these digests wins over another dataset of the same name.
         cwd_first: Keep a relative path that exists from the working directory. By default it is
             the last choice, because it may belong to another project.
     """
@@ -43,17 +51,47 @@ def locate_inputs(
     output = train.get("output") if isinstance(train, dict) else None
     if not isinstance(output, str):
         return tree
-    places = list(trained_on)
+    digests = trained_on or {}
     in_place = os.path.realpath(output) == os.path.realpath(run) and not Path(output).is_absolute()
 
     def locate(path: str, setting: str) -> str:
         if not path or is_remote(path):
             return path
+        if setting in CODE:
+            source, _, attribute = path.rpartition(":")
+            return f"{locate(source, '')}:{attribute}" if source.endswith(SUFFIX) else path
         preferred = [path] if cwd_first or in_place or Path(path).is_absolute() else []
-        candidates = chain(preferred, _candidates(path, output, run, places))
-        return next(filter(os.path.exists, candidates), path)
+        candidates = [*preferred, *_candidates(path, output, run, list(digests)), path]
+        existing = list(filter(os.path.exists, candidates)) or [path]
+        if setting not in DATASETS or not digests or len(set(map(os.path.realpath, existing))) == 1:
+            return existing[0]
+        return next((path for path in existing if _digest(path) in digests.values()), existing[0])
 
-    return map_settings(tree, MOVABLE, locate)
+    return map_settings(tree, (*MOVABLE, *CODE), locate)
+
+
+def _digest(dataset: str) -> str:
+    try:
+        return manifest_digest(Path(dataset))
+    except (OSError, MpidlError):
+        return ""
+
+
+def follow_run_settings(tree: dict[str, Any], run: Path) -> dict[str, Any]:
+    """Adapt the `run.toml` inside a run directory to where that directory is now.
+
+    The file records the `train.output` that it was written with. Unless the user has edited the
+    setting since, it means the file's own directory, so that a copy never trains the original.
+    """
+    tree = locate_inputs(tree, run, cwd_first=True)
+    train, written = tree.get("train"), tree.get(WRITER)
+    if not (isinstance(train, dict) and isinstance(written, dict) and "output" in written):
+        return tree
+    return (
+        {**tree, "train": train | {"output": str(run)}}
+        if train.get("output") == written["output"]
+        else tree
+    )
 
 
 def _candidates(path: str, output: str, run: Path, places: list[str]) -> Iterator[str]:

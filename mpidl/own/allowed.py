@@ -9,6 +9,7 @@ listed in `MPIDL_CODE`, because their author could name any function on this mac
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -23,6 +24,7 @@ from mpidl.own.code import SUFFIX, Code, Guard, is_code, read_code, read_file, s
 COPY = "the folder 'code' of the run has a copy"
 NO_CHECKSUM = "none"  # in place of a missing checksum in stored settings; matches no file
 LARGEST_COPY = 16 << 20  # bytes
+_IMPORT = re.compile(rb"^\s*(?:from|import)\s+(\w+)", re.MULTILINE)
 
 _agreed: ContextVar[bool] = ContextVar("agreed", default=False)
 _guard: ContextVar[Guard] = ContextVar("guard", default=lambda path: nullcontext())
@@ -111,9 +113,11 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
     if code.sha256 != sha256 and (trained := _find_trained(name, sha256, guard)):
         return trained
     code.check(sha256, f"name the file as it was: {CODE.name}=FILE; {COPY}")
-    if not (_agreed.get() or _consented_path(name, sha256)):
+    if _agreed.get():
+        return code
+    if not (consented := _consented_paths(name, sha256)):
         raise _not_allowed(code, "and you have not trained with it here")
-    return code
+    return _with_original(code, consented)
 
 
 def _not_allowed(code: Code, reason: str) -> ConfigError:
@@ -125,7 +129,7 @@ def _not_allowed(code: Code, reason: str) -> ConfigError:
 
 
 def _record(name: str, sha256: str) -> Path:
-    """Return the file that records consent to a class or function, and holds its file's path."""
+    """Return the file that records consent to a class or function, and lists its file's paths."""
     folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
     return folder / "mpidl" / "code" / f"{sha256}.{name.rpartition(':')[2]}"
 
@@ -134,37 +138,74 @@ def _record_consent(code: Code) -> None:
     record = _record(code.name, code.sha256)
     with suppress(OSError):  # without a home directory, MPIDL_CODE gives consent
         record.parent.mkdir(parents=True, exist_ok=True)
-        record.write_text(str(code.path.absolute()), "utf-8", "surrogateescape")
+        if (path := code.path.absolute()) not in _read_record(record):
+            with record.open("a", encoding="utf-8", errors="surrogateescape") as file:
+                file.write(f"\n{path}")
 
 
-def _consented_path(name: str, sha256: str) -> Path | None:
-    """Return the path that this content had when the user named it, or None without consent."""
-    if not sha256.isalnum():
-        return None
+def _read_record(record: Path) -> list[Path]:
     try:
-        path = Path(_record(name, sha256).read_text("utf-8", "surrogateescape") or "-")
+        return [
+            Path(line) for line in record.read_text("utf-8", "surrogateescape").split("\n") if line
+        ]
     except (OSError, ValueError):
-        return None
-    source = name.rpartition(":")[0]
-    if source.endswith(SUFFIX):
-        return path
-    # A dotted name imports its packages, so it must lead to the file that the user named: stored
+        return []
+
+
+def _consented_paths(name: str, sha256: str) -> list[Path]:
+    """Return the paths at which the user has named this content; none without consent."""
+    paths = _read_record(_record(name, sha256)) if sha256.isalnum() else []
+    packages = tuple(name.rpartition(":")[0].split("."))
+    if packages[-1] == "py" or len(packages) == 1:
+        return paths
+    # A dotted name imports its packages, so it must lead to a file that the user named: stored
     # settings could otherwise pair trusted content with a package of their choice.
-    module = path.parent if path.stem == "__init__" else path.with_suffix("")
-    packages = tuple(source.split("."))
-    return path if len(packages) == 1 or module.parts[-len(packages) :] == packages else None
+    modules = (path.parent if path.stem == "__init__" else path.with_suffix("") for path in paths)
+    pairs = zip(paths, modules, strict=True)
+    return [path for path, module in pairs if module.parts[-len(packages) :] == packages]
+
+
+def _with_original(code: Code, consented: list[Path]) -> Code:
+    """Choose the folder that the file's own imports come from, which stored settings must not.
+
+    Raises:
+        ConfigError: The user has trained with this content in several projects, and its imports
+            depend on which one is meant.
+    """
+    source = code.name.rpartition(":")[0]
+    if not source.endswith(SUFFIX):
+        return replace(code, original=consented[-1])
+    named = Path(source)
+    for path in consented:
+        # the same layout below the working directory is the user's project, moved or copied
+        is_moved = ".." not in named.parts and path.parts[-len(named.parts) :] == named.parts
+        if os.path.realpath(path) == os.path.realpath(named) or (is_moved and named.exists()):
+            return code if code.path == named else replace(code, original=named)
+    imported = [os.fsdecode(module) for module in _IMPORT.findall(code.content)]
+    projects = {
+        path.parent.resolve(): path
+        for path in consented
+        if any(path.with_name(m + suffix).exists() for m in imported for suffix in ("", SUFFIX))
+    }
+    if len(projects) > 1:
+        raise ConfigError(
+            f"{code.name!r} imports local modules, and you have trained with it in several folders",
+            where=", ".join(map(str, projects)),
+            remedy=f"name the file of the right project: {CODE.name}=FILE",
+        )
+    return replace(code, original=next(iter(projects.values()), consented[-1]))
 
 
 def _find_trained(name: str, sha256: str, guard: Guard) -> Code | None:
-    """Return content that the user has trained with, from its original path or a run's copy."""
-    original = _consented_path(name, sha256)
-    if original is None:
-        return None
+    """Return content that the user has trained with, from an original path or a run's copy."""
+    consented = _consented_paths(name, sha256)
     copies = (path for folder in tuple(_copy_folders) for path in folder.glob(f"*{SUFFIX}"))
-    for path in (original, *copies):
-        with suppress(OSError, MpidlError):
-            if path.is_file() and path.stat().st_size <= LARGEST_COPY:
-                code = read_file(name, path, guard)
-                if code.sha256 == sha256:
-                    return replace(code, original=original)
+    for path in (*reversed(consented), *copies) if consented else ():
+        try:
+            is_readable = path.is_file() and path.stat().st_size <= LARGEST_COPY
+            code = read_file(name, path, guard) if is_readable else None
+        except (OSError, MpidlError):
+            continue
+        if code is not None and code.sha256 == sha256:
+            return _with_original(code, consented)
     return None

@@ -139,6 +139,12 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float) -> Pair | 
     if isinstance(argument, str | Path):
         if not Path(argument).exists():
             raise _invalid_split(split, argument)
+        if not (y is None or isinstance(y, str) or is_names(y)):
+            raise ConfigError(
+                f"{split} cannot be a path if y is an array: its label column is unknown",
+                where=WHERE,
+                remedy=f'give {split}=(x, y), or name a dataset: data={{"{split}": FOLDER}}',
+            )
         return Pair(argument, y)
     if isinstance(argument, tuple | list) and len(argument) == 2:
         return take_column(Pair(*argument))

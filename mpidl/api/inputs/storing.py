@@ -105,6 +105,8 @@ def store_samples(
     for split, samples in held_out.items():
         if isinstance(samples, Pair):
             other, _ = read_samples(samples, like_training, context)
+            with context.fail_together(f"checking the {split} samples"):
+                _check_width(source, other, split)
             digest += _compare(other, given.partitioned, context)[0]
             parts[split] = join_parts(other, context) if apart else other
     test, validation = ("" if isinstance(s, Pair) else s for s in (given.test, given.validation))
@@ -115,6 +117,21 @@ def store_samples(
     return SampleFolders(
         folders[TRAIN], folders.get(TEST), tuple(notes), coding.task, folders.get(VALIDATION)
     )
+
+
+def _check_width(train: Source, held_out: Source, split: str) -> None:
+    """Reject feature vectors of another length before anything is stored. Images may differ."""
+    if not (train.samples and held_out.samples):
+        return
+    for name, field in train.fields.items():
+        other = held_out.fields.get(name)
+        if other is not None and len(field.shape) == 1 and other.shape != field.shape:
+            raise DataError(
+                f"{name!r} must have the shape of the training samples, {field.shape}, but has "
+                f"shape {other.shape}",
+                where=split,
+                remedy="give samples with the same columns as x",
+            )
 
 
 def _check_label(source: Source, wish: SampleOptions, context: Context) -> None:

@@ -23,9 +23,10 @@ def crashed(facts: RunFacts) -> Advice | None:
 
 def slow_rank(facts: RunFacts) -> Advice | None:
     """One rank computes longer than the others, which wait for it in each step."""
-    if len(facts.ranks) < 2 or facts.steps < LEAST_STEPS:
+    workers = [rank for rank in facts.ranks if rank.computing]  # not parameter servers
+    if len(workers) < 2 or facts.steps < LEAST_STEPS:
         return None
-    middle = statistics.median_low(rank.computing for rank in facts.ranks)
+    middle = statistics.median_low(rank.computing for rank in workers)
     slowest: Rank = max(facts.ranks, key=lambda rank: rank.computing)
     lost = slowest.computing - middle
     if slowest.computing < SLOW * middle or lost < 0.05 * facts.steps * facts.step_seconds():

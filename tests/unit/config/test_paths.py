@@ -130,6 +130,36 @@ def test_the_data_of_another_project_is_not_taken_for_that_of_a_run(tmp_path):
     assert locate_inputs(tree, Path("../other/runs/a"))["data"]["test"] == "../other/data/test"
 
 
+def test_a_dataset_of_the_same_name_is_not_taken_for_the_one_that_was_trained_on(monkeypatch):
+    def shard(rows):
+        np.savez("d.npz", x=X[:rows], y=np.arange(rows) % 2)
+        assert main(["shard", "d.npz", "--out", "data", "--split", "0.5,0.5"]) == 0
+
+    shard(60)
+    model = {"name": "mlp", "hidden": [4]}
+    mpidl.fit("data", model=model, epochs=1, output="runs/mine", verbose=False)
+    original = Path("data/test").resolve()
+    shutil.copytree("runs", "../other/runs")
+    monkeypatch.chdir("../other")
+    shard(40)
+    assert Path(mpidl.load("runs/mine").settings["data"]["validation"]) == original
+
+
+def test_the_settings_of_a_copy_train_the_copy_unless_they_are_edited():
+    fit(output="runs/mine")
+    shutil.copytree("runs/mine", "runs/copy")
+    settings = Path("runs/copy/run.toml")
+    assert load_config(settings).train.output == "runs/copy"
+    assert load_config(settings, ["train.output=set"]).train.output == "set"
+    settings.write_text(settings.read_text().replace('output = "runs/mine"', 'output = "new"', 1))
+    assert load_config(settings).train.output == "new"
+
+
+def test_load_and_save_expand_paths(tmp_path):
+    fit(output="$SCRATCH/run")
+    assert mpidl.load("$SCRATCH/run").save("$SCRATCH/copy") == tmp_path / "scratch/copy"
+
+
 def test_absolute_sample_paths_of_release_0_3_are_found_next_to_the_run():
     samples = "runs/data/0123456789ab/train"
     Path(samples).mkdir(parents=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from contextlib import suppress
 from itertools import count
@@ -14,13 +15,14 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.settings import stored_settings
 from mpidl.cli.main import main
 from mpidl.config import LossConfig, ModelConfig, load_config
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.models.weights import save_tensors
 from mpidl.options import Place
-from mpidl.own.allowed import distrust
+from mpidl.own.allowed import distrust, find_code
 from mpidl.registry import NoOptions
 
 NET = """
@@ -187,6 +189,44 @@ def test_two_versions_of_one_file_stay_apart():
     saved = mpidl.load("runs/mine").save("kept")
     Path("runs/mine/code/net.py").unlink()
     np.testing.assert_array_equal(mpidl.load(saved).predict_proba(X), expected)
+
+
+def write_project(folder, activation):
+    """Write projects that have the same net.py, and their own module for it to import."""
+    Path(folder).mkdir()
+    Path(folder, "net.py").write_text(
+        "from mpidl.nn import Dense\nimport blocks\n\n\n"
+        "def net(input_shape, outputs):\n    return [Dense(4), blocks.Layer(), Dense(outputs)]\n"
+    )
+    Path(folder, "blocks.py").write_text(f"from mpidl.nn import {activation} as Layer\n")
+
+
+def import_folder(run):
+    """Return the folder that the model's code imports from, without executing that code."""
+    file = ckpt.find(Path(run))
+    model = stored_settings(ckpt.read_checkpoint(file).meta, file)["model"]
+    code = find_code(model["name"], model["code"], "model.name")
+    return (code.original or code.path).parent.resolve().name
+
+
+def test_imports_come_from_the_runs_own_project_and_never_from_a_foreign_one(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.delitem(sys.modules, "blocks", raising=False)
+    for project in ("a", "b", "foreign"):
+        write_project(project, "ReLU")
+    monkeypatch.chdir("a")
+    mpidl.fit(X, X[:, 0] > 0, model="net.py:net", epochs=1, output="run", verbose=False)
+    del sys.modules["blocks"]
+    shutil.copytree("run", "../foreign/run")
+    assert import_folder("../foreign/run") == "a"
+    monkeypatch.chdir("../b")
+    find_code("net.py:net", "", "model.name")  # as training here does
+    assert import_folder("../a/run") == "a"
+    with pytest.raises(ConfigError, match="several folders"):
+        import_folder("../foreign/run")
+    (tmp_path / "a").rename(tmp_path / "moved")
+    monkeypatch.chdir("../moved")
+    assert import_folder("run") == "moved"
 
 
 def test_sections_take_the_positional_arguments_of_all_releases():

@@ -18,9 +18,10 @@ from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.report import page
 from mpidl.report.advice import advise
+from mpidl.report.advice.cost import slow_rank
 from mpidl.report.advice.leaks import explain
 from mpidl.report.charts import Line, draw_lines, thin
-from mpidl.report.facts import RunFacts, read_facts
+from mpidl.report.facts import Rank, RunFacts, read_facts
 from tests.unit.report.folder import write_run
 
 FALLING = [2.3 * 0.95**n + 0.1 for n in range(100)]
@@ -259,3 +260,12 @@ def test_thinning_keeps_the_extremes() -> None:
     values[5000] = 9
     steps, means, low, high = thin(np.arange(10_000.0), values)
     assert len(steps) == len(means) <= 240 and high.max() == 9 and low.min() < -0.99
+
+
+def test_a_parameter_server_does_not_make_its_worker_a_straggler():
+    def advice(*seconds):
+        ranks = [Rank(n, "node", {"forward": time}, 0) for n, time in enumerate(seconds)]
+        return slow_rank(RunFacts(Path(), {}, [], ranks=ranks, steps=1000))
+
+    assert advice(5.0, 0.0) is None
+    assert "rank 1" in advice(5.0, 10.0, 0.0).what

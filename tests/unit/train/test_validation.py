@@ -184,8 +184,26 @@ def test_fit_holds_out_disjoint_splits(arguments, expected):
 
 
 def test_fit_with_the_setting_data_test_selects_by_it():
-    run = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, data={"test": "data/test"})
+    run = mpidl.fit("data", model=MODEL, epochs=1, data={"test": "data/test"})
     assert run.metrics["samples"] == [45] and not run.test_metrics
+
+
+@pytest.mark.parametrize("split", ["validation", "test"])
+def test_a_dataset_in_the_settings_is_kept_when_fitting_new_samples(split):
+    first = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, verbose=False)
+    held_out = first.settings["data"]["validation"]
+    run = first.fit(*samples(60, 3), data={split: held_out}, verbose=False)
+    assert run.metrics["samples"] == [20]
+    with pytest.raises(ConfigError, match="without x"):
+        run.fit(epochs=1, **{split: samples(9, 2)})
+
+
+def test_fit_stores_nothing_if_a_held_out_split_is_invalid():
+    with pytest.raises(DataError, match="shape"):
+        mpidl.fit(*samples(100, 9), validation=samples(9, 2, width=2))
+    with pytest.raises(ConfigError, match="cannot be a path"):
+        mpidl.fit(*samples(100, 9), validation="data/validation")
+    assert not Path("runs").exists()
 
 
 def test_fit_uses_all_splits_of_a_folder_and_rejects_too_large_fractions():
