@@ -180,7 +180,9 @@ def test_evaluate_and_predict(case, run, tmp_path):
             outcome["join"] = [run(ranks, *predict, "--join"), read_table(out)]
         return outcome
 
-    for arguments in (*inputs.values(), [tmp_path / "data"]):
+    # A sharded dataset is read in the same way whichever importer made it.
+    more = [inputs["few"], [tmp_path / "data"]] if case in ("csv", "hdf5", "text") else []
+    for arguments in (inputs["one"], inputs["many"], *more):
         expected, *others = on_all_rank_counts(partial(results, arguments))
         if case.partition(":")[0] in (*TABLES, "images", "webdataset") and len(arguments) > 1:
             assert "key" in expected["table"][0]
