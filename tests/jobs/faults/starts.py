@@ -42,7 +42,7 @@ KNOWN = re.compile(
     r"checkpoints/(step-\d{8}|best)\.h5(\.partial|\.superseded(-\d+)?|\.bad)?|checkpoints/"
     r"(restarts|attempts)\.json(\.partial)?|config\.json|metrics\.jsonl|training\.png|"
     r"simulated-faults\.txt|tensorboard/events\..*|flight/limits\.json|"
-    r"flight/[\d-]+/rank-\d{5}\.(flight|stacks)"
+    r"flight/[\d-]+/rank-\d{5}\.(flight|stacks)|\.mpidl\.lock"  # the next job takes it over
 )
 
 
@@ -128,7 +128,7 @@ def play(folder: Path, end: str, seconds: float) -> Played:
     files = [str(path.relative_to(run)) for path in run.rglob("*") if path.is_file()]
     found += [f"run/{name}" for name in files if not KNOWN.fullmatch(name)]
     if end == "finish":
-        found += [f"run/{name}" for name in files if name.endswith(".partial")]
+        found += [f"run/{name}" for name in files if name.endswith((".partial", ".lock"))]
         found += [f"status {done.status}: {done.err[-500:]}"] if done.status else []
     for path in paths:
         shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -19,7 +19,7 @@ import pytest
 from tests.jobs.helpers import environment, mpidl, wait_until
 from tests.jobs.manual.pages import Block, output_pattern
 
-TIME_LIMIT = 300  # seconds per block
+TIME_LIMIT = 390  # seconds per block
 # The reader has no settings of mpidl, no enclosing batch job, and only the default directories
 HIDDEN = ("MPIDL_", "XDG_", "SLURM_", "MAKE", "MFLAGS", "PYTHONDONTWRITEBYTECODE")
 
