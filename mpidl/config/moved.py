@@ -87,11 +87,8 @@ def follow_run_settings(tree: dict[str, Any], run: Path) -> dict[str, Any]:
     train, written = tree.get("train"), tree.get(WRITER)
     if not (isinstance(train, dict) and isinstance(written, dict) and "output" in written):
         return tree
-    return (
-        {**tree, "train": train | {"output": str(run)}}
-        if train.get("output") == written["output"]
-        else tree
-    )
+    is_edited = train.get("output") != written["output"]
+    return tree if is_edited else {**tree, "train": train | {"output": str(run)}}
 
 
 def _candidates(path: str, output: str, run: Path, places: list[str]) -> Iterator[str]:

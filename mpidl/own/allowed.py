@@ -77,7 +77,9 @@ def offer_copies(folder: Path) -> None:
 
 
 def find_code(name: str, sha256: str, setting: str) -> Code:
-    """Read the code that a setting names, without executing anything, if it may run.
+    """Read the code that a setting names, if it may run.
+
+    The parent packages of a module are imported only if the user's own settings name it.
 
     Args:
         name: See `mpidl.own.code.read_code`.
