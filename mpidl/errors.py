@@ -42,30 +42,80 @@ STATUSES = {
 class MpidlError(Exception):
     """Base of all errors that mpidl raises on purpose.
 
+    The wording of a message can change between releases. Programs should test the type and the
+    fields `setting`, `file`, `column` and `option`, each of which is "" if it does not apply.
+
     Args:
         what: The problem in one sentence.
-        where: Rank, file, layer or tensor.
+        where: Prefix of the printed message, such as a layer or tensor. By default the first of
+            `setting`, `file` and `option` that is given.
+        remedy: What the user can do about the problem.
         agreed: Every rank raises this error, so that rank 0 alone needs to print it.
+        setting: Dotted name of the setting concerned, such as "train.epochs".
+        file: Path of the file or directory concerned; stored as a string.
+        column: Name of the column or dataset field concerned.
+        option: Command-line option concerned, such as "--split".
+        rank: The rank that failed, if its error was sent to all ranks; added to `where`.
+
+    Attributes:
+        location: `where` without the rank.
     """
 
-    def __init__(
-        self, what: str, *, where: str = "", remedy: str = "", agreed: bool = False
+    def __init__(  # noqa: PLR0913
+        self,
+        what: str,
+        *,
+        where: str | None = None,
+        remedy: str = "",
+        agreed: bool = False,
+        setting: str = "",
+        file: str | os.PathLike[str] = "",
+        column: str = "",
+        option: str = "",
+        rank: int | None = None,
     ) -> None:
         super().__init__(what)
         self.what = what
-        self.where = where
         self.remedy = remedy
         self.agreed = agreed
+        self.setting = setting
+        self.file = str(file)
+        self.column = column
+        self.option = option
+        self.rank = rank
+        self.location = (setting or self.file or option) if where is None else where
+        self.where = self.location
+        if rank is not None:
+            self.where = f"rank {rank}, {self.location}" if self.location else f"rank {rank}"
 
-    def replace(
-        self, *, what: str = "", where: str = "", remedy: str = "", agreed: bool | None = None
+    def replace(  # noqa: PLR0913
+        self,
+        *,
+        what: str = "",
+        where: str = "",
+        remedy: str = "",
+        agreed: bool | None = None,
+        setting: str = "",
+        file: str | os.PathLike[str] = "",
+        column: str = "",
+        option: str = "",
+        rank: int | None = None,
     ) -> Self:
-        """A copy with some fields replaced; it can be pickled even if the original cannot."""
+        """Return a copy with some fields replaced; it can be pickled even if the original cannot.
+
+        `where` replaces the whole prefix, including the rank. A new `setting`, `file` or `option`
+        becomes the prefix only if the error has no location yet.
+        """
         return type(self)(
             what or self.what,
-            where=where or self.where,
+            where=where or self.location or setting or str(file) or option,
             remedy=remedy or self.remedy,
             agreed=self.agreed if agreed is None else agreed,
+            setting=setting or self.setting,
+            file=file or self.file,
+            column=column or self.column,
+            option=option or self.option,
+            rank=self.rank if rank is None and not where else rank,
         )
 
     def __str__(self) -> str:
@@ -249,7 +299,13 @@ def wrap(error: Exception, activity: str) -> MpidlError:
         return MpidlError(f"out of memory while {activity}", remedy=next(remedies, FEWER_SAMPLES))
     code = errno_of(error)
     if isinstance(error, OSError) or code:
-        return MpidlError(f"{os_words(error)} (while {activity})", remedy=os_remedy(code))
+        path = getattr(error, "filename", None)  # an integer for a file descriptor
+        return MpidlError(
+            f"{os_words(error)} (while {activity})",
+            where="",  # the text of the error already contains the path
+            file=os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else "",
+            remedy=os_remedy(code),
+        )
     return MpidlError(f"{type(error).__name__}: {error} (while {activity})")
 
 
@@ -282,11 +338,14 @@ def os_remedy(code: int) -> str:
     return _REMEDIES.get(code, "check the path and the file system")
 
 
-def unreadable(code: int, where: str) -> UnreadableError | None:
+def unreadable(
+    code: int, where: str, *, file: str | os.PathLike[str] = ""
+) -> UnreadableError | None:
     """The error for a file that cannot be read now; None if `code` is no such error.
 
     Args:
         code: Error number of the operating system.
+        file: Path of the file, if `where` is not just that path.
     """
     if code not in _UNREACHABLE:
         return None
@@ -294,6 +353,7 @@ def unreadable(code: int, where: str) -> UnreadableError | None:
     return UnreadableError(
         f"cannot be read now: {strerror(code)}{locked}; nothing says that the file is damaged",
         where=where,
+        file=file or where,
         remedy=_UNREACHABLE[code],
     )
 

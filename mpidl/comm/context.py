@@ -167,10 +167,7 @@ class Context:
 
 def _shared_error(error: MpidlError, rank: int) -> MpidlError:
     """A copy of `error` for all ranks, which names the rank that raised it."""
-    where = error.where
-    if not where.startswith("rank "):
-        where = f"rank {rank}, {where}" if where else f"rank {rank}"
-    return error.replace(where=where, agreed=True)
+    return error.replace(rank=None if error.where.startswith("rank ") else rank, agreed=True)
 
 
 def current() -> Context | None:

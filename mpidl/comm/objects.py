@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from mpidl.comm import mpi
 from mpidl.comm.monitoring.activity import recorded
 from mpidl.errors import CollectiveError, MpidlError, as_unicode
+from mpidl.messages import Message, Parts, join_parts
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -232,25 +233,49 @@ def _checked(length: Any, limit: int = LARGEST) -> int:
 
 # --- errors ---
 class ErrorRecord(msgspec.Struct, frozen=True):
-    """An MpidlError as it travels: its class by name, and its texts."""
+    """An MpidlError in serializable form: the name of its class, and its fields."""
 
     name: str
-    what: str
+    what: str | Parts
     where: str
-    remedy: str
+    remedy: str | Parts
     agreed: bool
+    setting: str = ""
+    file: str = ""
+    column: str = ""
+    option: str = ""
+    rank: int | None = None
 
     @classmethod
     def of(cls, error: MpidlError) -> ErrorRecord:
-        """Of an error."""
-        what, where, remedy = map(as_unicode, (error.what, error.where, error.remedy))
-        return cls(type(error).__name__, what, where, remedy, error.agreed)
+        """Return the record of an error."""
+        return cls(
+            type(error).__name__,
+            _encodable(error.what),
+            as_unicode(error.location),
+            _encodable(error.remedy),
+            error.agreed,
+            setting=as_unicode(error.setting),
+            file=as_unicode(error.file),
+            column=as_unicode(error.column),
+            option=as_unicode(error.option),
+            rank=error.rank,
+        )
 
     def error(self) -> MpidlError:
-        """The error; a class that is not known here becomes an MpidlError."""
+        """Rebuild the error; a class that is not known here becomes an MpidlError."""
         known = {kind.__name__: kind for kind in _family(MpidlError)}
-        kind = known.get(self.name, MpidlError)
-        return kind(self.what, where=self.where, remedy=self.remedy, agreed=self.agreed)
+        fields = msgspec.structs.asdict(self)
+        for name in ("what", "remedy"):
+            if not isinstance(fields[name], str):
+                fields[name] = join_parts(fields[name])
+        return known.get(fields.pop("name"), MpidlError)(**fields)
+
+
+def _encodable(text: str) -> str | Parts:
+    """Return a text with its references, or without them if it contains invalid Unicode."""
+    escaped = as_unicode(text)
+    return text.parts if isinstance(text, Message) and escaped == text else escaped
 
 
 def _family(kind: type[MpidlError]) -> list[type[MpidlError]]:

@@ -9,7 +9,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from mpidl import errors
+import msgspec
+
+from mpidl.comm.objects import ErrorRecord
 from mpidl.errors import DataError, MpidlError, wrap
 
 
@@ -39,8 +41,7 @@ def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, A
         raise DataError("the process that read it has failed", where=where)
     answer: dict[str, Any] = json.loads(raw)
     if "error" in answer:
-        name, what, place, remedy = answer["error"]
-        raise getattr(errors, name, DataError)(what, where=place, remedy=remedy)
+        raise msgspec.convert(answer["error"], ErrorRecord).error()
     result: dict[str, Any] = answer["result"]
     return result
 
@@ -55,7 +56,7 @@ def _answer(function: Callable[[], dict[str, Any]], sender: int) -> None:
             if not isinstance(error, (MpidlError, OSError, MemoryError)):
                 traceback.print_exc()
             known = wrap(error, "reading data")
-            answer = {"error": [type(known).__name__, known.what, known.where, known.remedy]}
+            answer = {"error": msgspec.to_builtins(ErrorRecord.of(known))}
         with os.fdopen(sender, "wb") as stream:
             stream.write(json.dumps(answer).encode())
         status = 0

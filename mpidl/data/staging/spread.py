@@ -234,8 +234,8 @@ def _outcome(reading: Future[Bytes], writing: Future[None]) -> tuple[Bytes, Mpid
 
 def _packed(error: MpidlError) -> Bytes:
     """An error in place of pieces."""
-    texts = ErrorRecord.of(error.replace(what=error.what[:2000], where=error.where[:2000]))
-    raw = objects.pack(texts)
+    short = error.replace(what=error.what[:2000], where=error.where[:2000], file=error.file[:2000])
+    raw = objects.pack(ErrorRecord.of(short))
     return np.frombuffer(len(raw).to_bytes(8, "little") + raw, np.uint8)
 
 

@@ -1,0 +1,89 @@
+"""Messages that refer to options and settings, so that each front end can use its own names.
+
+A `Message` is a string with the text for the command line. It also keeps the parts that it was
+built from, which `mpidl.api.rendering` renders with the argument names of the Python API.
+
+Example:
+    >>> Message("fill the gaps, or add ", Option("--missing", "mean"))
+    'fill the gaps, or add --missing mean'
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Self
+
+import msgspec
+
+
+class Option(msgspec.Struct, frozen=True, tag=True):
+    """A reference to a command-line option, such as `--missing mean`."""
+
+    name: str
+    value: str = ""
+
+    def __str__(self) -> str:
+        """Return the option as it is typed."""
+        return f"{self.name} {self.value}" if self.value else self.name
+
+
+class Setting(msgspec.Struct, frozen=True, tag=True):
+    """A reference to a setting, such as `train.epochs`."""
+
+    name: str
+
+    def __str__(self) -> str:
+        """Return the dotted name."""
+        return self.name
+
+
+class Phrase(msgspec.Struct, frozen=True, tag=True):
+    """Text that applies only to the command line, such as "shard the data again".
+
+    Attributes:
+        name: Key under which other front ends look up their replacement.
+        text: Wording on the command line.
+    """
+
+    name: str
+    text: str
+
+    def __str__(self) -> str:
+        """Return the wording on the command line."""
+        return self.text
+
+
+Reference = Option | Setting | Phrase
+Parts = tuple[str | Reference, ...]
+
+
+class Message(str):
+    """A string that keeps its references to options and settings.
+
+    Nest messages to combine them: f-strings and string methods return plain strings. msgspec cannot
+    encode a subclass of `str`, so send `parts_of(text)` to other ranks.
+    """
+
+    parts: Parts
+
+    def __new__(cls, *parts: str | Reference) -> Self:
+        """Concatenate strings, references and other messages."""
+        message = super().__new__(cls, "".join(map(str, parts)))
+        message.parts = tuple(inner for part in parts for inner in parts_of(part))
+        return message
+
+
+def parts_of(text: str | Reference) -> Parts:
+    """Return the plain strings and the references that a text consists of."""
+    return text.parts if isinstance(text, Message) else (text,)
+
+
+def join_parts(parts: Parts) -> str:
+    """Invert `parts_of`. The result is a plain string if there are no references."""
+    message = Message(*parts)
+    return str(message) if all(isinstance(part, str) for part in parts) else message
+
+
+def render(text: str, name: Callable[[Reference], str]) -> str:
+    """Return a text in which each reference is replaced by `name(reference)`."""
+    return "".join(part if isinstance(part, str) else name(part) for part in parts_of(text))
