@@ -49,6 +49,7 @@ def environment(**extra: str) -> dict[str, str]:
     """The environment of a job: what the Makefile passes in MPI_ENV, or the same without it."""
     given = os.environ.get("MPI_ENV") or (
         "OMPI_MCA_mpi_yield_when_idle=1 OMPI_MCA_btl=^ofi "
+        "OMPI_MCA_threads_pthreads_yield_strategy=nanosleep "  # waiting ranks must not spin
         "PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe "
         + ("OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1" if os.geteuid() == 0 else "")
     )

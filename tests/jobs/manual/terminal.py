@@ -150,6 +150,14 @@ class Terminal:
         (self.bin / name).write_text(script)
         (self.bin / name).chmod(0o755)
 
+    def customize_python(self, code: str) -> None:
+        """Run `code` at the start of every Python process of later commands."""
+        folder = self.base / "site"
+        folder.mkdir()
+        (folder / "sitecustomize.py").write_text(code)
+        paths = str(folder), self.env.get("PYTHONPATH")
+        self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
     def log_in(self, user: str) -> None:
         """Set the user name, and supply the passphrase of keys from a file instead of a prompt."""
         passphrase = self.home / "passphrase"

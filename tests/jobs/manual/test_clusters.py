@@ -14,12 +14,22 @@ from tests.jobs.manual.pages import checks
 
 PAGE = "docs/how-to/clusters.md"
 SCRIPT = "import sys; print('arguments:', sys.argv[1:])"
+# The mock nodes share this machine, so their measured speeds would differ with its load
+IDENTICAL_NODES = """
+import sys
+if "mpidl.cluster.probe.job" in sys.orig_argv:
+    from mpidl.cluster.probe import measure
+    measure.gflops = lambda: 123.0
+    measure._one_way = lambda context, other, nbytes, leads: 1e-6 + nbytes / 1e10
+"""
 
 
 @checks(PAGE, commands="doctor --cluster")
 def test_examine_submit_and_list(terminal, slurm, commands):
     inputs.prepare_run(terminal)
+    terminal.customize_python(IDENTICAL_NODES)
     output = terminal.run(commands)
+    assert "123 GFLOP/s" in output
     profile = tomllib.loads((terminal.home / ".config/mpidl/cluster.toml").read_text())
     assert "batch" in profile["partitions"]
     probe, training = slurm.jobs
