@@ -113,11 +113,11 @@ def build_model(
         model.runtime.precision = precision
         if not model.parameters.whole.slots and config.frozen:
             what, remedy = "nothing is left to train", "leave some layer out of it"
-            raise ConfigError(what, where="model.frozen", remedy=remedy)
+            raise ConfigError(what, setting="model.frozen", remedy=remedy)
         return model
     except (ValueError, OverflowError, MemoryError) as error:
         what = f"cannot build {config.name!r}: {error}"
-        raise ConfigError(what, where="model.name", remedy="check the options") from error
+        raise ConfigError(what, setting="model.name", remedy="check the options") from error
 
 
 def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) -> None:
@@ -165,7 +165,7 @@ def refuse_other_parameters(model: Model, other: Model) -> None:
 def _parts_refused(name: str, shape: Shape, why: str) -> ConfigError:
     return ConfigError(
         f"{name!r} cannot be trained on parts of samples, of shape {shape}: {why}",
-        where="augment.patch",
+        setting="augment.patch",
         remedy="choose a model that is convolutional throughout (unet, resnet18, fno with "
         "model.coordinates = false), or another size",
     )
@@ -214,7 +214,7 @@ def check_same_model(model: Model, context: Context) -> None:
                 raise ConfigError(
                     f"the parameter {name} has the shape {every[0].get(name)} on rank 0, but "
                     f"{other.get(name)} on rank {rank}",
-                    where="model.name",
+                    setting="model.name",
                     remedy="let the code make the same model on all ranks: no random sizes, and "
                     "nothing that depends on the machine",
                     agreed=True,
@@ -233,7 +233,7 @@ def check_same_activations(model: Model, context: Context) -> None:
             raise ConfigError(
                 f"activations are {kinds[0]} on rank 0, but {kind} on rank {rank}: CPUs keep them "
                 "in float32",
-                where="train.precision",
+                setting="train.precision",
                 remedy='set train.precision = "float32", or give all ranks GPUs, or none '
                 '(backend.name = "numpy")',
                 agreed=True,

@@ -54,6 +54,8 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
         raise DataError(
             f"{both[0]!r} is both the feature and the label: a model would only copy it",
             where=where,
+            setting="data.label",
+            column=both[0],
             remedy="set data.feature and data.label to different fields",
         )
     refuse_gaps(manifest, [*features, *labels], where, note)
@@ -141,6 +143,7 @@ def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
     raise ConfigError(
         f"{model!r} takes {wanted}, but samples of {spec.feature_names!r} have the shape {shape}",
         where=where,
+        setting="model.name",
         remedy=f"{other}choose another model: mlp takes any samples",
     )
 

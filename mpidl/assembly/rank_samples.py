@@ -68,7 +68,7 @@ class RankSamples:
         if getattr(loss, "whole_samples", False):
             raise ConfigError(
                 f"{type(loss).__name__} compares whole samples, which ranks divide here",
-                where="parallel.sequence",
+                setting="parallel.sequence",
                 remedy="set parallel.sequence = 1, or choose the loss relative_l2",
                 agreed=True,
             )

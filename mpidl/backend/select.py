@@ -62,7 +62,10 @@ def choose(name: str, local_rank: int = 0) -> ChosenBackend:
     name = backend_name(name)
     if name not in BACKENDS:
         raise BackendError(
-            f"unknown backend {name!r}", remedy=f"choose one of {', '.join(BACKENDS)}"
+            f"unknown backend {name!r}",
+            where="",
+            setting="backend.name",
+            remedy=f"choose one of {', '.join(BACKENDS)}",
         )
     if name == "numpy":
         return ChosenBackend("numpy", wastes_gpus=has_allocated_gpus())
@@ -147,6 +150,8 @@ def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
             what = f"this job must use its GPUs ({environment.BACKEND.name}=cupy)"
         raise BackendError(
             f"{what}, but {choice.problem}",
+            where="",
+            setting="backend.name",
             remedy=f"{choice.remedy}; or use backend.name = 'numpy'",
         )
     if speaks:

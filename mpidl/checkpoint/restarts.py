@@ -123,7 +123,7 @@ def note_attempt(folder: Path, step: int) -> None:
         reached = f"further than step {step}" if step > 0 else "to a first checkpoint"
         raise CheckpointError(
             f"the last {MOST_JOBS} jobs have ended without coming {reached}",
-            where=str(folder.parent),
+            file=folder.parent,
             remedy=f"'mpidl why {folder.parent}' says why; then delete {folder / ATTEMPTS}",
         )
     folder.mkdir(parents=True, exist_ok=True)

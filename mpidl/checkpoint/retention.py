@@ -59,7 +59,7 @@ def find(path: Path) -> Path:
             return candidate
     raise CheckpointError(
         f"no checkpoint found{'' if path.exists() else ': there is no such path'}",
-        where=str(path),
+        file=path,
         remedy=meant(path) or "name a .h5 checkpoint or the output folder of a run",
     )
 
@@ -154,7 +154,7 @@ def newest_intact(
             found = load(path)
             if found.meta.step != step_in_name(path):  # a former state under a newer name
                 what = f"is of step {found.meta.step}: it was renamed"
-                raise DamagedCheckpoint(what, where=str(path), remedy="name it as it was")
+                raise DamagedCheckpoint(what, file=path, remedy="name it as it was")
         except (DamagedCheckpoint, NotAdmitted) as error:
             warn(f"WARNING: passing over {error.where}: {error.what}")
             newest_damaged = newest_damaged or path
@@ -168,7 +168,7 @@ def newest_intact(
         return path, found
     raise CheckpointError(
         "no usable checkpoint found",
-        where=str(folder),
+        file=folder,
         remedy="train without --resume",
         agreed=True,
     )

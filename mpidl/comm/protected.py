@@ -43,7 +43,7 @@ def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
     if is_protected(comm):
         raise SecurityError(
             f"{what} would send unencrypted messages between ranks that encrypt theirs",
-            where="security.channel",
+            setting="security.channel",
             remedy=remedy,
         )
     made: MPITypes.Intracomm = comm

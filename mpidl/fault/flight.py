@@ -176,10 +176,10 @@ def read(path: Path) -> Flight:
     with reading(path), path.open("rb") as file:
         data = file.read(SIZE + SIGNALS)
     if len(data) < SIZE or not data.startswith(MAGIC):
-        raise DataError("is no file of the flight recorder", where=str(path))
+        raise DataError("is no file of the flight recorder", file=path)
     _, rank, ranks, process, wall, monotonic, node = HEADER.unpack_from(data)
     if rank >= ranks or not (math.isfinite(wall) and math.isfinite(monotonic)):
-        raise DataError("is damaged: its header makes no sense", where=str(path))
+        raise DataError("is damaged: its header makes no sense", file=path)
 
     def clock(seconds: float) -> float:
         """A time of the process as one of the day."""

@@ -32,7 +32,7 @@ _FAULT = re.compile(
     r"(?:\+(?P<delay>\d{1,4}(?:\.\d{1,6})?))?)?"
 )
 _SEED = re.compile(r"seed=(\d{1,18})")
-WHERE = "--simulate"
+OPTION = "--simulate"
 REMEDY = (
     'write KIND:RANK@PLACE, for example "kill:2@step=50", "hang:1@evaluate", "slow:3x5", '
     '"full:checkpoint", "kill:any@reduce=10..90 seed=7" (docs/how-to/resuming.md)'
@@ -125,4 +125,4 @@ def _ranks(text: str | None, kind: str, ranks: int, random: Random, word: str) -
 
 
 def _refuse(what: str, word: str, remedy: str = REMEDY) -> ConfigError:
-    return ConfigError(what, where=f"{WHERE} {word!r}", remedy=remedy, agreed=True)
+    return ConfigError(what, where=f"{OPTION} {word!r}", option=OPTION, remedy=remedy, agreed=True)

@@ -59,7 +59,7 @@ def check_reported(config: FaultConfig, context: Context) -> None:
     if not losses.reported() or not context.threads_allowed:
         raise PlatformError(
             f'fault.mode is "{config.mode}", but MPI ends this job when a rank is lost',
-            where="fault.mode",
+            setting="fault.mode",
             remedy="start it with mpirun --with-ft ulfm (Open MPI 5), or set fault.mode = "
             '"off": the job can then be resumed',
             agreed=True,

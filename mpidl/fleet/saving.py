@@ -199,7 +199,7 @@ class LoopCheckpoints:
         if self.context.is_root:
             notice(text)
 
-    def _check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
+    def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
         """Refuse a checkpoint of another model or optimizer. All ranks come to the same result."""
         own = self.arrays.layout()
         if meta.parameters != own:
@@ -211,7 +211,7 @@ class LoopCheckpoints:
             ]
             raise CheckpointError(
                 f"belongs to another model: {name} is {shapes[0]} here, and {shapes[1]} there",
-                where=where,
+                file=file,
                 remedy="make the model that it was saved from, or save to another folder",
                 agreed=True,
             )
@@ -219,7 +219,7 @@ class LoopCheckpoints:
         if self.arrays.names() != buffers - {"parameters"}:
             raise CheckpointError(
                 f"was saved with another optimizer than {type(self.arrays.optimizer).__name__}",
-                where=where,
+                file=file,
                 remedy="resume with the optimizer that it was saved with",
                 agreed=True,
             )
@@ -239,9 +239,9 @@ def _find(source: Path) -> str:
     return str(home) if ckpt.list_checkpoints(home) else ""
 
 
-def _normalized(meta: ckpt.Meta, where: str) -> Iterator[str]:
+def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
     """What the loop has to do with its samples, which `mpidl train` did by itself."""
-    spec = ckpt.read_input_spec(meta, where) if meta.inputs else None
+    spec = ckpt.read_input_spec(meta, file) if meta.inputs else None
     for field in (*spec.features, *spec.target.fields) if spec else ():
         if {*field.mean} != {0.0} or {*field.std} != {1.0}:
             mean, std = (", ".join(f"{x:g}" for x in one[:4]) for one in (field.mean, field.std))
@@ -270,10 +270,10 @@ def _encode(name: str, value: Any) -> bytes:
         ) from error
 
 
-def _decode(name: str, raw: NDArray[Any] | None, where: str) -> Any:
+def _decode(name: str, raw: NDArray[Any] | None, file: str) -> Any:
     try:
         return plain.decode(b"" if raw is None else raw.tobytes())
     except Exception as error:
         raise CheckpointError(
-            f"{name} cannot be read: {error}", where=where, remedy="use an earlier checkpoint"
+            f"{name} cannot be read: {error}", file=file, remedy="use an earlier checkpoint"
         ) from error

@@ -57,7 +57,7 @@ def build_layers(
     sizes = MODELS[name].sizes
     if size and size not in sizes:
         what = f"model.size is {size!r}: there is no such size of {name!r}"
-        raise ConfigError(what, remedy=nearest(str(size), sizes))
+        raise ConfigError(what, where="", setting="model.size", remedy=nearest(str(size), sizes))
     tree = {**sizes[size], **given} if size else given
     read = asdict(MODELS.options(name).read(tree, Place(("model",))))
     description = Description(name, read, tuple(input_shape))

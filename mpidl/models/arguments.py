@@ -80,6 +80,7 @@ class FieldArguments:
         raise ConfigError(
             f"forward takes {', '.join(self.names)}, but the fields are {', '.join(fields)}",
             where=where,
+            setting="data.feature",
             remedy="name the arguments as the fields, or list the fields in data.feature in the "
             "order of the arguments",
         )

@@ -47,6 +47,7 @@ def fno(
             f"takes fields (size, channels) or (height, width, channels), but samples have the "
             f"shape {input_shape}",
             where="model.name = 'fno'",
+            setting="model.name",
             remedy="choose another model: mlp takes any samples",
         )
     point = Conv1D if len(input_shape) == 2 else Conv2D

@@ -96,6 +96,7 @@ class OwnModel:
             raise ConfigError(
                 "takes several fields, whose shapes only a data set has",
                 where=self.code.name,
+                setting="model.name",
                 remedy="give the TOML file of a run, as to 'mpidl plan'",
             )
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
@@ -121,6 +122,7 @@ class OwnModel:
             raise ConfigError(
                 f"model.{name} is an option of PyTorch modules, but the model is one of layers",
                 where=self.code.name,
+                setting=f"model.{name}",
                 remedy="remove it, or make it an argument of the function",
             )
 
@@ -133,6 +135,7 @@ class OwnModel:
             raise ConfigError(
                 f"cannot be made: {explain(error, self.code.path)}",
                 where=self.code.name,
+                setting="model.name",
                 remedy="check its options in [model], and its code",
             ) from error
 
@@ -163,7 +166,9 @@ class OwnModel:
 
         if own.get("compile"):
             remedy = 'set model.kernels = "pytorch"'
-            raise ConfigError("model.compile is set", where=self.code.name, remedy=remedy)
+            raise ConfigError(
+                "model.compile is set", where=self.code.name, setting="model.compile", remedy=remedy
+            )
         if fields:
             shape = (sum(map(math.prod, fields.values())),)
         how = {
@@ -193,6 +198,7 @@ class OwnModel:
                 raise ConfigError(
                     f"is not a model: it returns {kind}",
                     where=self.code.name,
+                    setting="model.name",
                     remedy="name a torch.nn.Module, or a function that returns one or a list of "
                     "layers",
                 )

@@ -113,6 +113,7 @@ def vit(
         raise ShapeError(
             f"images {input_shape} are smaller than a patch of {patch} x {patch}",
             where="model vit",
+            setting="model.patch",
             remedy="choose a smaller patch",
         )
     blocks = _blocks(

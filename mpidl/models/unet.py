@@ -48,6 +48,7 @@ def unet(
             f"with {len(channels)} levels height and width must be divisible by {step}, not "
             f"{input_shape[:2]}",
             where="model unet",
+            setting="model.channels",
             remedy="set fewer levels (model.channels), or pad the images",
         )
     inner = _double_conv(channels[-1], groups)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from mpidl.nn.layer import Layer
     from mpidl.nn.specs import ParameterSpec
 
-WHERE = "model.frozen"
+SETTING = "model.frozen"
 TORCH = "torch"  # kind of the layer that a PyTorch module is
 SHOWN = 40  # names in a message
 
@@ -57,7 +57,7 @@ def check_patterns(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> N
         known = [*layers, *names] if len(names) < SHOWN else list(layers)
         raise ConfigError(
             f"no parameter is called {pattern!r}",
-            where=WHERE,
+            setting=SETTING,
             remedy=nearest(pattern, known[:SHOWN]),
             agreed=True,
         )

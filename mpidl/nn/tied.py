@@ -68,7 +68,7 @@ class Ties:
             for name in tied.keys() & (own - here):
                 raise ConfigError(
                     f"layers that are tied by {name} are in two stages of the same rank",
-                    where="parallel.chunks",
+                    setting="parallel.chunks",
                     remedy="set parallel.chunks = 1, or cut the model otherwise (parallel.cut_at)",
                 )
             shared.append(tuple(name for name in tied if name in here))

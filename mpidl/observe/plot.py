@@ -307,7 +307,7 @@ def check_plot(path: Path) -> None:
         known = ", ".join(f".{kind}" for kind in sorted(kinds))
         raise ConfigError(
             f"unknown kind of plot {path.suffix!r}",
-            where=str(path),
+            file=path,
             remedy=f"use one of {known}",
         )
     check_folder(path)

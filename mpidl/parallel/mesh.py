@@ -92,7 +92,7 @@ def _refuse(ranks: int, sizes: dict[str, int], *, fills: bool) -> ConfigError:
     listed = " x ".join(f"{size} ({name})" for name, size in sizes.items())
     return ConfigError(
         f"{ranks} rank(s) cannot be divided into {listed}",
-        where=f"parallel.{name}",
+        setting=f"parallel.{name}",
         remedy=f"start {counts} ranks{others}",
         agreed=True,
     )

@@ -9,7 +9,7 @@ from mpidl.backend import Array, Ops
 from mpidl.collectives import Group, all_gather
 from mpidl.errors import ConfigError
 
-WHERE = "parallel.sequence"
+SETTING = "parallel.sequence"
 
 
 class RankInGroup(NamedTuple):
@@ -44,8 +44,9 @@ class SampleParts:
             raise ConfigError(
                 f"samples of {self.length} positions cannot be cut into {blocks} equal blocks for "
                 f"{self.group.size} ranks",
-                where=WHERE,
-                remedy=f"choose samples whose length is a multiple of {blocks}, or another {WHERE}",
+                setting=SETTING,
+                remedy=f"choose samples whose length is a multiple of {blocks}, "
+                f"or another {SETTING}",
                 agreed=True,
             )
 

@@ -52,7 +52,7 @@ from mpidl.parallel.layers.fields import (
 from mpidl.parallel.layers.ring import RingAttention
 from mpidl.parallel.layers.vocabulary import DividedVocabulary
 from mpidl.parallel.layers.wrapper import Wrapper
-from mpidl.parallel.samples import WHERE, RankInGroup, SampleParts
+from mpidl.parallel.samples import SETTING, RankInGroup, SampleParts
 
 # Layers that treat each position on its own
 BY_POSITION = (
@@ -130,12 +130,12 @@ def _refuse(layer: Layer, shape: Shape, ranks: int) -> ConfigError:
     ]
     if fitting:
         what = f"the {length} rows of a sample cannot be divided among {ranks} ranks for"
-        remedy = f"set {WHERE} to one of {[1, *fitting]}"
+        remedy = f"set {SETTING} to one of {[1, *fitting]}"
     else:
-        what = f"{WHERE} would divide nothing: whole samples are needed by"
-        remedy = f"set {WHERE} = 1, or choose a model of sequences (gpt, vit) or of fields (cnn, "
+        what = f"{SETTING} would divide nothing: whole samples are needed by"
+        remedy = f"set {SETTING} = 1, or choose a model of sequences (gpt, vit) or of fields (cnn, "
         remedy += "fno, unet)"
-    return ConfigError(f"{what} layer {layer.name}", where=WHERE, remedy=remedy, agreed=True)
+    return ConfigError(f"{what} layer {layer.name}", setting=SETTING, remedy=remedy, agreed=True)
 
 
 def _works_on_parts(layer: Layer, shape: Shape, parts: SampleParts) -> bool:

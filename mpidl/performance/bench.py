@@ -28,7 +28,7 @@ Contender = Callable[[NDArray[np.float32]], Call]
 Row = dict[str, Any]
 
 
-def check_names(names: Iterable[str], where: str = "") -> None:
+def check_names(names: Iterable[str], option: str = "") -> None:
     """Refuse names that are no algorithm.
 
     Raises:
@@ -38,7 +38,7 @@ def check_names(names: Iterable[str], where: str = "") -> None:
     for name in names:
         if name not in known:
             what = f"unknown algorithm {name!r}"
-            raise ConfigError(what, where=where, remedy=nearest(name, known))
+            raise ConfigError(what, option=option, remedy=nearest(name, known))
 
 
 def message_sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:

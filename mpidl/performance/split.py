@@ -159,7 +159,7 @@ def plan_mesh(
     if replicas > job.global_batch:
         raise ConfigError(
             f"the batch has {job.global_batch} sample(s), too few for some replicas",
-            where="train.global_batch",
+            setting="train.global_batch",
             remedy=f"use at most {job.global_batch} replicas, or larger batches",
         )
     stages = (divider or Divider(job.blueprint)).stages(mesh)

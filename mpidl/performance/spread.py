@@ -53,7 +53,7 @@ def measured_spread(records: Iterable[Mapping[str, Any]]) -> float:
     if len(means) < FEWEST:
         raise ConfigError(
             f"the run has {len(means)} interval(s) between records of steps, fewer than {FEWEST}",
-            where="--spread",
+            option="--spread",
             remedy="set train.log_every = 1 in a run of some steps on one rank, or give a "
             "percentage",
         )

@@ -252,7 +252,7 @@ def check_host_memory(ops: Ops, name: str) -> None:
     if ops.name != "numpy":
         raise ConfigError(
             f"{name} shares host memory among ranks, but the backend computes on GPUs",
-            where="sync.strategy",
+            setting="sync.strategy",
             remedy='set backend.name = "numpy", or a strategy that sends messages',
         )
 
@@ -262,6 +262,6 @@ def check_servers(servers: int, size: int) -> None:
     if servers >= size:
         raise ConfigError(
             f"{servers} parameter server(s) among {size} rank(s) leave no worker",
-            where="sync.servers",
+            setting="sync.servers",
             remedy=f"set servers to at most {size - 1}" if size > 1 else "start 2 ranks or more",
         )

@@ -241,14 +241,14 @@ class Strategy(ABC):
         if run.parts > 1 and not cls.takes_parts:
             raise ConfigError(
                 "this strategy needs whole models, but [parallel] divides them",
-                where="sync.strategy",
+                setting="sync.strategy",
                 remedy="use allreduce or zero, or remove the section [parallel]",
             )
         if run.needs_collective and run.ranks > 1 and not cls.runs_in_lockstep(options):
             raise ConfigError(
                 "the model has batch norm over all ranks, or divides its experts: they must then "
                 "take each pass together; with this strategy they do not",
-                where="sync.strategy",
+                setting="sync.strategy",
                 remedy="use allreduce or zero (stage 1 or 2); with batch norm also local_sgd or "
                 "gossip, or set synchronized = false in the model",
             )
@@ -257,7 +257,7 @@ class Strategy(ABC):
             raise ConfigError(
                 "differential privacy needs the exact sum of all ranks' gradients, to which noise "
                 "is added; this strategy has none, or changes or measures gradients before",
-                where="sync.strategy",
+                setting="sync.strategy",
                 remedy='set sync.strategy = "allreduce" without compression and noise_scale, or '
                 '"zero" with stage = 1',
             )

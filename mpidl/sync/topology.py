@@ -222,21 +222,21 @@ def check_graph(kind: str, edges: Edges, size: int | None = None) -> None:
         if edges:
             raise ConfigError(
                 "edges are given for a graph that has its own",
-                where="sync.edges",
+                setting="sync.edges",
                 remedy='set graph = "custom"',
             )
         return
     if not edges or any(len(edge) != 2 or min(edge) < 0 or edge[0] == edge[1] for edge in edges):
         raise ConfigError(
             "a custom graph needs edges between two different ranks",
-            where="sync.edges",
+            setting="sync.edges",
             remedy="write [[0, 1], [1, 2]]",
         )
     ranks = max(map(max, edges)) + 1
     if size is not None and ranks > size:
         raise ConfigError(
             f"edges name rank {ranks - 1}, but there are {size} ranks",
-            where="sync.edges",
+            setting="sync.edges",
             remedy=f"use ranks below {size}",
         )
     _check_connected(Graph("custom", size or ranks, edges=tuple((a, b) for a, b in edges)))
@@ -254,6 +254,6 @@ def _check_connected(graph: Graph) -> None:
         raise ConfigError(
             f"the graph is not connected: no path from rank 0 to rank {alone}, so their models "
             "would never agree",
-            where="sync.edges",
+            setting="sync.edges",
             remedy=f"add an edge to rank {alone}",
         )

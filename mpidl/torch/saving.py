@@ -78,7 +78,7 @@ def save_model(
         return path
     if (home / "checkpoints").is_dir():
         what = "has a run of mpidl train, whose model would be taken"
-        raise ConfigError(what, where=str(folder), remedy="name another folder")
+        raise ConfigError(what, file=folder, remedy="name another folder")
     plain = _unwrap(module)
     fields = _describe(plain, x, y, _statistics(mean, std))
     config = _configure(plain, x, home / "code", model, task)
@@ -142,7 +142,7 @@ def _configure(module: Any, x: Any, folder: Path, model: Any, task: str) -> Conf
     try:
         named = name_instance(module, folder) if model is None else name_model(model, folder)
     except ConfigError as error:
-        raise ConfigError(error.what, where=WHERE, remedy=error.remedy) from error
+        raise error.replace(where=WHERE) from error
     inputs = x.values() if isinstance(x, Mapping) else [x]
     series = any(len(one.shape) == SERIES for one in inputs)
     tree = {

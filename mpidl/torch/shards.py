@@ -53,7 +53,7 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         if not 0 < global_batch <= len(self._reader):
             raise ConfigError(
                 f"a batch of {global_batch} of {len(self._reader)} samples",
-                where=str(folder),
+                file=folder,
                 remedy="choose a global_batch between 1 and the number of samples",
             )
         sampler = LaneSampler(

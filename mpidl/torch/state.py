@@ -141,7 +141,7 @@ class State:
         if TREE not in own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",
-                where=str(path),
+                file=path,
                 remedy="choose another folder",
                 agreed=True,
             )
@@ -162,13 +162,13 @@ class State:
         if self._context.is_root:
             notice(text)
 
-    def _load(self, arrays: dict[str, NDArray[Any]], where: str) -> None:
+    def _load(self, arrays: dict[str, NDArray[Any]], file: str) -> None:
         tensors = [arrays[f"{TREE}.{index}"] for index in range(len(arrays) - 2)]
         tree = join_tensors(plain.decode(arrays[TREE].tobytes()), tensors)
         if set(tree) != {*self._parts, *self._values}:
             raise CheckpointError(
                 f"holds {', '.join(tree)}, not {', '.join([*self._parts, *self._values])}",
-                where=where,
+                file=file,
                 remedy="give State the same names, or another folder",
             )
         for name, one in self._parts.items():

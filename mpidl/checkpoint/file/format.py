@@ -180,7 +180,7 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
             )
         raise CheckpointError(
             "was saved by a training loop of its own, and does not say what its model is",
-            where=where,
+            file=where,
             remedy=remedy,
         )
     return msgspec.convert(meta.inputs, InputSpec)

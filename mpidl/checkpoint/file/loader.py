@@ -84,7 +84,14 @@ def _admitting() -> Iterator[None]:
     try:
         yield
     except SecurityError as error:
-        raise NotAdmitted(error.what, where=error.where, remedy=error.remedy) from error
+        raise NotAdmitted(
+            error.what,
+            where=error.where,
+            remedy=error.remedy,
+            setting=error.setting,
+            file=error.file,
+            option=error.option,
+        ) from error
 
 
 def _read_head(path: Path) -> _Head:
@@ -94,7 +101,7 @@ def _read_head(path: Path) -> _Head:
         if meta.quantized is not None:
             raise CheckpointError(
                 "is a quantized model, which only predicts",
-                where=str(path),
+                file=path,
                 remedy="name a checkpoint of the run that it was made from",
             )
         found = {name: hdf5.trusted_dataset(file, name, path) for name in file if name != META}

@@ -31,6 +31,7 @@ from mpidl.comm.device import transport
 from mpidl.data.storage import hdf5
 from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
 from mpidl.files import reading
+from mpidl.messages import Message
 from mpidl.models.added import add_former_defaults
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import RunState
@@ -62,7 +63,7 @@ def read_checkpoint(path: Path, *, inference: bool = False) -> Checkpoint:
         if meta.quantized is not None and not inference:
             raise CheckpointError(
                 "is a quantized model, which only predicts",
-                where=str(path),
+                file=path,
                 remedy="name a checkpoint of the run that it was made from",
             )
         own = {f"{OWN}{name}" for name in meta.own}
@@ -145,15 +146,16 @@ def _broadcast_arrays(held: Buffers | None, context: Context) -> Buffers:
 def open_checkpoint(path: Path) -> Iterator[Any]:
     """The open HDF5 file; its errors are told apart into damage and what cannot be read now."""
     if not path.is_file():
-        raise CheckpointError("there is no such file", where=str(path), remedy="check the path")
+        raise CheckpointError("there is no such file", file=path, remedy="check the path")
     try:
         with reading(path):
             _refuse_weights(path)
         with reading(path), hdf5.open_file(path) as file:
             yield file
     except UnreadableError as error:
-        remedy = f"{error.remedy}; then try again, or name an earlier one with --resume-from FILE"
-        raise CheckpointError(error.what, where=str(path), remedy=remedy) from error
+        earlier = "; then try again, or name an earlier one with --resume-from FILE"
+        remedy = Message(error.remedy, earlier)
+        raise CheckpointError(error.what, file=path, remedy=remedy) from error
     except (DataError, msgspec.MsgspecError, ValueError, TypeError) as error:
         raise damaged(path, getattr(error, "what", str(error))) from error
 
@@ -168,7 +170,7 @@ def _refuse_weights(path: Path) -> None:
         load = WEIGHTS[path.suffix].format(str(path))
         raise CheckpointError(
             "has the weights of a model, but does not say what the model is",
-            where=str(path),
+            file=path,
             remedy=f"in Python: model.load_state_dict({load}), then "
             "mpidl.torch.save_model(FOLDER, model, x, y) with some samples and their targets; "
             "give this command FOLDER",
@@ -177,7 +179,7 @@ def _refuse_weights(path: Path) -> None:
 
 def damaged(path: Path, what: str) -> DamagedCheckpoint:
     """The error for a file that is not what was written."""
-    return DamagedCheckpoint(what, where=str(path), remedy=DAMAGED)
+    return DamagedCheckpoint(what, file=path, remedy=DAMAGED)
 
 
 class _Version(msgspec.Struct):

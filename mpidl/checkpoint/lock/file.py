@@ -150,7 +150,7 @@ class LockFile:
             raise RunLockError(
                 f"this job must stop: {self._lost_to} has taken over the directory, which happens "
                 f"when a job is suspended or cut off for more than {STALE_SECONDS:g} s",
-                where=str(self.directory),
+                file=self.directory,
                 remedy="let the other job continue the run; if it has ended, resume the run",
             )
 
@@ -304,7 +304,7 @@ def _wait_until_stale(directory: Path, launch: str) -> bytes | None:
 def _locked_error(directory: Path, holder: LockHolder) -> RunLockError:
     return RunLockError(
         f"the directory is locked: {holder.describe()} is training in it",
-        where=str(directory),
+        file=directory,
         remedy="wait for that job to end or cancel it, or choose another output directory",
     )
 

@@ -50,6 +50,8 @@ def local_disk(setting: str) -> Path | None:
         raise ConfigError(
             f"{folder} is no folder that can be written to on node {socket.gethostname()}",
             where=f"checkpoint.local = {setting!r}",
+            setting="checkpoint.local",
+            file=folder,
             remedy="name a folder that every node has, such as /tmp, or remove the setting",
         )
     return folder

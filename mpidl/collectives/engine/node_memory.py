@@ -65,7 +65,7 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
     if worst or memory is None:
         raise CollectiveError(
             f"the ranks of a node cannot share memory: {os.strerror(worst)}",
-            where=str(FOLDER),
+            file=FOLDER,
             remedy=os_remedy(worst),
             agreed=True,
         )

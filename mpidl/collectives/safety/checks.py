@@ -113,6 +113,7 @@ def encryptable(algorithm: str, group: Group) -> None:
         raise SecurityError(
             "MPI's own all-reduce cannot be encrypted",
             where="algorithm = native",
+            setting="sync.algorithm",
             remedy='set sync.algorithm = "auto" or another one, or security.channel = "off"',
         )
 

@@ -68,7 +68,7 @@ def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -
         code = errno_of(error)
         what = strerror(code) if code else str(error)
         raise CheckpointError(
-            f"cannot be written: {what}", where=str(path), remedy=os_remedy(code)
+            f"cannot be written: {what}", file=path, remedy=os_remedy(code)
         ) from error
 
 
@@ -81,7 +81,7 @@ def check_weights(path: Path) -> None:
     if path.suffix != SUFFIX:
         raise ConfigError(
             f"unknown kind of file {path.suffix!r}",
-            where=str(path),
+            file=path,
             remedy=f"choose a name that ends in {SUFFIX}",
         )
     check_folder(path)
@@ -100,7 +100,7 @@ def _opened(path: Path | str) -> Iterator[Any]:
             yield file
     except (OSError, safetensors.SafetensorError) as error:
         raise CheckpointError(
-            f"cannot be read as safetensors: {error}", where=str(path), remedy="check the file"
+            f"cannot be read as safetensors: {error}", file=path, remedy="check the file"
         ) from error
 
 
@@ -140,7 +140,7 @@ def check_model(path: Path | str) -> str:
     try:
         assumed = detect_weight_format(shapes).check(about)
     except CheckpointError as error:
-        raise error.replace(where=str(path)) from error
+        raise error.replace(file=path) from error
     return assumed and f"{path} does not say what model it is of: taken for {assumed}"
 
 
@@ -174,7 +174,7 @@ def read_json_config(path: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError) as error:
         raise CheckpointError(
             f"cannot be read: {error}",
-            where=str(path),
+            file=path,
             remedy="download it again; it describes the model in the same folder",
         ) from error
     return settings if isinstance(settings, dict) else {}
@@ -212,7 +212,7 @@ def load_tensors(
     if used.isdisjoint(tensors):
         raise CheckpointError(
             f"has tensors with unknown names, such as {min(tensors, default='none at all')}",
-            where=str(path),
+            file=path,
             remedy="choose weights of mpidl, a resnet of torchvision or timm, or a GPT-2, for a "
             "model of that kind",
         )
@@ -228,7 +228,7 @@ def load_tensors(
         more = len(problems) - MOST_PROBLEMS
         raise CheckpointError(
             "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
-            where=str(path),
+            file=path,
             remedy="build the model with the options of the file",
         )
     flat = model.parameters

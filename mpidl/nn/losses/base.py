@@ -280,7 +280,7 @@ class WeightedLoss(RegressionLoss):
             raise ConfigError(
                 f"loss.weights has {len(weights)} number(s), but outputs of shape {output_shape} "
                 f"have {channels} channel(s)",
-                where="loss.weights",
+                setting="loss.weights",
                 remedy="give one weight for each channel of the targets",
             )
 

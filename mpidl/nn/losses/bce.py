@@ -45,7 +45,7 @@ class BCEWithLogitsLoss(WeightedLoss):
             raise ConfigError(
                 f"loss.pos_weight has {len(weights)} number(s), but outputs of shape "
                 f"{output_shape} have {channels} label(s)",
-                where="loss.pos_weight",
+                setting="loss.pos_weight",
                 remedy="give one for each label",
             )
 

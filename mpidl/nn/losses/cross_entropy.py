@@ -90,7 +90,7 @@ class CrossEntropy(Loss):
             raise ConfigError(
                 f"loss.class_weights has {len(self.weights) - 1} numbers for {output_shape[-1]} "
                 "classes",
-                where="loss.class_weights",
+                setting="loss.class_weights",
                 remedy="give one for each class",
             )
 

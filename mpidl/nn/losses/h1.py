@@ -40,7 +40,7 @@ class H1Loss(RegressionLoss):
             raise ConfigError(
                 f"derivatives need fields of at least {len(ENDS)} points along each axis, but "
                 f"outputs have the shape {tuple(output_shape)}",
-                where="loss.name",
+                setting="loss.name",
                 remedy="choose a model of fields (fno, unet), or the loss relative_l2",
             )
 

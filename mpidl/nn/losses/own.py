@@ -65,6 +65,7 @@ class OwnLoss:
                 raise ConfigError(
                     f"fails: {explain(error, self.code.path)}",
                     where=self.code.name,
+                    setting="loss.name",
                     remedy="it gets outputs and targets as tensors, (samples, ...), images with "
                     "their channels second, and returns the mean over the samples",
                 ) from error

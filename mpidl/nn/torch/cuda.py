@@ -71,7 +71,7 @@ def open_gpu() -> TorchGpu:
     if not torch.cuda.is_available():
         raise BackendError(
             f"PyTorch {torch.__version__} finds no GPU, but the run uses one",
-            where="backend.name",
+            setting="backend.name",
             remedy="install a PyTorch for this version of CUDA (https://pytorch.org), or set "
             'backend.name = "numpy"',
         )

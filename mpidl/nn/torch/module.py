@@ -194,6 +194,7 @@ class TorchModule(Layer):
         if not any(map(shutil.which, names)):
             raise ConfigError(
                 "model.compile needs a C++ compiler, and there is none",
+                setting="model.compile",
                 where=self._title,
                 remedy="load one (such as 'module load gcc'), name it in CXX, or leave out "
                 "model.compile",

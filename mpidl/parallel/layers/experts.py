@@ -38,7 +38,7 @@ class DividedExperts(MixtureOfExperts):
             sizes = [size for size in range(1, layer.experts + 1) if layer.experts % size == 0]
             raise ConfigError(
                 f"{layer.experts} experts cannot be divided equally among {group.size} ranks",
-                where="parallel.expert",
+                setting="parallel.expert",
                 remedy=f"set parallel.expert to one of {sizes}, or choose another number of "
                 "experts",
                 agreed=True,
@@ -83,7 +83,7 @@ def divide_experts(layers: Sequence[Layer], group: Group) -> list[Layer]:
     if not any(isinstance(inner, MixtureOfExperts) for layer in layers for inner in layer.walk()):
         raise ConfigError(
             "the model has no experts to divide",
-            where="parallel.expert",
+            setting="parallel.expert",
             remedy="set parallel.expert = 1, or choose a model with experts (gpt_moe)",
             agreed=True,
         )

@@ -20,7 +20,7 @@ from mpidl.nn import BatchNorm, GroupNorm, Layer, Reshape, SpectralConv
 from mpidl.nn.layer import Backward, Shape
 from mpidl.parallel.exchange import ArrayExchange
 from mpidl.parallel.layers.wrapper import Wrapper
-from mpidl.parallel.samples import WHERE, SampleParts
+from mpidl.parallel.samples import SETTING, SampleParts
 
 
 class Halo(Wrapper, base=True):
@@ -64,7 +64,7 @@ class Halo(Wrapper, base=True):
                 f"ranks with a stride of {self.stride}",
                 where=f"layer {self.name}",
                 remedy=f"choose samples with a multiple of {self.group.size * self.stride} rows "
-                f"here, or another {WHERE}",
+                f"here, or another {SETTING}",
                 agreed=True,
             )
         return found

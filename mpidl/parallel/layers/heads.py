@@ -30,7 +30,7 @@ class DividedHeads(SelfAttention):
             sizes = [size for size in range(1, self.heads + 1) if self.heads % size == 0]
             raise ConfigError(
                 f"{self.heads} heads cannot be divided equally among {group.size} ranks",
-                where="parallel.tensor",
+                setting="parallel.tensor",
                 remedy=f"set parallel.tensor to one of {sizes}, or choose another number of heads",
                 agreed=True,
             )

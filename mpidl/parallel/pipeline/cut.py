@@ -16,7 +16,7 @@ from mpidl.nn import Layer, Model
 from mpidl.nn.layer import Shape
 from mpidl.nn.model import declare_layers
 
-WHERE = "parallel.pipeline"
+SETTING = "parallel.pipeline"
 SAMPLES = 4  # of a measured pass
 MOVED = 10  # operations that take as long as moving one activation
 
@@ -51,8 +51,8 @@ def cut_layers(
     if stages > len(costs):
         raise ConfigError(
             f"the model has {len(costs)} layer(s) with parameters, too few for {stages} stages",
-            where=WHERE,
-            remedy=f"set {WHERE} to at most {len(costs)}, or choose a deeper model",
+            setting=SETTING,
+            remedy=f"set {SETTING} to at most {len(costs)}, or choose a deeper model",
         )
     edges = [*starts, len(layers)]
     return [range(edges[part.start], edges[part.stop]) for part in balance(costs, stages)]
@@ -92,7 +92,7 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
     if len(names) != stages - 1 or any(low >= high for low, high in pairwise(edges)):
         raise ConfigError(
             f"{', '.join(names)} do not begin the {stages - 1} stage(s) after the first",
-            where="parallel.cut_at",
+            setting="parallel.cut_at",
             remedy=f"name {stages - 1} of these, in their order: {', '.join(known[1:])}",
             agreed=True,
         )
@@ -103,7 +103,7 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
             raise ConfigError(
                 f"the stage of {', '.join(known[index] for index in part)} has no parameters of "
                 "its own to train",
-                where="parallel.cut_at",
+                setting="parallel.cut_at",
                 remedy="move these layers to the previous or the next stage",
                 agreed=True,
             )

@@ -77,7 +77,7 @@ def one_forward_one_backward(
     if chunks > 1:
         raise ConfigError(
             f"this schedule has one stage on each rank, not {chunks}",
-            where="parallel.schedule",
+            setting="parallel.schedule",
             remedy='set parallel.schedule = "interleaved", or parallel.chunks = 1',
             agreed=True,
         )
@@ -98,7 +98,7 @@ def interleaved(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
     if micro_batches % ranks:
         raise ConfigError(
             f"{micro_batches} micro-batch(es) cannot be interleaved on {ranks} ranks",
-            where="train.micro_batches",
+            setting="train.micro_batches",
             remedy=f'choose a multiple of {ranks} for each replica, or parallel.schedule = "1f1b"',
             agreed=True,
         )
@@ -215,7 +215,7 @@ def check_plan(
         what = "in stage 3 of zero parameters are there only while a pass is at their layer"
         remedy += ", or sync.stage = 2"
     if what:
-        raise ConfigError(what, where="parallel.schedule", remedy=remedy)
+        raise ConfigError(what, setting="parallel.schedule", remedy=remedy)
 
 
 def _last_pass(plan: list[Action]) -> str:

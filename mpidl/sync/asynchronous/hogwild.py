@@ -53,7 +53,7 @@ class Hogwild(AsynchronousStrategy):
             raise ConfigError(
                 "sparse updates leave alone what has no gradient; momentum, weight decay and other "
                 "optimizers change it too",
-                where="sync.sparse",
+                setting="sync.sparse",
                 remedy='set optim.name = "sgd" with momentum = 0 and weight_decay = 0, or '
                 "sync.sparse = false",
             )

@@ -57,27 +57,27 @@ class AsynchronousStrategy(Strategy):
             raise ConfigError(
                 "float16 needs ranks that agree on a loss scale; with an asynchronous strategy "
                 "they do not meet in a step",
-                where="train.precision",
+                setting="train.precision",
                 remedy='set train.precision = "bfloat16"',
             )
         if run.saves_within_epochs:
             raise ConfigError(
                 "checkpoint.every_steps, every_minutes and memory_steps need ranks in step; with "
                 "an asynchronous strategy they meet at the end of each epoch only",
-                where="checkpoint.every_steps",
+                setting="checkpoint.every_steps",
                 remedy="set all of them to 0",
             )
         if run.collective_reads:
             raise ConfigError(
                 "asynchronous strategies let ranks read when they need data, but the driver "
                 "mpio-collective reads together",
-                where="data.driver",
+                setting="data.driver",
                 remedy='set data.driver = "auto"',
             )
         if cls.host_only and not run.host_memory:
             raise ConfigError(
                 f"{cls.__name__} shares host memory among ranks, but the backend computes on GPUs",
-                where="sync.strategy",
+                setting="sync.strategy",
                 remedy='set backend.name = "numpy", or a strategy that sends messages: '
                 "parameter_server, gossip",
             )

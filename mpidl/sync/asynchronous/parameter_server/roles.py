@@ -54,7 +54,7 @@ class ServerStrategy(AsynchronousStrategy):
             remedy = f"set servers to at most {run.ranks - 1}"
             raise ConfigError(
                 f"{options.servers} parameter server(s) among {run.ranks} rank(s) leave no worker",
-                where="sync.servers",
+                setting="sync.servers",
                 remedy=remedy if run.ranks > 1 else "start 2 ranks or more",
             )
 

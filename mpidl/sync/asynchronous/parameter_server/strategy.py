@@ -54,13 +54,13 @@ class ParameterServer(ServerStrategy):
         if run.changes_momentum:
             raise ConfigError(
                 "workers tell the servers the learning rate of a step, but not its momentum",
-                where="optim.one_cycle",
+                setting="optim.one_cycle",
                 remedy="set optim.one_cycle.cycle_momentum = false, or another sync.strategy",
             )
         if options.servers > 1 and run.per_tensor:
             raise ConfigError(
                 f"{run.optimizer} looks at whole tensors, but several servers hold parts of them",
-                where="sync.servers",
+                setting="sync.servers",
                 remedy='set servers = 1, strategy = "one_sided_server", or another optimizer',
             )
 

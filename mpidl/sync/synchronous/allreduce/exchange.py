@@ -158,7 +158,7 @@ def choose_overlap(
     if wanted == "thread" and not context.threads_allowed:
         raise ConfigError(
             "this MPI does not allow several threads",
-            where="sync.overlap",
+            setting="sync.overlap",
             remedy='use "layers", "off" or "auto"',
         )
     return wanted

@@ -106,14 +106,14 @@ class AllReduce(SynchronousStrategy):
         if options.noise_scale and run.parts > 1:
             raise ConfigError(
                 "the gradient noise is that of a whole model, but [parallel] divides it",
-                where="sync.noise_scale",
+                setting="sync.noise_scale",
                 remedy="measure it in a run without that section",
             )
         other = "noise_scale" if options.noise_scale else "compression"
         if options.masked and (options.noise_scale or options.compression.name != "none"):
             raise ConfigError(
                 f"sums under masks do not go with {other}",
-                where="sync.masked",
+                setting="sync.masked",
                 remedy=f"leave out {other}, or masked",
             )
 

@@ -64,7 +64,7 @@ class Robust(SynchronousStrategy):
             raise ConfigError(
                 f"{options.aggregate} of {run.ranks} rank(s) tolerates {most} bad one(s), not "
                 f"{options.tolerate}",
-                where="sync.tolerate",
+                setting="sync.tolerate",
                 remedy="use more ranks, tolerate fewer, or another aggregate",
             )
 

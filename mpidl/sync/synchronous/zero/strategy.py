@@ -66,7 +66,7 @@ class Zero(SynchronousStrategy):
         if options.stage == 3 and run.precision != "float32" and has_copies:
             raise ConfigError(
                 "stage 3 of zero works in float32 only, on CPUs also in bfloat16",
-                where="sync.stage",
+                setting="sync.stage",
                 remedy='set sync.stage = 2, or train.precision = "float32"',
             )
 
