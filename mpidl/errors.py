@@ -16,6 +16,8 @@ from typing import Self
 
 import msgspec
 
+from mpidl.messages import Message, Setting
+
 # What msgspec raises for bytes that are none of the wanted type, and for texts nested too deeply
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
@@ -55,13 +57,13 @@ class MpidlError(Exception):
         file: Path of the file or directory concerned; stored as a string.
         column: Name of the column or dataset field concerned.
         option: Command-line option concerned, such as "--split".
-        rank: The rank that failed, if its error was sent to all ranks; added to `where`.
 
     Attributes:
+        rank: The rank that failed, if its error was sent to all ranks; `where` begins with it.
         location: `where` without the rank.
     """
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         what: str,
         *,
@@ -72,7 +74,6 @@ class MpidlError(Exception):
         file: str | os.PathLike[str] = "",
         column: str = "",
         option: str = "",
-        rank: int | None = None,
     ) -> None:
         super().__init__(what)
         self.what = what
@@ -82,13 +83,11 @@ class MpidlError(Exception):
         self.file = str(file)
         self.column = column
         self.option = option
-        self.rank = rank
+        self.rank: int | None = None
         self.location = (setting or self.file or option) if where is None else where
         self.where = self.location
-        if rank is not None:
-            self.where = f"rank {rank}, {self.location}" if self.location else f"rank {rank}"
 
-    def replace(  # noqa: PLR0913
+    def replace(
         self,
         *,
         what: str = "",
@@ -99,14 +98,13 @@ class MpidlError(Exception):
         file: str | os.PathLike[str] = "",
         column: str = "",
         option: str = "",
-        rank: int | None = None,
     ) -> Self:
         """Return a copy with some fields replaced; it can be pickled even if the original cannot.
 
         `where` replaces the whole prefix, including the rank. A new `setting`, `file` or `option`
         becomes the prefix only if the error has no location yet.
         """
-        return type(self)(
+        copy = type(self)(
             what or self.what,
             where=where or self.location or setting or str(file) or option,
             remedy=remedy or self.remedy,
@@ -115,8 +113,15 @@ class MpidlError(Exception):
             file=file or self.file,
             column=column or self.column,
             option=option or self.option,
-            rank=self.rank if rank is None and not where else rank,
         )
+        return copy.with_rank(None if where else self.rank)
+
+    def with_rank(self, rank: int | None) -> Self:
+        """Set the rank that the message names, and return this error."""
+        self.rank, self.where = rank, self.location
+        if rank is not None:
+            self.where = f"rank {rank}, {self.location}" if self.location else f"rank {rank}"
+        return self
 
     def __str__(self) -> str:
         """One line for the head (what, where) and one for the remedy."""
@@ -274,8 +279,10 @@ def _write(text: str) -> None:
     print(text, end="", file=sys.stderr, flush=True)
 
 
-FEWER_SAMPLES = (
-    "lower train.global_batch or data.window_bytes, raise train.micro_batches, or use more nodes"
+FEWER_SAMPLES = Message(
+    "lower ",
+    Setting("train.global_batch"),
+    " or data.window_bytes, raise train.micro_batches, or use more nodes",
 )
 MEMORY = {  # what was going on -> what needs less
     "the model": "choose a smaller one (options of [model]), or more nodes, which divide it: "

@@ -60,8 +60,8 @@ Parts = tuple[str | Reference, ...]
 class Message(str):
     """A string that keeps its references to options and settings.
 
-    Nest messages to combine them: f-strings and string methods return plain strings. msgspec cannot
-    encode a subclass of `str`, so send `parts_of(text)` to other ranks.
+    Combine messages with `+` or by nesting them: f-strings and string methods return plain strings.
+    msgspec cannot encode a subclass of `str`, so send `parts_of(text)` to other ranks.
     """
 
     parts: Parts
@@ -71,6 +71,14 @@ class Message(str):
         message = super().__new__(cls, "".join(map(str, parts)))
         message.parts = tuple(inner for part in parts for inner in parts_of(part))
         return message
+
+    def __add__(self, other: str) -> Message:
+        """Append a text, keeping the references."""
+        return Message(self, other)
+
+    def __radd__(self, other: str) -> Message:
+        """Prepend a text, keeping the references."""
+        return Message(other, self)
 
 
 def parts_of(text: str | Reference) -> Parts:

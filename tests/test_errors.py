@@ -55,7 +55,7 @@ REMEDY = Message("add ", Option("--missing", "mean"))
     ids=["replace", "pickle", "record"],
 )
 def test_fields_and_references_are_kept(send) -> None:
-    error = DataError("broken", remedy=REMEDY, rank=2, **FIELDS)
+    error = DataError("broken", remedy=REMEDY, **FIELDS).with_rank(2)
     with raises(DataError, where="rank 2, data.train", rank=2, **FIELDS) as caught:
         raise send(error)
     assert str(caught.value) == str(error)
@@ -81,7 +81,7 @@ def test_where_defaults_to_setting_file_or_option() -> None:
 
 def test_replace_sets_fields_but_keeps_a_location() -> None:
     assert MpidlError("x").replace(file=Path("a.csv")).where == "a.csv"
-    error = MpidlError("x", where="line 3", rank=1).replace(**FIELDS)
+    error = MpidlError("x", where="line 3").with_rank(1).replace(**FIELDS)
     assert error.where == "rank 1, line 3"
     assert {name: getattr(error, name) for name in FIELDS} == FIELDS
     assert error.replace(where="line 4").where == "line 4"

@@ -13,6 +13,7 @@ from mpidl.api.inputs.given import GivenData, place
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.progress import Teller
+from mpidl.api.rendering import python_errors
 from mpidl.api.run import Run
 from mpidl.api.saved import look_at
 from mpidl.api.settings import (
@@ -25,7 +26,6 @@ from mpidl.api.settings import (
     read_arguments,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
-from mpidl.api.words import NEEDLESS, in_python, speaking_python
 from mpidl.comm.context import Context, init
 from mpidl.config.moved import make_relative
 from mpidl.data.schema.manifest import load_manifest
@@ -126,7 +126,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         earlier: The run whose model learns on; None: it begins anew.
     """
     context = init()
-    with speaking_python(alone=context.size == 1):
+    with python_errors(single_rank=context.size == 1):
         call = _expand_paths(call, context)
         sections, options, context = _begin(call, context)
         tell = Teller(context, verbose=call.verbose)
@@ -136,8 +136,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         before = None if earlier is None else Earlier(earlier, context)
         stored = _store(call, sections, options, before, context)
         for note in dict.fromkeys(stored.notes):
-            if not NEEDLESS.search(note):
-                tell(f"note: {in_python(note)}")
+            tell.note("note: " + note)
         choose = partial(_choose, call, sections, stored, before, context.size)
         tree = context.on_root(choose, "choosing the settings", Tree)
         return _train(tree, start, context, tell)
@@ -146,7 +145,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
 def go_on(call: FitCall, path: Path) -> FinishedRun:
     """Go on with a run on its own data, in its own folder. Collective."""
     context = init()
-    with speaking_python(alone=context.size == 1):
+    with python_errors(single_rank=context.size == 1):
         sections, _, context = _begin(call, context)
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
         tell = Teller(context, verbose=call.verbose)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from mpidl.api.rendering import render_note
 from mpidl.comm.context import Context
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver
@@ -35,6 +36,11 @@ class Teller:
         """Print a line: in a notebook to stdout, where stderr looks like an error."""
         if self._shows:
             print(text, file=sys.stderr if notebook() is None else sys.stdout, flush=True)
+
+    def note(self, text: str) -> None:
+        """Print a note with the argument names of Python, unless it applies only to commands."""
+        if rendered := render_note(text):
+            self(rendered)
 
     def observers(self) -> list[Observer]:
         """Who shows the progress of a run."""

@@ -12,9 +12,9 @@ from mpidl.api.copy_once import copy_run_once
 from mpidl.api.inputs.labels import LABEL
 from mpidl.api.inputs.samples import Pair
 from mpidl.api.progress import notebook
+from mpidl.api.rendering import python_errors
 from mpidl.api.saved import About, copy_run, look_at, read_records, wait_for_copy
 from mpidl.api.training import Records
-from mpidl.api.words import speaking_python
 from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm.context import current, single_rank
 from mpidl.comm.startup import launcher
@@ -104,7 +104,7 @@ class Run:
     @property
     def predictor(self) -> Predictor:
         """The trained model itself, for its outputs and activations."""
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             return self._load().predictor
 
     @property
@@ -124,7 +124,7 @@ class Run:
         Raises:
             DataError: They do not fit the model.
         """
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             found = self._load().predict(x)
             name = next(name for name in found if name != "probability")
             classes = self.classes
@@ -142,7 +142,7 @@ class Run:
             ConfigError: The model does not predict classes.
             DataError: The samples do not fit the model.
         """
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             found = self._load().predict(x)
             if "probability" not in found:
                 raise ConfigError(
@@ -162,7 +162,7 @@ class Run:
         Raises:
             DataError: They do not fit the model.
         """
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             return self._load().evaluate(Pair(x, y))
 
     # --- going on ---
@@ -221,7 +221,7 @@ class Run:
             RunLockError: A job is training in that folder.
         """
         target, context = Path(expand_path(str(path), "path")), current()
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             if context is None or context.is_root:
                 check_unlocked(target)
             if context is None and launcher.size() > 1:
@@ -245,7 +245,7 @@ class Run:
         file, context = Path(path or folder / "training.png"), current()
         if context is not None and not context.is_root:
             return file
-        with speaking_python(alone=True):
+        with python_errors(single_rank=True):
             if not self._records:
                 remedy = "load the folder of the run, not a checkpoint"
                 raise ConfigError("there are no metrics", where=str(self.path), remedy=remedy)
@@ -294,5 +294,5 @@ def load(path: Path | str) -> Run:
     Raises:
         CheckpointError: There is no run.
     """
-    with speaking_python(alone=True):
+    with python_errors(single_rank=True):
         return Run(expand_path(str(path), "path"))

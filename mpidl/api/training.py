@@ -11,7 +11,6 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.api.progress import Teller
 from mpidl.api.settings import Tree, build, write_settings
-from mpidl.api.words import NEEDLESS, in_python
 from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
@@ -69,9 +68,9 @@ def train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> T
 
     def say(text: str) -> None:
         # the same is found when the settings are read and when they are used
-        if text not in notes and not NEEDLESS.search(text):
+        if text not in notes:
             notes[text] = None
-            tell(in_python(text))
+            tell.note(text)
 
     def make(config: Config, context: Context, *, again: bool) -> Trainer:
         observers = default_observers(config, context, say, quiet=True)
@@ -86,7 +85,7 @@ def train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> T
         trainer.context.on_root(write, f"writing {folder / SETTINGS}")
 
     with context.fail_together("reading the settings"):
-        config = build(tree, lambda text: say(f"note: {text}"))
+        config = build(tree, lambda text: say("note: " + text))
     config = follow_checkpoint(config, context, say, resumes=start.resume or start.auto_resume)
     found = TrainingJob(config, make, prepare, _finish).run(context)
     if found is None:

@@ -167,7 +167,8 @@ class Context:
 
 def _shared_error(error: MpidlError, rank: int) -> MpidlError:
     """A copy of `error` for all ranks, which names the rank that raised it."""
-    return error.replace(rank=None if error.where.startswith("rank ") else rank, agreed=True)
+    shared = error.replace(agreed=True)
+    return shared if error.where.startswith("rank ") else shared.with_rank(rank)
 
 
 def current() -> Context | None:

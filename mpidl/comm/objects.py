@@ -269,7 +269,8 @@ class ErrorRecord(msgspec.Struct, frozen=True):
         for name in ("what", "remedy"):
             if not isinstance(fields[name], str):
                 fields[name] = join_parts(fields[name])
-        return known.get(fields.pop("name"), MpidlError)(**fields)
+        kind, rank = known.get(fields.pop("name"), MpidlError), fields.pop("rank")
+        return kind(**fields).with_rank(rank)
 
 
 def _encodable(text: str) -> str | Parts:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError
+from mpidl.messages import Message, Phrase
 from mpidl.options import Fraction, Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.classification import is_real
@@ -48,7 +49,10 @@ class Multilabel(Task):
                 raise DataError(
                     f"the label {name!r} lacks values, which the task 'multilabel' needs",
                     where=where,
-                    remedy="leave out samples without all labels, and shard the data again",
+                    remedy=Message(
+                        "leave out samples without all labels, and ",
+                        Phrase("shard_again", "shard the data again"),
+                    ),
                 )
             if not is_real(field) and (field.classes or 2) > 2:
                 raise DataError(

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
+from mpidl.messages import Message, Option, Phrase
 from mpidl.nn import Loss, LossResult
 from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.options import Section
@@ -64,8 +65,13 @@ class Regression(Task):
                     f"a regression compares real values, but the label {name!r} holds whole "
                     f"numbers ({field.dtype})",
                     where=where,
-                    remedy='for classes set task.name = "classification" (loss cross_entropy); for '
-                    "a regression shard it again with --real-labels",
+                    remedy=Message(
+                        'for classes set task.name = "classification" (loss '
+                        "cross_entropy); for a regression ",
+                        Phrase("shard_again", "shard it again"),
+                        " with ",
+                        Option("--real-labels"),
+                    ),
                 )
         specs = []
         for name, field in data.labels.items():

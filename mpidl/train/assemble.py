@@ -153,7 +153,7 @@ def _build_model(
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     with context.fail_together("setting up the model"):
-        task = choose_task(reader.manifest, config, lambda text: say(f"note: {text}"))
+        task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
         if division is not None:
             check_divisible(config, task)
         reader.select(task.spec.field_names)
@@ -163,7 +163,7 @@ def _build_model(
         if division is not None:
             division.connect(model)
             for note in division.notes():
-                say(f"note: {note}")
+                say("note: " + note)
         run = config.run_info(
             ranks=context.size if division is None else division.replicas.size,
             needs_collective=model.needs_collective,

@@ -20,6 +20,7 @@ from mpidl.data.schema.meaning import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
+from mpidl.messages import Message, Option, Phrase
 from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
 from mpidl.task.spec import join_shapes
@@ -34,7 +35,12 @@ LOOKED_AT = 64 << 20  # bytes of labels of each sample with many
 COMPARED = 1 << 16  # bytes of series that are compared with their labels, at every distance
 BYTE_MASK = 256  # values of masks in bytes
 FEW = 20  # whole numbers: they look like classes
-OTHER_LABEL = "shard the data with another --label, or name one: mpidl init --label NAME"
+OTHER_LABEL = Message(
+    "shard the data with another ",
+    Option("--label"),
+    ", or name one: mpidl init ",
+    Option("--label", "NAME"),
+)
 
 
 @dataclass(frozen=True)
@@ -213,16 +219,24 @@ def _labels(
         if wish.labels or "label" in roles or not trajectories:
             raise
         raise error.replace(
-            remedy="where samples are trajectories (t, ...), whose next frame is predicted, add "
-            "--task rollout; else shard the data again with --label NAME"
+            remedy=Message(
+                "where samples are trajectories (t, ...), whose next frame is "
+                "predicted, add --task rollout; else ",
+                Phrase("shard_again", "shard the data again"),
+                " with ",
+                Option("--label", "NAME"),
+            )
         ) from None
     real = all(np.dtype(field.dtype).kind == "f" for field in labels.values())
     if len(labels) > 1 and wish.task != "multilabel" and not real:
         raise DataError(
             f"has several labels, of which not all are real numbers: {', '.join(labels)}",
             where=where,
-            remedy="name one with --label, or several of real numbers; for labels of 0 and 1 "
-            "choose --task multilabel",
+            remedy=Message(
+                "name one with ",
+                Option("--label"),
+                ", or several of real numbers; for labels of 0 and 1 choose --task multilabel",
+            ),
         )
     _check_joinable(labels, "label", where)
     both = [name for name in labels if name in features]
@@ -230,7 +244,9 @@ def _labels(
         raise DataError(
             f"{both[0]!r} is both the feature and the label: a model would only copy it",
             where=where,
-            remedy="name different fields with --feature and --label",
+            remedy=Message(
+                "name different fields with ", Option("--feature"), " and ", Option("--label")
+            ),
         )
     return labels
 

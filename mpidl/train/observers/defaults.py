@@ -30,7 +30,7 @@ def default_observers(
         batch = config.train.global_batch
         title = f"{config.model.name}, {context.size} rank(s), global batch {batch}"
         found += [
-            MetricsObserver(output, config.train.log_every, lambda text: say(f"note: {text}")),
+            MetricsObserver(output, config.train.log_every, lambda text: say("note: " + text)),
             CurvesObserver(output, title, say),
             ReportObserver(output, say),
             *([] if quiet else [ProgressObserver()]),

@@ -16,6 +16,7 @@ from mpidl.config import Config
 from mpidl.config.load import WRITER
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
+from mpidl.messages import Message, Option, Setting
 from mpidl.train.observers.metrics import METRICS
 
 
@@ -64,12 +65,18 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         existing += sorted(folder.glob(pattern))
     if existing and not overwrite:
         newest = ckpt.step_in_name(existing[0]) >= 0
-        resume = "--resume" if newest else f"--resume-from {existing[0]}"
+        resume = Option("--resume") if newest else Option("--resume-from", str(existing[0]))
         raise ConfigError(
             "holds the checkpoints of an earlier run",
             where=str(output),
-            remedy=f"resume it with {resume}, delete them with --overwrite, or choose another "
-            "train.output",
+            remedy=Message(
+                "resume it with ",
+                resume,
+                ", delete them with ",
+                Option("--overwrite"),
+                ", or choose another ",
+                Setting("train.output"),
+            ),
         )
     patterns = ("*.partial", "*.h5.sig", ckpt.RESTARTS)
     old = (path for pattern in patterns for path in folder.glob(pattern))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from mpidl.errors import BackendError
+from mpidl.messages import Message, Setting
 from mpidl.models.summary import sum_rows, summarize
 from mpidl.nn import Model
 
@@ -39,8 +40,12 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
         return BackendError(
             f"out of memory: parameters, gradients and optimizer take {fixed:.3g} GiB on each "
             "rank, and activations need more",
-            remedy="choose a smaller model where that is much, or let ranks divide it (sync."
-            "strategy = 'zero'); else lower train.global_batch or data.window_bytes",
+            remedy=Message(
+                "choose a smaller model where that is much, or let ranks divide it "
+                "(sync.strategy = 'zero'); else lower ",
+                Setting("train.global_batch"),
+                " or data.window_bytes",
+            ),
         )
     count = fitting_samples(model, states, model.ops.memory)
     size = f"{model.ops.memory / (1 << 30):.3g} GiB"
@@ -51,6 +56,10 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
         )
     return BackendError(
         f"the {size} of the GPU are full; about {count} samples at once fit ({error})",
-        remedy=f"raise train.micro_batches or lower train.global_batch, until each rank takes "
-        f"{count} samples at once or fewer; 16 bits (train.precision) need half of the memory",
+        remedy=Message(
+            "raise train.micro_batches or lower ",
+            Setting("train.global_batch"),
+            f", until each rank takes {count} samples at once or fewer; 16 bits "
+            "(train.precision) need half of the memory",
+        ),
     )
