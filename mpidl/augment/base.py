@@ -111,7 +111,12 @@ class Augmentation(ABC):
     def error(self, what: str, remedy: str = "") -> ConfigError:
         """An error that names the setting."""
         remedy = remedy or f"remove augment.{self.name}"
-        return ConfigError(f"augment.{self.name} {what}", where="[augment]", remedy=remedy)
+        return ConfigError(
+            f"augment.{self.name} {what}",
+            where="[augment]",
+            setting=f"augment.{self.name}",
+            remedy=remedy,
+        )
 
     def needs_space(self, axes: tuple[int, ...], what: str) -> None:
         """Refuse samples without `axes` axes before their channels."""

@@ -96,7 +96,7 @@ class Admission:
         if self._who is not None and is_remote(str(folder)):
             raise SecurityError(
                 "is a URL, and policies name folders",
-                where=str(folder),
+                file=folder,
                 remedy="copy the data set to a folder that the policy names",
             )
         if self._who is not None:
@@ -176,7 +176,7 @@ class Admission:
             if shard.sha256 is None:
                 raise SecurityError(
                     f"holds no SHA-256 of {shard.file}",
-                    where=where,
+                    file=where,
                     remedy="make the index with 'mpidl index --checksum', then sign it",
                 )
             known = shard.file in signed if as_sealed else signed.get(shard.file) == shard.sha256
@@ -193,7 +193,7 @@ class Admission:
         if self._trusted is not None and not verify:
             raise ConfigError(
                 "data.verify is false, but only signed data may be used",
-                where="data.verify",
+                setting="data.verify",
                 remedy="set data.verify = true, or security.require_signatures = false",
             )
 
@@ -298,4 +298,4 @@ def _read(folder: Path | str) -> tuple[Manifest, str, str]:
 
 
 def _not_covered(what: str, where: str) -> SecurityError:
-    return SecurityError(what, where=where, remedy="sign the data set again (mpidl sign)")
+    return SecurityError(what, file=where, remedy="sign the data set again (mpidl sign)")

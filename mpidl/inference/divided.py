@@ -64,7 +64,7 @@ class DividedPredictor(Predictor):
             if not self.task.divisible:
                 raise ConfigError(
                     f"the task {self.spec.task!r} needs whole models",
-                    where="--parallel",
+                    option="--parallel",
                     remedy="leave it out",
                 )
             # whole outputs may be larger than a device
@@ -198,7 +198,7 @@ class GroupPart:
             if self.division.sequence.size * self.division.expert.size > 1:
                 raise ConfigError(
                     "a text is written token by token, which cannot be divided",
-                    where="--parallel",
+                    option="--parallel",
                     remedy="use tensor=N, pipeline=N or both",
                 )
             model = self.predictor.model

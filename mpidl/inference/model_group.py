@@ -71,7 +71,7 @@ def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
     if len(sizes) < len(pairs) or not set(sizes) <= set(AXES):
         raise ConfigError(
             f"cannot understand {text!r}",
-            where=where,
+            option=where,
             remedy=f"write tensor=2 or tensor=2,pipeline=2; the axes are {', '.join(AXES)}",
         )
     return ParallelConfig.read(sizes, Place(("parallel",)))

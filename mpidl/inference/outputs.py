@@ -92,7 +92,7 @@ class Output(ABC):
     def error(self, what: str, remedy: str = "") -> ConfigError:
         """An error that names the output."""
         remedy = remedy or f"leave it out, or choose another of {', '.join(OUTPUTS)}"
-        return ConfigError(f"the output {self.name!r} {what}", where=SETTING, remedy=remedy)
+        return ConfigError(f"the output {self.name!r} {what}", option=SETTING, remedy=remedy)
 
 
 class Predictions(Output):

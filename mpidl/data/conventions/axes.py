@@ -141,7 +141,9 @@ def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan 
         if len(own.axes) != axes:
             raise DataError(
                 f"{name!r} has {axes} axes, and {len(own.axes)} are named: {', '.join(own.axes)}",
-                where=where,
+                file=where,
+                column=name,
+                option="--axes",
                 remedy=f"name each of them in --axes {name}=...",
             )
         return ArrayPlan(own.axes, why=SAID)

@@ -303,7 +303,7 @@ def _parse(text: str) -> Number:
     except ValueError as error:
         raise ConfigError(
             f"{text!r} is not a number, as the values of arrays are",
-            where="--missing-value",
+            option="--missing-value",
             remedy="give a number, as in --missing-value -999; in one array, u=-999",
         ) from error
 

@@ -157,7 +157,8 @@ def choose_importers(
     if not issubclass(first, TableImporter):
         raise DataError(
             "holds no table, whose rows could be written again",
-            where=str(paths[0]),
+            file=paths[0],
+            option="--join",
             remedy="leave out --join: predictions have the numbers of their samples",
         )
     several = _several_formats(paths, first, own) if not format else []
@@ -171,14 +172,14 @@ def _choose_importer(
     for path in paths:
         if not path.exists():
             remedy = meant(path) or "check the path"
-            raise DataError("the file or folder does not exist", where=str(path), remedy=remedy)
+            raise DataError("the file or folder does not exist", file=path, remedy=remedy)
     name = format or detect_format(paths[0], options)
     IMPORTERS.check(name)
     importer = IMPORTERS[name]
     if len(paths) > 1 and not importer.SEVERAL_FILES:
         raise DataError(
             f"expected one input of the format {name}, got {len(paths)}",
-            where=str(paths[1]),
+            file=paths[1],
             remedy="shard each on its own",
         )
     return importer, _read_options(name, options)
@@ -205,7 +206,8 @@ def _check_words(source: Source, said: ReadingPlan, where: str) -> Source:
         held = f"arrays have {', '.join(map(str, sorted(counts)))}" if counts else "there are none"
         raise DataError(
             f"--axes names {len(said.axes)} axes, and {held}",
-            where=where,
+            file=where,
+            option="--axes",
             remedy="name each axis in the order of the file, that of samples or time, too",
         )
     unknown = [
@@ -243,7 +245,8 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
         return found[0]
     raise DataError(
         f"files {path.suffix} are in no known format",
-        where=str(path),
+        file=path,
+        option="--format",
         remedy=f"choose one of {', '.join(IMPORTERS)} with --format, or convert the file",
     )
 
@@ -261,7 +264,7 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
             raise DataError(
                 f"the format {name} has no such option"
                 + (f", only {', '.join(holders)}" if holders else ""),
-                where=f"--{key}",
+                option=f"--{key}",
                 remedy=f"leave out --{key}, or choose another --format",
             )
     return kind.read(given, Place(origin=lambda key: f"--{key}", remedy="see 'mpidl shard --help'"))
@@ -271,7 +274,8 @@ def _check_roles(roles: Roles, where: str) -> None:
     if both := set(roles.labels) & set(roles.features):
         raise DataError(
             f"{sorted(both)[0]!r} is both a feature and a label",
-            where=where,
+            file=where,
+            column=sorted(both)[0],
             remedy="name it with --feature or with --label",
         )
 
@@ -343,7 +347,9 @@ def _field(name: str, fields: Collection[str], role: Role, where: str) -> str:
         return found
     raise DataError(
         f"has no field {name!r}, only {', '.join(sorted(fields))}",
-        where=where,
+        file=where,
+        column=name,
+        option=f"--{role}",
         remedy=f"name one of these with --{role}",
     )
 

@@ -71,7 +71,7 @@ class ImagesImporter(Importer):
         if len(paths) > 1 or not folder.is_dir():
             raise DataError(
                 "is not one folder",
-                where=", ".join(map(str, paths[:4])),
+                file=", ".join(map(str, paths[:4])),
                 remedy="arrange images as folder/class/x.png",
             )
         if options.masks:
@@ -108,7 +108,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
     if not files:
         raise DataError(
             "holds no class folders with images",
-            where=str(folder),
+            file=folder,
             remedy=_name_files(folder) or "arrange it as folder/class/image.png",
         )
     if not trained:
@@ -139,7 +139,7 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
         return
     raise DataError(
         f"its folders {', '.join(names)} are {what} by their names, not classes",
-        where=str(folder),
+        file=folder,
         remedy=remedy,
     )
 
@@ -147,7 +147,9 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
 def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
     """Images anywhere in a folder, and their masks."""
     if not masks.is_dir():
-        raise DataError("is not a folder", where=str(masks), remedy="name the folder of the masks")
+        raise DataError(
+            "is not a folder", file=masks, option="--masks", remedy="name the folder of the masks"
+        )
     left_out = SkippedFiles()
     found = find_images(folder, left_out)
     inside = masks.resolve()
@@ -160,11 +162,12 @@ def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
     if found and not images:
         raise DataError(
             "holds images and masks together",
-            where=str(masks),
+            file=masks,
+            option="--masks",
             remedy="move the masks into a folder of their own",
         )
     if not images:
-        raise DataError("holds no images", where=str(folder), remedy="name the folder of images")
+        raise DataError("holds no images", file=folder, remedy="name the folder of images")
     keys = [str(path.relative_to(folder)) for path in images]
     source = _source([(path, 0) for path in images], keys, reader)
     labels = Masks(masks, images, reader)

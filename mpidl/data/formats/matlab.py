@@ -99,9 +99,7 @@ def _try_apart(path: Path) -> None:
     done = subprocess.run(command, check=False, capture_output=True)
     if done.returncode < 0:
         name = signal.Signals(-done.returncode).name
-        raise DataError(
-            f"is damaged: scipy crashes on it ({name})", where=str(path), remedy=_REMEDY
-        )
+        raise DataError(f"is damaged: scipy crashes on it ({name})", file=path, remedy=_REMEDY)
 
 
 def _words(array: NDArray[Any]) -> NDArray[Any]:
@@ -139,7 +137,8 @@ def _samples_first(arrays: Arrays, labels: set[str], where: str) -> Arrays:
         shapes = ", ".join(f"{name} {one.shape}" for name, one in large.items())
         raise DataError(
             f"samples may lie along the first axis or the last one: {shapes}",
-            where=where,
+            file=where,
+            option="--axes",
             remedy=f"name the axes: --axes {next(iter(large))}=y,x,sample; leave others out: "
             "--read NAME=drop",
         )

@@ -87,14 +87,15 @@ class TextImporter(Importer):
         """The tokenizer, None for bytes, and the size of its vocabulary."""
         for path in paths:
             if not path.is_file():
-                raise DataError("is not a file", where=str(path), remedy="name text files")
+                raise DataError("is not a file", file=path, remedy="name text files")
         tokenizer = load_tokenizer(Path(options.tokenizer)) if options.tokenizer else None
         # Numbers of tokens may have gaps: not how many there are, but the largest one counts
         vocabulary = max(tokenizer.get_vocab().values(), default=-1) + 1 if tokenizer else 256
         if not 0 < vocabulary <= MAX_CLASSES:
             raise DataError(
                 f"has a vocabulary of {vocabulary:,} tokens; 1 to {MAX_CLASSES:,} work",
-                where=str(options.tokenizer),
+                file=str(options.tokenizer),
+                option="--tokenizer",
                 remedy="choose another --tokenizer",
             )
         return tokenizer, vocabulary
@@ -110,7 +111,9 @@ def load_tokenizer(path: Path) -> Any:
     package = load_extra("tokenizers", "reading text by --tokenizer")
     path = find_file(path, "tokenizer.json")
     if not path.is_file():
-        raise DataError("the tokenizer does not exist", where=str(path), remedy="check the path")
+        raise DataError(
+            "the tokenizer does not exist", file=path, option="--tokenizer", remedy="check the path"
+        )
     try:
         tokenizer = package.Tokenizer.from_file(str(path))
         # Many files are saved with the limits of a model, which would cut the text off
@@ -120,7 +123,8 @@ def load_tokenizer(path: Path) -> Any:
     except Exception as error:  # the package raises no other class
         raise DataError(
             f"cannot be read as a tokenizer: {error}",
-            where=str(path),
+            file=path,
+            option="--tokenizer",
             remedy="give a tokenizer.json of the package tokenizers",
         ) from error
 
@@ -146,7 +150,8 @@ def _windows(
     if not samples:
         raise DataError(
             f"the text has {count} token(s), and one window takes {window + 1}",
-            where=where,
+            file=where,
+            option="--window",
             remedy="give more text, or a smaller --window",
         )
     dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32

@@ -43,7 +43,7 @@ class WebDatasetImporter(Importer):
         if bare and (roles.labels or not roles.known):  # a trained model needs none
             raise bare.error("has no class (.cls or .json)")
         if not samples:
-            raise DataError("holds no samples", where=str(paths[0]), remedy=_REMEDY)
+            raise DataError("holds no samples", file=paths[0], remedy=_REMEDY)
         images = ImageReader(options, roles.known.get("image"))
         first = _array(samples[0], images)
         labels = None if bare else _Labels(samples, roles.label or "label")
@@ -104,7 +104,7 @@ class _Sample:
 
     def error(self, what: str, remedy: str = _REMEDY) -> DataError:
         """An error about this sample."""
-        return DataError(f"member {self.data.name!r} {what}", where=str(self.path), remedy=remedy)
+        return DataError(f"member {self.data.name!r} {what}", file=self.path, remedy=remedy)
 
     def read(self, member: _Member) -> bytes:
         """The bytes of a file."""
@@ -147,7 +147,7 @@ def _index(path: Path) -> list[_Sample]:
 
 def _sample(path: Path, key: str, files: dict[str, _Member]) -> _Sample:
     if "data" not in files:
-        raise DataError(f"sample {key!r} has no image or array", where=str(path), remedy=_REMEDY)
+        raise DataError(f"sample {key!r} has no image or array", file=path, remedy=_REMEDY)
     label = files.get(".cls", files.get(".json"))
     return _Sample(path, key.lstrip("/"), files["data"], label)
 

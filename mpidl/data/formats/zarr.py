@@ -48,7 +48,7 @@ class ZarrImporter(Importer):
         if len(paths) > 1 or options.dim or options.variables:
             raise DataError(
                 "has arrays without names of their dimensions",
-                where=str(paths[-1]),
+                file=paths[-1],
                 remedy="write it with xarray; or shard each group on its own, without --dim and "
                 "--variables",
             )
@@ -63,7 +63,7 @@ def _open(path: Path) -> Group:
     """
     zarr = load_extra("zarr", "reading Zarr")
     if not ZarrImporter.accepts(path):
-        raise DataError("is not a Zarr group", where=str(path), remedy=_REMEDY)
+        raise DataError("is not a Zarr group", file=path, remedy=_REMEDY)
     try:
         arrays: Group = dict(sorted(zarr.open_group(str(path), mode="r").arrays()))
     except Exception as error:  # codecs and stores raise their own
@@ -73,7 +73,8 @@ def _open(path: Path) -> Group:
         if size > MAX_CHUNK:
             raise DataError(
                 f"array {name!r} has chunks of {size:,} bytes, each of which is read whole",
-                where=str(path),
+                file=path,
+                column=name,
                 remedy=f"write it again with chunks of at most {MAX_CHUNK:,} bytes",
             )
     return arrays

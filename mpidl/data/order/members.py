@@ -152,6 +152,9 @@ def _classes(readers: Sequence[Reader], label: str) -> int:
             raise DataError(
                 f"data.balance needs a field with one class a sample, {label!r} is not one",
                 where=str(reader.folder),
+                setting="data.balance",
+                file=reader.folder,
+                column=label,
                 remedy='set data.label to such a field, or data.balance = "none"',
             )
         found = max(found, field.classes)
@@ -183,6 +186,7 @@ def _refuse_others(
         file, number = reader.locate(first + row)
         raise DataError(
             f"sample {number} has {label!r} = {values[row]}, but labels must lie in [0, {classes})",
-            where=file,
+            file=file,
+            column=label,
             remedy="correct the source data and shard it again",
         )

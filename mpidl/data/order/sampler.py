@@ -102,18 +102,24 @@ class LaneSampler:
         if self.samples < self.global_batch:
             raise DataError(
                 f"{self.samples} samples are too few for a global batch of {self.global_batch}",
+                where="",
+                setting="train.global_batch",
                 remedy="lower train.global_batch, or use more data",
             )
         if self.global_batch < self.size:
             raise DataError(
                 f"a global batch of {self.global_batch} is too small for {self.size} ranks: "
                 "some would never have a sample",
+                where="",
+                setting="train.global_batch",
                 remedy=f"raise train.global_batch to {self.size} or more, or use fewer ranks",
             )
         if self.pairs and self.depth < 2:
             raise DataError(
                 "samples are mixed with those of the next step, but the data in memory are those "
                 "of one step",
+                where="",
+                setting="data.window_bytes",
                 remedy="raise data.window_bytes, lower train.global_batch, or remove "
                 "augment.mixup and augment.cutmix",
             )

@@ -87,7 +87,7 @@ class Draw:
         if total > max(MOST_TIMES * samples, MANY):
             raise ConfigError(
                 f"data.epoch_samples is {total:,}, and the data have {samples:,} samples",
-                where="data.epoch_samples",
+                setting="data.epoch_samples",
                 remedy="lower it, and raise train.epochs instead",
                 agreed=True,
             )
@@ -122,6 +122,8 @@ def _empty(what: str, reader: Reader, setting: str) -> DataError:
     return DataError(
         f"{what}: it cannot be drawn from",
         where=str(reader.folder),
+        setting=setting,
+        file=reader.folder,
         remedy=f"add samples, or change {setting}",
     )
 

@@ -126,17 +126,21 @@ def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Fi
             continue
         if not plain_name(name):
             raise DataError(
-                f"field {name!r} cannot have this name", remedy="choose a name without slashes"
+                f"field {name!r} cannot have this name",
+                column=name,
+                remedy="choose a name without slashes",
             )
         if kind not in "biuf":
             raise DataError(
                 f"field {name!r} has dtype {np.dtype(field.dtype)}, which cannot be trained on",
+                column=name,
                 remedy="convert it to numbers; names of classes with "
                 "numpy.unique(y, return_inverse=True)[1]",
             )
         if 0 in field.shape:
             raise DataError(
                 f"field {name!r} has samples of shape {field.shape}, which hold no values",
+                column=name,
                 remedy="leave the field out",
             )
         fields[name] = field
@@ -208,11 +212,12 @@ def _with_statistics(
         float(max(each.largest.max() for each in moments)),
     )
     if not np.isfinite(extent).all():
-        raise DataError(f"{name!r} holds infinities", remedy="repair these values")
+        raise DataError(f"{name!r} holds infinities", column=name, remedy="repair these values")
     statistics = statistics_of(moments, field.shape)
     if not statistics.is_finite:
         raise DataError(
             f"the standard deviation of {name!r} is beyond float64",
+            column=name,
             remedy="scale the field, or repair its largest values",
         )
     field = msgspec.structs.replace(field, statistics=statistics, extent=extent)
@@ -252,7 +257,7 @@ def _report_empty(name: str, field: Field, elements: Any, note: Note) -> None:
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
     what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values, in no sample"
     if len(field.shape) == 1 or not np.any(elements):
-        raise DataError(what, remedy="leave it out: name the others with --feature")
+        raise DataError(what, column=name, remedy="leave it out: name the others with --feature")
     if field.columns:
         note(f"{what}: models take the mean of all columns")
 
@@ -306,6 +311,7 @@ def _count_classes(
     if lowest < 0:
         raise DataError(
             f"label {name!r} has the negative value {lowest}",
+            column=name,
             remedy="number the classes from 0; if these are amounts, add --real-labels",
         )
     values: set[int] = set().union(*(tally.values for tally in tallies))
@@ -337,6 +343,7 @@ def _too_sparse(
     return DataError(
         f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered from "
         f"0 they would be {classes:,}{rest}",
+        column=name,
         remedy="number the classes from 0 without gaps: "
         "numpy.unique(y, return_inverse=True)[1]; if these are amounts, add --real-labels",
     )

@@ -148,12 +148,15 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     if not 0 < options.sample <= 1:
         raise DataError(
             f"--sample {options.sample} is not a share of the samples",
+            where="",
+            option="--sample",
             remedy="choose more than 0 and at most 1",
         )
     if options.missing and not options.statistics:
         raise DataError(
             "there are no means for missing values without statistics",
             where="--missing mean",
+            option="--missing",
             remedy="leave out --no-statistics; --sample 0.01 estimates them",
         )
     wanted = [*options.features, *(options.labels if options.features else ())]
@@ -168,6 +171,8 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
         raise DataError(
             f"the files hold {sum(found.samples for found in files):,} samples, none of them in "
             f"the rows {options.rows}",
+            where="",
+            option="--rows",
             remedy="choose other --rows",
         )
     notes += remarks(files[0])
@@ -210,7 +215,8 @@ def _roles(
     if not chosen:
         raise DataError(
             f"no dataset is a feature by its shape: {', '.join(others)}",
-            where=str(first.path),
+            file=first.path,
+            option="--feature",
             remedy="name one with --feature",
         )
     return {name: fields[name] for name in chosen}, chosen

@@ -76,7 +76,7 @@ def _numbers(words: Sequence[str], before: Sequence[str], where: str) -> NDArray
     if new := [word for word in words if word not in before]:
         raise DataError(
             f"the class {new[0]!r} is none of the data set before: {', '.join(before[:20])}",
-            where=where,
+            file=where,
             remedy="correct the word; for a new class, shard the files of both together, and start "
             "a new run",
         )

@@ -34,14 +34,14 @@ def parse_split(text: str, names: str) -> dict[str, float]:
     if len(fractions) < 2 or not min(fractions) > 0 or not math.isclose(sum(fractions), 1):
         raise ConfigError(
             f"--split is {text!r}, but must be fractions above 0 that add up to 1",
-            where="--split",
+            option="--split",
             remedy="as in --split 0.9,0.1",
         )
     plain = all(name and name not in (".", "..") and "/" not in name for name in parts)
     if len(set(parts)) != len(fractions) or len(parts) != len(fractions) or not plain:
         raise ConfigError(
             f"--split-names is {names!r}, but must be {len(fractions)} different names of folders",
-            where="--split-names",
+            option="--split-names",
             remedy="as in --split 0.8,0.1,0.1 --split-names train,validation,test",
         )
     return dict(zip(parts, fractions, strict=True))
@@ -97,7 +97,7 @@ def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) ->
             raise DataError(
                 f"the part {name!r} is {fractions[name]:g} of {sum(map(len, groups))} samples, "
                 "which is none",
-                where="--split",
+                option="--split",
                 remedy="choose a larger fraction in --split, or give more samples",
             )
     return parts
@@ -125,7 +125,7 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
         if not len(part):
             raise DataError(
                 f"the part {name!r} has no sample that shares no steps with the part before",
-                where="--split",
+                option="--split",
                 remedy="choose a larger fraction, or smaller --frames",
             )
     return found
@@ -139,7 +139,8 @@ def read_groups(source: Source, name: str) -> Numbers:
         columns = [*(source.plan.columns if source.plan else ()), *source.fields]
         raise DataError(
             f"there is no column {name!r} with one value for each sample",
-            where="--group",
+            column=name,
+            option="--group",
             remedy=f"choose one of {', '.join(dict.fromkeys(columns))}",
         ) from None
 
@@ -159,7 +160,7 @@ def divide_groups(groups: Numbers, fractions: Mapping[str, float], seed: int) ->
     if len(sizes) < len(fractions):
         raise DataError(
             f"there are {len(sizes)} group(s) for {len(fractions)} parts",
-            where="--group",
+            option="--group",
             remedy="name a column with more different values, or choose fewer parts",
         )
     shares = np.array(list(fractions.values()))
@@ -187,14 +188,15 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
         raise DataError(
             f"cannot be stratified: {', '.join(labels) or 'no field'} is not a single label of "
             "classes",
-            where="--stratify",
+            option="--stratify",
             remedy="name the class label with --label, or leave out --stratify",
         )
     ((name, label),) = labels.items()
     if math.prod(label.shape) > 1:
         raise DataError(
             f"cannot be stratified: {name!r} has several labels for each sample",
-            where="--stratify",
+            column=name,
+            option="--stratify",
             remedy="leave out --stratify",
         )
     step = max(1, READ_BYTES // max(1, sum(one.sample_bytes for one in source.fields.values())))

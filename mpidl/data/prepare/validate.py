@@ -95,7 +95,8 @@ def _error(
     return DataError(
         f"sample {row} has {name!r} = {array[position]} "
         f"({int(bad.sum())} bad value(s) in this part of the data), but {rule}",
-        where=file,
+        file=file,
+        column=name,
         remedy="correct the source data and shard it again",
     )
 

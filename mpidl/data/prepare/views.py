@@ -101,7 +101,7 @@ def _hdf5(path: Path, labels: Sequence[str], note: Note) -> list[FieldGroup]:
         shown = "; ".join(reasons[:8]) or "none at all"
         raise DataError(
             f"it has no datasets of numbers that can be read: {shown}",
-            where=str(path),
+            file=path,
             remedy="see it with h5dump -H",
         )
     for text in reasons:

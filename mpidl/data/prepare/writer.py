@@ -79,6 +79,8 @@ class WriteOptions:
         if self.shared:
             raise DataError(
                 "a shared file cannot be sealed while several ranks write it",
+                where="",
+                option="--shared",
                 remedy="leave out --shared, or seal it afterwards: mpidl seal",
             )
         return envelope_for(self.seal_for)
@@ -174,11 +176,16 @@ def _plan(source: Source, options: WriteOptions, note: Note) -> dict[str, Field]
     if not options.shared and not 1 <= options.shards <= source.samples:
         raise DataError(
             f"cannot divide {source.samples} samples into {options.shards} shards",
+            where="",
+            option="--shards",
             remedy="choose another --shards",
         )
     if options.compression and options.shared:
         raise DataError(
-            "a shared file cannot be compressed", remedy="leave out --compress or --shared"
+            "a shared file cannot be compressed",
+            where="",
+            option="--compress",
+            remedy="leave out --compress or --shared",
         )
     return fields
 
@@ -191,7 +198,7 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
         shutil.rmtree(unfinished, ignore_errors=True)
         raise DataError(
             f"the data set needs {size / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free",
-            where=str(folder),
+            file=folder,
             remedy="choose a folder on another disk, fewer samples (--stride), or --compress",
         )
     for name in parts:
@@ -379,6 +386,7 @@ class _Writer:
                 raise DataError(
                     f"field {name!r} changes its dtype or shape at sample "
                     f"{self.source.number(low)}",
+                    column=name,
                     remedy="make the source uniform",
                 )
             self.tallies[name].add(self._checked(name, arrays[name], low), field.role)
@@ -409,6 +417,7 @@ def _refuse_nonfinite(
             raise DataError(
                 f"field {name!r} of sample {number} of the source holds "
                 f"{'an infinity' if missing else 'a NaN or an infinity'}",
+                column=name,
                 remedy="repair or remove that sample; with --missing mean features may have gaps",
             )
 
@@ -421,6 +430,7 @@ def _refuse_fill(name: str, array: NDArray[Any], low: int, source: Source) -> No
         raise DataError(
             f"field {name!r} of sample {number} of the source holds {array[filled][0]:g}, which "
             "stands for a missing value (_FillValue, missing_value, valid_range)",
+            column=name,
             remedy="replace it in the file, or leave that sample out",
         )
 

@@ -35,7 +35,7 @@ def load_plan(path: Path) -> ReadingPlan:
     except msgspec.ValidationError as error:
         raise ConfigError(
             " in ".join(at_place(error)),
-            where=str(path),
+            file=path,
             remedy="'mpidl look FILE --write plan.toml' writes a plan with all of its keys",
         ) from error
 

@@ -170,4 +170,4 @@ def _axes(text: str) -> tuple[Axis, ...]:
 
 
 def _bad(option: str, word: str, remedy: str) -> ConfigError:
-    return ConfigError(f"cannot be understood: {word!r}", where=option, remedy=remedy)
+    return ConfigError(f"cannot be understood: {word!r}", option=option, remedy=remedy)

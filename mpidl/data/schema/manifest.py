@@ -132,7 +132,14 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                     "shard the data again with --label NAME, the field or column that holds "
                     "the classes"
                 )
-        raise DataError(what, where=where, remedy=remedy)
+        raise DataError(
+            what,
+            where=where,
+            setting=f"data.{role}",
+            file=where,
+            column=wanted or "",
+            remedy=remedy,
+        )
 
 
 def new_manifest(
@@ -167,7 +174,7 @@ def load_manifest(folder: Path | str) -> Manifest:
         raw = read_bytes(path)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
         what, remedy = "cannot read the manifest", _remedy_without(Path(folder))
-        raise DataError(f"{what}: {error.strerror}", where=str(path), remedy=remedy) from error
+        raise DataError(f"{what}: {error.strerror}", file=path, remedy=remedy) from error
     except OSError as error:
         raise read_error(error, path) from error
     return parse_manifest(raw, path)
@@ -203,7 +210,7 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
 
 def _bad(path: Path, what: str) -> DataError:
     remedy = "make the data set again with 'mpidl shard', or 'mpidl index' for files in place"
-    return DataError(what, where=str(path), remedy=remedy)
+    return DataError(what, file=path, remedy=remedy)
 
 
 def _check(path: Path, manifest: Manifest) -> None:
@@ -287,7 +294,8 @@ def _check_statistics(
         raise DataError(
             f"mean {statistics.mean} or std {statistics.std} of field {name!r}, or of its "
             "channels, was changed: their checksum does not fit",
-            where=str(path),
+            file=path,
+            column=name,
             remedy="copy manifest.json again or shard the data again; for another normalization "
             "set data.mean and data.std",
         )

@@ -82,14 +82,16 @@ def refuse_other(
         if ours[key] != theirs[key]:
             raise DataError(
                 f"{key} of {name!r}: {ours[key]!r} here, but {theirs[key]!r} in {origin}",
-                where=where,
+                file=where,
+                column=name,
                 remedy=REMEDIES.get(key, CONVERT),
             )
     for number, (own, other) in enumerate(zip(here.columns, there.columns, strict=False), 1):
         if own != other:
             raise DataError(
                 f"column {number} of {name!r} is {own!r} here, but {other!r} in {origin}",
-                where=where,
+                file=where,
+                column=name,
                 remedy=f"shard the files of one again as the other: --like {origin}",
             )
 

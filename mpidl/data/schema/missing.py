@@ -158,7 +158,8 @@ def refuse_gaps(
             raise DataError(
                 f"{gaps.samples:,} sample(s) of {name!r} hold NaN or infinities, the first is "
                 f"sample {gaps.row} of this file",
-                where=gaps.file,
+                file=gaps.file,
+                column=name,
                 remedy="index the files again, with --missing mean where values are missing; or "
                 "leave the samples out: mpidl index --rows",
             )

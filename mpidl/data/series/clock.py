@@ -118,7 +118,8 @@ def missing_column(source: Source, name: str, where: str) -> DataError:
     alike = nearest(name, [*(source.plan or OPEN).columns])
     return DataError(
         f"has no column {name!r}, by which its series are read",
-        where=where,
+        file=where,
+        column=name,
         remedy=alike
         if alike.startswith("did you mean")
         else "add it, or say what else does it, as in --read OTHER=time",
@@ -174,7 +175,8 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
         row = int(np.argmin(np.isfinite(times)))
         raise DataError(
             f"sample {row} has no value in {name!r}, which orders the series",
-            where=where,
+            file=where,
+            column=name,
             remedy="fill it, leave the row out, or ignore the column: "
             f"{write_option('--read', name, 'drop')}",
         )

@@ -205,7 +205,8 @@ def _refuse_doubles(
         raise DataError(
             f"samples {one:,} and {other:,}{within} have the same {_named(clock)} ({same.sum():,} "
             "such pairs): these may be several series",
-            where=where,
+            file=where,
+            column=clock[0],
             remedy="name the column that tells them apart, as in --read station=series; or take "
             f"rows in the order of the file: {_say(clock, 'drop')}",
         )

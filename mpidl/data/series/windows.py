@@ -42,7 +42,7 @@ class Windows(NamedTuple):
         ):
             if number < least:
                 raise ConfigError(
-                    f"is {number}", where=f"--{name}", remedy=f"give at least {least}"
+                    f"is {number}", option=f"--{name}", remedy=f"give at least {least}"
                 )
 
     @staticmethod
@@ -144,7 +144,8 @@ def _first_steps(stops: Numbers, span: int, stride: int, where: str) -> Numbers:
         which = "the longest series without gaps" if len(stops) > 1 else "it"
         raise DataError(
             f"{which} has {longest:,} steps, and a sample needs {span:,}",
-            where=where,
+            file=where,
+            option="--frames",
             remedy="choose smaller --frames or --ahead, or give a longer series",
         )
     return np.concatenate(

@@ -61,7 +61,8 @@ def channels_last(
         shapes = {name: array.shape[1:] for name, array in first.items()}
         raise DataError(
             f"has no images (c, h, w) to transpose, only {shapes}",
-            where=where,
+            file=where,
+            option="--channels-first",
             remedy="leave out --channels-first",
         )
     places = {
@@ -127,7 +128,9 @@ def _find_axes(
                 raise DataError(
                     f"samples of {name!r} lie along its first axis in this format, not as in "
                     f"{', '.join(plan.axes)}",
-                    where=where,
+                    file=where,
+                    column=name,
+                    option="--axes",
                     remedy="save the array as .npy, .npz or .h5, which may have them elsewhere",
                 )
             if not plan.axes:
@@ -173,7 +176,8 @@ def _by_size(
         raise DataError(
             f"{name!r} has samples of shape {shape}, as images with their channels first, or maps "
             "one after the other; mpidl takes (height, width, channels)",
-            where=where,
+            file=where,
+            column=name,
             remedy="add --channels-first to transpose them, or --channels-last if they are "
             f"(height, width, channels) already; for steps in time --axes {name}=sample,time,y,x",
         )

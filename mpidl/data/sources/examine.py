@@ -132,7 +132,8 @@ class ExaminedFile:
                 return key
         raise DataError(
             f"has no dataset {name!r} that can be a field",
-            where=str(self.path),
+            file=self.path,
+            column=name,
             remedy=nearest(name, self.paths.values()),
         )
 
@@ -182,7 +183,9 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     """
     path = Path(os.path.normpath(path.absolute()))  # links as they are: they may differ on nodes
     if not _writable_in_json(str(path)):
-        raise DataError("its name is not UTF-8", where=repr(path), remedy="rename the file")
+        raise DataError(
+            "its name is not UTF-8", where=repr(path), file=path, remedy="rename the file"
+        )
     with reading(path):
         state = path.stat()
         usable, left_out = list_variables(path)
@@ -226,14 +229,15 @@ def _check_lengths(
     if whole and len(whole) == len(chosen or maps):
         raise DataError(
             f"{whole[0]!r} has no axis of time or samples in front: {maps[whole[0]].plan.why}",
-            where=str(path),
+            file=path,
+            column=whole[0],
             remedy="copy it with 'mpidl shard', which takes a map for one sample and samples along "
             "--dim",
         )
     if not chosen:
         raise DataError(
             "it has no datasets of numbers that could be fields",
-            where=str(path),
+            file=path,
             remedy="check the path; see what it holds with h5dump -H; tables of named columns are "
             "copied by 'mpidl shard'",
         )
@@ -243,7 +247,7 @@ def _check_lengths(
         raise DataError(
             "its datasets have different lengths along the first axis, that of the samples: "
             f"{shown}",
-            where=str(path),
+            file=path,
             remedy="name those to use with --feature and --label",
         )
 
@@ -276,7 +280,7 @@ def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
             if count > MOST_OBJECTS:
                 raise DataError(
                     f"holds more than {MOST_OBJECTS:,} datasets and groups",
-                    where=str(file),
+                    file=file,
                     remedy="samples lie along the first axis of datasets: join them",
                 )
             if not _writable_in_json(path) or not plain_name(name):
@@ -352,14 +356,16 @@ def _choose(
         if len(fitting) > 1:
             raise DataError(
                 f"several datasets are named {name!r}: {', '.join(fitting)}",
-                where=str(file),
+                file=file,
+                column=name,
                 remedy="name one by its path",
             )
         if not fitting:
             why = f": {left_out[path]}" if path in left_out else ""
             raise DataError(
                 f"has no dataset {name!r} that can be a field{why}",
-                where=str(file),
+                file=file,
+                column=name,
                 remedy=nearest(name, usable),
             )
         chosen[fitting[0]] = usable[fitting[0]]
@@ -382,7 +388,8 @@ def _check_readable(dataset: Any, file: Path) -> None:
             raise DataError(
                 f"{dataset.name!r} is compressed by filter {code} ({name}), which this HDF5 does "
                 "not have",
-                where=str(file),
+                file=file,
+                column=dataset.name,
                 remedy=f"compress it with another one: {REPACK}",
             )
 
@@ -397,7 +404,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
     seen: set[Path] = set()
     for found in files:
         if found.path in seen:
-            raise DataError("is given twice", where=str(found.path), remedy="name each file once")
+            raise DataError("is given twice", file=found.path, remedy="name each file once")
         seen.add(found.path)
         for name in {**first.variables, **found.variables}:
             ours, other = first.variables.get(name), found.variables.get(name)
@@ -408,7 +415,8 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                 ]
                 raise DataError(
                     f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
-                    where=str(found.path),
+                    file=found.path,
+                    column=name,
                     remedy="index files of one kind together; name their common fields with "
                     "--feature and --label",
                 )
@@ -424,7 +432,8 @@ def _check_meaning(
         if here != there:
             raise DataError(
                 f"{key} of {name!r} is {here!r:.80} here, but {there!r:.80} in {paths[0]}",
-                where=str(paths[1]),
+                file=paths[1],
+                column=name,
                 remedy="convert the files to the same units, grid and packing, or index each "
                 "separately",
             )

@@ -136,6 +136,9 @@ def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) ->
     """
     if names and not others:
         raise DataError(
-            f"cannot be read: {names[0]!r} holds Python objects", where=path, remedy=remedy
+            f"cannot be read: {names[0]!r} holds Python objects",
+            file=path,
+            column=names[0],
+            remedy=remedy,
         )
     return (f"left out, as they hold Python objects: {', '.join(names)}",) if names else ()

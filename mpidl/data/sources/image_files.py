@@ -113,21 +113,21 @@ class ImageReader:
                 if frames > 1 and image.format != "MPO":  # photos of phones, with a preview behind
                     raise DataError(
                         f"holds {frames} images",
-                        where=str(path),
+                        file=path,
                         remedy="save each as a file, or all as one array in HDF5 or .npy",
                     )
                 yield image
         except self._pillow.DecompressionBombError as error:
             raise DataError(
                 f"is too large: {error}",
-                where=str(path),
+                file=path,
                 remedy="scale it down or cut it into several images with another program",
             ) from error
         except (OSError, ValueError, SyntaxError, TypeError) as error:
             # Pillow raises all of these for files that are no images
             raise unreadable(errno_of(error), str(path)) or DataError(
                 f"cannot be read as an image: {error}",
-                where=str(path),
+                file=path,
                 remedy="remove or replace it",
             ) from error
 
@@ -251,7 +251,7 @@ def _parse_size(text: str) -> tuple[int, int] | None:
     if not all(0 < length <= _LARGEST for length in size):
         raise ConfigError(
             f"is {text!r}, not a height and width from 1 to {_LARGEST:,}",
-            where="--size",
+            option="--size",
             remedy="write --size 224, or --size 480x640 for a height of 480",
         )
     return size
@@ -269,6 +269,6 @@ def _alike(image: NDArray[Any], first: NDArray[Any], path: Path) -> NDArray[Any]
         return image
     raise DataError(
         f"is {image.dtype}{list(image.shape)}, the first image is {first.dtype}{list(first.shape)}",
-        where=str(path),
+        file=path,
         remedy=remedy,
     )

@@ -85,7 +85,9 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
         raise DataError(
             f"{f'the label {words[0]!r} holds words' if words else 'has no label'}, which cannot "
             "become real numbers",
-            where=where,
+            file=where,
+            column=words[0] if words else "",
+            option="--real-labels",
             remedy="name a label of numbers with --label, or leave out --real-labels",
         )
     # what an importer says of a column has a reason
@@ -175,7 +177,8 @@ def _signs(name: str, where: str) -> _Change:
             row = int((np.abs(found) != 1).argmax())
             raise DataError(
                 f"sample {start + row} has {name!r} = {found[row]}, where others have -1 or 1",
-                where=where,
+                file=where,
+                column=name,
                 remedy="number the classes from 0; if these are amounts, add "
                 f"{write_option('--read', name, 'number')}",
             )
@@ -193,7 +196,8 @@ def _one_hot(name: str, where: str) -> _Change:
             row = start + int(np.argmin(fitting.reshape(len(found), -1).all(axis=1)))
             raise DataError(
                 f"sample {row} does not have exactly one class in {name!r}, as the others have",
-                where=where,
+                file=where,
+                column=name,
                 remedy="several classes, or shares of them, are numbers: "
                 f"{write_option('--read', name, 'number')}",
             )
@@ -212,7 +216,8 @@ def _whole(name: str, where: str) -> _Change:
             raise DataError(
                 f"sample {start + row} has {name!r} = {found.reshape(-1)[row]}, which is not a "
                 "class",
-                where=where,
+                file=where,
+                column=name,
                 remedy="number the classes from 0, or say "
                 f"{write_option('--read', name, 'number')}",
             )
@@ -287,7 +292,8 @@ def _all_words(source: Source, label: str, where: str) -> NDArray[Any]:
             if not word:
                 raise DataError(
                     f"sample {len(words)} has {text!r} as its label {label!r}",
-                    where=where,
+                    file=where,
+                    column=label,
                     remedy="give it a class, or leave the sample out",
                 )
             words.append(word)

@@ -100,7 +100,7 @@ def _pairs(folder: Path, images: Sequence[Path]) -> list[tuple[Path, Path]]:
         if len(masks) != 1:
             raise DataError(
                 f"{'no' if not masks else 'more than one'} mask belongs to {image}",
-                where=str(folder),
+                file=folder,
                 remedy=f"name it {image.stem}.png",
             )
         found.append((image, masks[0]))
@@ -108,4 +108,4 @@ def _pairs(folder: Path, images: Sequence[Path]) -> list[tuple[Path, Path]]:
 
 
 def _error(path: Path, what: str, remedy: str = _SAVE) -> DataError:
-    return DataError(what, where=str(path), remedy=remedy)
+    return DataError(what, file=path, remedy=remedy)

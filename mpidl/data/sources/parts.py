@@ -97,7 +97,8 @@ def choose_part(
         what = f"has no part {wanted!r}" if wanted else "holds several data sets"
         raise DataError(
             f"{what}: {names or 'none of its arrays says its part'}",
-            where=where,
+            file=where,
+            option="--part",
             remedy=f"choose one: --part {list(found)[-1]}" if found else "leave out --part",
         )
     return wanted, ""

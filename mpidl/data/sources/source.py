@@ -341,7 +341,7 @@ def is_missing(cell: str) -> bool:
 def unusable(error: Exception, path: Path, remedy: str) -> DataError:
     """The error for a file that could not be read as what it should be."""
     return unreadable(errno_of(error), str(path)) or DataError(
-        f"cannot be read: {error}", where=str(path), remedy=remedy
+        f"cannot be read: {error}", file=path, remedy=remedy
     )
 
 
@@ -367,19 +367,20 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
         DataError: There is no array, one is a single number, or the lengths differ.
     """
     if not shapes:
-        raise DataError("holds no arrays", where=where, remedy="name a file with arrays")
+        raise DataError("holds no arrays", file=where, remedy="name a file with arrays")
     for name, shape in shapes.items():
         if not shape:
             raise DataError(
                 f"{name!r} is a single number, not an array of samples",
-                where=where,
+                file=where,
+                column=name,
                 remedy="leave it out, or give it a dimension of the samples",
             )
     counts = {name: shape[0] for name, shape in shapes.items()}
     if len(set(counts.values())) != 1:
         raise DataError(
             f"the arrays have different numbers of samples: {counts}",
-            where=where,
+            file=where,
             remedy="make them equal, or leave out what has no samples: --read NAME=drop",
         )
     return next(iter(counts.values()))

@@ -67,7 +67,7 @@ def _size(path: Path) -> int:
 def _shorter(path: Path) -> DataError:
     return DataError(
         "has become shorter while it was read",
-        where=str(path),
+        file=path,
         remedy="wait until no program writes to it",
     )
 
@@ -185,7 +185,7 @@ def _decode(piece: bytes, at: int, path: Path) -> str:
     except UnicodeDecodeError as error:
         raise DataError(
             f"is not UTF-8 text: {error.reason} at byte {at + error.start}",
-            where=str(path),
+            file=path,
             remedy="convert it (iconv -f latin1 -t utf-8), or leave out --tokenizer to "
             "train on bytes",
         ) from error

@@ -162,7 +162,7 @@ def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) 
     if not any(dimensions.values()):
         raise DataError(
             "has no variable with dimensions",
-            where=str(path),
+            file=path,
             remedy="check the file, or --variables",
         )
     places = {name: sample_axis(plan.axes) for name, plan in plans.items() if plan.axes}
@@ -220,7 +220,8 @@ def _doubtful_samples(
 def _no_variable(path: Path, dataset: Any, name: str) -> DataError:
     return DataError(
         f"has no variable {name!r}, only {', '.join(map(str, dataset))}",
-        where=str(path),
+        file=path,
+        column=name,
         remedy="name another with --feature, --label or --variables",
     )
 
@@ -246,7 +247,8 @@ def check_variables(
                 raise DataError(
                     f"variable {name!r} has the {key} {found.get(key)}, but {wanted.get(key)} in "
                     f"{first}",
-                    where=str(path),
+                    file=path,
+                    column=name,
                     remedy="convert the files to the same units and grid, or shard them separately",
                 )
         for axis in one[name].dims:
@@ -254,7 +256,8 @@ def check_variables(
             if axis != chosen.dim and (len(grids) == 1 or (grids and not np.array_equal(*grids))):
                 raise DataError(
                     f"the grid {axis!r} of variable {name!r} differs from that in {first}",
-                    where=str(path),
+                    file=path,
+                    column=name,
                     remedy="interpolate the files to one grid, or shard them separately",
                 )
 
@@ -270,7 +273,8 @@ def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
     if dim is not None and dim not in dataset.dims:
         raise DataError(
             f"has no dimension {dim!r}, only {', '.join(map(str, dataset.dims))}",
-            where=str(path),
+            file=path,
+            option="--dim",
             remedy="name the dimension of the samples with --dim",
         )
     for name in chosen.names:
@@ -282,7 +286,8 @@ def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
             raise DataError(
                 f"variable {name!r} is {dataset[name].dtype}{list(dataset[name].dims)}: samples "
                 f"are numbers, or one word each, with the dimension {dim!r}",
-                where=str(path),
+                file=path,
+                column=name,
                 remedy="name the variables with --variables, their dimension with --dim",
             )
 

@@ -61,7 +61,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
     if len(set(folders)) > 1:
         raise ConfigError(
             f"the folder differs between nodes: {folders[0]}, {max(folders)}",
-            where="--folder",
+            option="--folder",
             remedy="name one that is the same on all nodes, such as /tmp",
             agreed=True,
         )
@@ -79,7 +79,8 @@ def pack(prefix: Path, packs: Path) -> Original:
     if not (prefix / "pyvenv.cfg").is_file():
         raise ConfigError(
             "is not a virtual environment",
-            where=str(prefix),
+            file=prefix,
+            option="--environment",
             remedy="activate one, or name it: --environment FOLDER",
         )
     folder = packs.absolute() / fingerprint(prefix)[:16]
@@ -92,7 +93,7 @@ def pack(prefix: Path, packs: Path) -> Original:
     except OSError as error:
         raise DataError(
             f"the environment cannot be packed: {error.strerror}",
-            where=str(error.filename or packs),
+            file=str(error.filename or packs),
             remedy=f"{os_remedy(error.errno or 0)}; or choose another folder: --packs FOLDER",
         ) from error
     small = {DIGEST: (folder / DIGEST).read_bytes(), "prefix": str(prefix).encode()}
@@ -207,7 +208,7 @@ def _verifier(folder: Path) -> Verify:
         if _sha256(path) != (folder / DIGEST).read_text():
             raise DataError(
                 "the packed environment is damaged",
-                where=str(path),
+                file=path,
                 remedy="delete the folder of packed environments, and start again",
             )
 
@@ -240,6 +241,6 @@ def _tar(*arguments: str) -> None:
     if done.returncode > 1 or (done.returncode and problems):
         raise DataError(
             f"tar failed: {done.stderr.strip()[-500:]}",
-            where=arguments[2],
+            file=arguments[2],
             remedy="free space there, or choose another folder",
         )

@@ -182,7 +182,9 @@ class CopyTask:
             where = f"node {self._node}, {where}" if where else f"node {self._node}"
         place = self._original.place
         what = error.what if place in where else f"{error.what} (copied from {place})"
-        self.copy.fail(DataError(what, where=where, remedy=error.remedy))
+        self.copy.fail(
+            DataError(what, where=where, file=error.file, column=error.column, remedy=error.remedy)
+        )
 
     def close(self) -> None:
         """Finish the checks, and let others use the copy."""

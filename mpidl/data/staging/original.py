@@ -65,7 +65,7 @@ def describe_original(place: str) -> Original:
     if manifest.in_place and is_remote(place):
         raise DataError(
             "its files lie in folders of another machine",
-            where=f"{place}/{NAME}",
+            file=f"{place}/{NAME}",
             remedy="shard them with 'mpidl shard', and copy the result there",
         )
     try:
@@ -84,7 +84,7 @@ def describe_original(place: str) -> Original:
 def _read_small(source: FileSource, name: str) -> bytes:
     size, _ = source.stat(name)
     if size > MOST:
-        raise DataError(f"has {size:,} bytes", where=name, remedy="check the path")
+        raise DataError(f"has {size:,} bytes", file=name, remedy="check the path")
     content = np.empty(size, np.uint8)
     source.read_into(name, 0, content)
     return content.tobytes()
@@ -107,4 +107,5 @@ def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
         try:
             return load_manifest(folder)
         except DataError as error:
-            raise error.replace(where=f"{place}/{NAME}") from error
+            url = f"{place}/{NAME}"
+            raise error.replace(where=url, file=url) from error

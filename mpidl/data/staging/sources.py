@@ -132,7 +132,7 @@ class RemoteSource:
             if len(part) > stop - start:
                 raise DataError(
                     "the server sends the whole file, not the part that was asked for",
-                    where=f"{self._url}/{name}",
+                    file=f"{self._url}/{name}",
                     remedy="use a server that answers range requests, as nginx and Apache do "
                     "(python -m http.server does not)",
                 )
@@ -146,10 +146,10 @@ class RemoteSource:
     def _error(self, name: str, error: Exception) -> DataError:
         where, error = f"{self._url}/{name}", _reason(error)
         if isinstance(error, FileNotFoundError):
-            return DataError("does not exist there", where=where, remedy="check the URL")
+            return DataError("does not exist there", file=where, remedy="check the URL")
         return unreadable(errno_of(error), where) or DataError(
             f"cannot be read: {type(error).__name__}: {error}",
-            where=where,
+            file=where,
             remedy="check the URL, your access to it, and that the packages that fsspec needs for "
             "this protocol are installed",
         )
@@ -165,7 +165,7 @@ def _reason(error: Exception) -> Exception:
 def _too_short(where: str, at: int) -> DataError:
     return DataError(
         f"ends at byte {at:,}, before its end when the copy was begun",
-        where=where,
+        file=where,
         remedy="let no program write to it while it is copied, then start again",
     )
 

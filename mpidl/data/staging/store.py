@@ -115,6 +115,8 @@ class Store:
             raise DataError(
                 "is a link, belongs to another user, or others can write to it",
                 where=f"node {self.node}, {self.folder}",
+                setting="stage.folder",
+                file=self.folder,
                 remedy="delete it, or choose another folder for copies",
             )
 
@@ -127,6 +129,8 @@ class Store:
             raise DataError(
                 f"copies cannot be kept there: {error.strerror}",
                 where=f"node {self.node}, {error.filename or self.folder}",
+                setting="stage.folder",
+                file=error.filename or self.folder,
                 remedy=f"{os_remedy(error.errno or 0)}; or remove the section [stage]",
             ) from error
 
@@ -213,6 +217,7 @@ class Store:
                 f"{original.place} needs {original.size / GIB:.2f} GiB, but {limit} leaves "
                 f"{max(room, 0) / GIB:.2f} GiB beside copies that are in use",
                 where=f"node {self.node}, {self.folder}",
+                file=self.folder,
                 remedy="choose another stage.folder, raise stage.quota_gib, or remove the "
                 "section [stage]",
             )

@@ -39,7 +39,8 @@ def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Pa
         if final.exists() and path.resolve().is_relative_to(final):
             raise DataError(
                 f"lies in {folder}, which --overwrite deletes",
-                where=str(path),
+                file=path,
+                option="--overwrite",
                 remedy="choose another --out",
             )
     for path in final.parent.glob(f"{glob.escape(final.name)}-{'[0-9a-f]' * 8}.partial"):
@@ -81,13 +82,17 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
         return
     if not overwrite:
         raise DataError(
-            "exists already", where=str(folder), remedy="choose another --out, or add --overwrite"
+            "exists already",
+            file=folder,
+            option="--out",
+            remedy="choose another --out, or add --overwrite",
         )
     foreign = next(_foreign(folder), None) if folder.is_dir() else folder
     if foreign is not None:
         raise DataError(
             f"is not a data set, or holds other files too: --overwrite would delete {foreign}",
-            where=str(folder),
+            file=folder,
+            option="--overwrite",
             remedy="choose another --out, or move away what is to be kept",
         )
 

@@ -207,6 +207,8 @@ def _open_sealed(path: Path | str, comm: Any, options: dict[str, Any], remedy: s
         raise DataError(
             "is sealed, and several ranks would open it together",
             where=str(path),
+            setting="data.driver",
+            file=path,
             remedy="set data.driver = 'posix'",
         )
     options.pop("locking", None)
@@ -229,16 +231,16 @@ def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> D
     if code:
         known = unreadable(code, str(path)) if mode == "r+" else None
         return known or DataError(
-            f"cannot be written: {strerror(code)}", where=str(path), remedy=os_remedy(code)
+            f"cannot be written: {strerror(code)}", file=path, remedy=os_remedy(code)
         )
     if not signed:
         what = "is not an HDF5 file: the signature is missing"
         older = "convert older NetCDF: nccopy -k nc4 OLD NEW; " if str(path).endswith(".nc") else ""
-        return DataError(what, where=str(path), remedy=f"check the path; {older}or {remedy}")
+        return DataError(what, file=path, remedy=f"check the path; {older}or {remedy}")
     sizes = re.search(r"truncated file: eof = (\d+), .*stored_eof = (\d+)", str(error))
     if sizes:
         what = f"is truncated: it has {int(sizes[1]):,} bytes, and {int(sizes[2]):,} were written"
-        return DataError(what, where=str(path), remedy=remedy)
+        return DataError(what, file=path, remedy=remedy)
     return read_error(error, path, remedy)
 
 
@@ -289,19 +291,19 @@ def trusted_dataset(file: Any, name: str, path: Path | str, *, records: bool = F
     dataset = _follow(file, name, path)
     if not isinstance(dataset, h5py.Dataset):
         remedy = "name a dataset, or put it at the top of the file"
-        raise _refused(path, f"{name!r} is not a dataset", remedy)
+        raise _refused(path, name, f"{name!r} is not a dataset", remedy)
     if kind_of(dataset.id) == "other" and not records:
-        raise _refused(path, f"{name!r} does not hold numbers", "store numbers")
+        raise _refused(path, name, f"{name!r} does not hold numbers", "store numbers")
     if dataset.is_virtual or dataset.external:
         what = f"{name!r} keeps its data in other files, which is not allowed"
-        raise _refused(path, what, _COPY_IN)
+        raise _refused(path, name, what, _COPY_IN)
     size = Path(path).stat().st_size
     if not is_compressed(dataset) and dataset.nbytes > size:
         what = (
             f"{name!r} claims {dataset.nbytes} bytes, but the whole file has {size}: "
             "it is truncated or forged"
         )
-        raise _refused(path, what, COPY)
+        raise _refused(path, name, what, COPY)
     return dataset
 
 
@@ -347,15 +349,17 @@ def _follow(file: Any, name: str, path: Path | str) -> Any:
         link = place.get(step, getlink=True) if isinstance(place, h5py.Group) else None
         if link is None:
             held = sorted(place) if isinstance(place, h5py.Group) else []
-            raise _refused(path, f"has no dataset {name!r}, only {held}", COPY)
+            raise _refused(path, name, f"has no dataset {name!r}, only {held}", COPY)
         if not isinstance(link, h5py.HardLink):
-            raise _refused(path, f"{name!r} is a link to elsewhere, which is not allowed", _COPY_IN)
+            raise _refused(
+                path, name, f"{name!r} is a link to elsewhere, which is not allowed", _COPY_IN
+            )
         place = place[step]
     return place
 
 
-def _refused(path: Path | str, what: str, remedy: str) -> DataError:
-    return DataError(what, where=str(path), remedy=remedy)
+def _refused(path: Path | str, name: str, what: str, remedy: str) -> DataError:
+    return DataError(what, file=path, column=name, remedy=remedy)
 
 
 def read_ranges(dataset: Any, ranges: Ranges, out: NDArray[Any], part: Part = WHOLE) -> None:

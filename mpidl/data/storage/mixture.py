@@ -152,7 +152,7 @@ def _check_agree(
     for name in {**ours, **theirs}:
         if name not in ours or name not in theirs:
             lacking, having = (folder, first) if name in ours else (first, folder)
-            raise _disagree(lacking, f"has no field {name!r}, which {having} has")
+            raise _disagree(lacking, name, f"has no field {name!r}, which {having} has")
         # one that lacks the highest class counts fewer
         counted = all(_has_numbers(fields[name]) for fields in (ours, theirs))
         same = ["dtype", "shape", "role", "class_names"] + ["classes"] * (not counted)
@@ -161,7 +161,7 @@ def _check_agree(
             one, two = getattr(ours[name], attribute), getattr(theirs[name], attribute)
             if one != two:
                 what = f"field {name!r} has {attribute} {two} here, but {one} in {first}"
-                raise _disagree(folder, what)
+                raise _disagree(folder, name, what)
         refuse_other(name, theirs[name], ours[name], str(Path(folder) / NAME), first)
 
 
@@ -170,10 +170,11 @@ def _has_numbers(field: Field) -> bool:
     return field.role == "label" and field.classes is not None and field.class_names is None
 
 
-def _disagree(folder: str, what: str) -> DataError:
+def _disagree(folder: str, name: str, what: str) -> DataError:
     return DataError(
         what,
-        where=str(Path(folder) / NAME),
+        file=Path(folder) / NAME,
+        column=name,
         remedy="shard its files again as those of the other: --like DATA; or take it out of "
         "data.train",
     )

@@ -190,6 +190,7 @@ class NodeCopy:
             raise DataError(
                 "copying has failed, and the reason cannot be written there: it is printed above",
                 where=f"node {socket.gethostname()}, {self.folder}",
+                file=self.folder,
                 remedy="free space on that disk, then start again",
             ) from None
         raise msgspec.json.decode(raw, type=ErrorRecord).error()

@@ -104,7 +104,10 @@ class Reader:
     def _choose(self, driver: str) -> str:
         if driver not in DRIVERS:
             raise DataError(
-                f"unknown data.driver {driver!r}", remedy=f"choose one of {', '.join(DRIVERS)}"
+                f"unknown data.driver {driver!r}",
+                where="",
+                setting="data.driver",
+                remedy=f"choose one of {', '.join(DRIVERS)}",
             )
         shared = self.manifest.layout == "shared" and len(self.manifest.shards) == 1
         shared &= self.copy is None  # each node has its own
@@ -117,6 +120,7 @@ class Reader:
                 raise DataError(
                     "this h5py is serial: it has no mpio driver",
                     where=f"data.driver = {driver!r}",
+                    setting="data.driver",
                     remedy="use driver 'posix' (works for shards and for reading a shared file), "
                     "or see 'mpidl doctor'",
                 )
@@ -124,6 +128,8 @@ class Reader:
                 raise DataError(
                     "mpio reads one shared file on all ranks, and this is not one",
                     where=str(self.folder),
+                    setting="data.driver",
+                    file=self.folder,
                     remedy="use data.driver = 'posix', or shard with --shared",
                 )
         return driver

@@ -100,7 +100,7 @@ def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
     what = "shard" if shard.mtime_ns is None else "file"
     with reading(path, remedy):
         if not path.is_file():
-            raise DataError(f"the {what} is missing", where=str(path), remedy=remedy)
+            raise DataError(f"the {what} is missing", file=path, remedy=remedy)
         now = Stamp.of(path)
         in_place = shard.mtime_ns is not None
         size = content_size(path, now.bytes) if checksum and not in_place else now.bytes
@@ -108,14 +108,14 @@ def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
     if size != shard.bytes and (checksum or shard.mtime_ns is not None):
         raise DataError(
             f"the {what} has {size} bytes where the manifest says {shard.bytes}",
-            where=str(path),
+            file=path,
             remedy=remedy,
         )
     if checksum and found != shard.sha256:
         raise DataError(
             f"the {what} is damaged: its SHA-256 is {found[:16]}..., "
             f"the manifest says {(shard.sha256 or '')[:16]}...",
-            where=str(path),
+            file=path,
             remedy=remedy,
         )
     if shard.mtime_ns is not None and not checksum:
@@ -130,7 +130,7 @@ def _check_time(path: Path, shard: Shard, now: Stamp) -> None:
         if shard.sha256 is not None:
             remedy += "; with data.verify = true its SHA-256 decides"
         what = f"has changed since it was indexed: {change}"
-        raise DataError(what, where=str(path), remedy=remedy)
+        raise DataError(what, file=path, remedy=remedy)
 
 
 def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:
@@ -150,7 +150,8 @@ def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:
                 raise DataError(
                     f"field {name!r} is {dataset.dtype}{list(dataset.shape)}, "
                     f"the manifest says {field.dtype}{list(wanted)}",
-                    where=str(path),
+                    file=path,
+                    column=name,
                     remedy="the manifest belongs to other files: shard or index the data again",
                 )
 
@@ -320,13 +321,13 @@ class ShardFile:
         if change:
             raise DataError(
                 f"changed while it was in use: {change}",
-                where=str(self.path),
+                file=self.path,
                 remedy=remedy_for(self.shard),
             )
 
     def _gone(self) -> DataError:
         what = "is gone: it was removed or renamed"
-        return DataError(what, where=str(self.path), remedy=remedy_for(self.shard))
+        return DataError(what, file=self.path, remedy=remedy_for(self.shard))
 
     def close(self) -> None:
         """Close the file; collective with `comm`."""

@@ -77,7 +77,7 @@ class ArrowTable(StoredTable):
         batches = reading.take(start, stop)
         if sum(batch.num_rows for batch in batches) != stop - start:
             raise DataError(
-                "has fewer rows than it promises", where=str(self._parts[0].path), remedy=_REMEDY
+                "has fewer rows than it promises", file=self._parts[0].path, remedy=_REMEDY
             )
         return batches
 
@@ -166,7 +166,10 @@ def _different(names: Sequence[str], path: Path) -> tuple[str, ...]:
     """The names of columns, each of which needs its own."""
     if twice := [name for name in names if list(names).count(name) > 1]:
         raise DataError(
-            f"has several columns {twice[0]!r}", where=str(path), remedy="rename one of them"
+            f"has several columns {twice[0]!r}",
+            file=path,
+            column=twice[0],
+            remedy="rename one of them",
         )
     return tuple(names)
 
@@ -177,13 +180,14 @@ def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
         raise DataError(
             f"has the columns {', '.join(part.schema.names)}, where {first.path} has "
             f"{', '.join(first.schema.names)}",
-            where=str(part.path),
+            file=part.path,
             remedy="shard tables of one kind together",
         )
     for one, other in zip(part.schema, first.schema, strict=True):
         if one.type != other.type:
             raise DataError(
                 f"the column {one.name!r} holds {one.type}, where {first.path} has {other.type}",
-                where=str(part.path),
+                file=part.path,
+                column=one.name,
                 remedy="convert the column to one type in all files",
             )

@@ -24,7 +24,10 @@ class FrameTable(HeldTable):
         self.names = tuple(str(name) for name in frame.columns)
         if twice := [name for name in self.names if self.names.count(name) > 1]:
             raise DataError(
-                f"has two columns {twice[0]!r}", where="x", remedy="give each column its own name"
+                f"has two columns {twice[0]!r}",
+                where="x",
+                column=twice[0],
+                remedy="give each column its own name",
             )
         columns = [_to_arrow(frame[name]) for name in frame.columns]
         self._table = arrow.table(columns, list(self.names))

@@ -62,7 +62,8 @@ class Hdf5Table(StoredTable):
                 other = sorted(set(columns) ^ set(self.names))[0]
                 raise DataError(
                     f"the column {other!r} is not in all files",
-                    where=str(path),
+                    file=path,
+                    column=other,
                     remedy="give tables of the same columns",
                 )
         self._open = lru_cache(MOST_OPEN)(open_file)
@@ -217,7 +218,8 @@ def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
         what = f"has no table {wanted!r}" if wanted else "holds several tables"
         raise DataError(
             f"{what}: {', '.join(tables) or 'none at all'}",
-            where=str(path),
+            file=path,
+            option="--table",
             remedy=nearest(wanted or "", tables)
             if wanted
             else f"choose one: --table {next(iter(tables), 'NAME')}",

@@ -86,7 +86,8 @@ class Table(NamedTuple):
         return DataError(
             f"{self.file.place(row)} has {text[:40]!r} in column {name!r}, which is not a number "
             "as the others are",
-            where=self.where,
+            file=self.where,
+            column=name,
             remedy="correct that cell, or say what the column is, as in "
             f"{write_option('--read', name, 'word')}",
         )
@@ -120,7 +121,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
     with table.together("planning the columns"):
         whole = merge_scans(scans)
         if not whole.rows:
-            raise DataError("has no rows", where=where, remedy="check the file")
+            raise DataError("has no rows", file=where, remedy="check the file")
         comma = find_comma(whole.profiles, file.separator)
         planner = Planner(file.names, whole.profiles, choice, roles, where, comma, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
@@ -164,7 +165,8 @@ def _settle_dates(
             raise DataError(
                 f"the column {name!r} has dates such as {text!r}, and nothing tells whether the "
                 "day or the month comes first",
-                where=table.where,
+                file=table.where,
+                column=name,
                 remedy=f"say it with {words[0]} or {words[1]}",
             )
         if swapped:
@@ -223,7 +225,8 @@ def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
         if not any(is_one(kind) for is_one in _KNOWN):
             raise DataError(
                 f"the column {name!r} holds {kind}, which is not a number",
-                where=where,
+                file=where,
+                column=name,
                 remedy=f"leave it out with {write_option('--read', name, 'drop')}",
             )
     return [name for name, kind in kinds.items() if is_array(kind)]
@@ -354,7 +357,9 @@ def _stored(table: Table, layout: TableLayout) -> Columns:
         for name in arrays:
             if len({cells.shape[1:] for cells in found.get(name, ())}) > 1:
                 what = f"the column {name!r} of lists changes their length"
-                raise DataError(what, where=table.where, remedy="pad the lists to one length")
+                raise DataError(
+                    what, file=table.where, column=name, remedy="pad the lists to one length"
+                )
         return {name: joined(pieces) for name, pieces in found.items()}
 
     return columns

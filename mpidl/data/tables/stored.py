@@ -128,7 +128,7 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
     """
 
     def error(what: str, remedy: str) -> DataError:
-        return DataError(what, where=where, remedy=remedy)
+        return DataError(what, file=where, column=name, remedy=remedy)
 
     shape: list[int] = []
     if column.null_count:
@@ -179,14 +179,16 @@ def _length(column: Any, name: str, where: str) -> int:
     if not (arrow.types.is_list(kind) or arrow.types.is_large_list(kind)):
         raise DataError(
             f"the column {name!r} holds {kind}",
-            where=where,
+            file=where,
+            column=name,
             remedy=f"leave it out with {write_option('--read', name, 'drop')}",
         )
     lengths = np.unique(to_numpy(column.value_lengths()))
     if len(lengths) > 1:
         raise DataError(
             f"the column {name!r} holds lists of {lengths[0]} to {lengths[-1]} elements",
-            where=where,
+            file=where,
+            column=name,
             remedy="pad the lists to one length",
         )
     return int(lengths[0]) if len(lengths) else 1

@@ -106,7 +106,8 @@ class UnitedTable(HeldTable):
                     other = next(p for p, t in zip(self._paths, tables, strict=True) if name in t)
                     raise DataError(
                         f"lacks the column {name!r}, which {other.name} has",
-                        where=str(path),
+                        file=path,
+                        column=name,
                         remedy="--missing mean lets models take its mean there; "
                         f"{write_option('--read', name, 'drop')} leaves it out; if it has another "
                         "name in one of the files, rename it there",

@@ -83,7 +83,7 @@ def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
     if path.suffix not in EXPORTERS:
         raise ConfigError(
             f"unknown kind of file {path.suffix!r}",
-            where=str(path),
+            file=path,
             remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}",
         )
     return EXPORTERS[path.suffix](path, input_dtype)

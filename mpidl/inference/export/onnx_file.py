@@ -38,7 +38,7 @@ class Onnx(Exporter):
         if predictor.meta.quantized is not None:
             raise ConfigError(
                 "a quantized model is not exported to ONNX",
-                where=str(predictor.path),
+                file=predictor.path,
                 remedy="export the run that it was made from, and quantize that program",
             )
         fields = _stored_fields(predictor.config.data.folders)
@@ -120,7 +120,8 @@ def _check_dtypes(dtypes: Mapping[str, str], *, ids: bool) -> None:
         if ids and np.dtype(dtype).kind not in "iu":
             raise ConfigError(
                 f"{dtype} is impossible for {name!r}, which holds tokens",
-                where="--input-dtype",
+                column=name,
+                option="--input-dtype",
                 remedy="choose int64",
             )
 

@@ -17,7 +17,7 @@ class Safetensors(Exporter):
         if self.input_dtype != AUTO:
             raise ConfigError(
                 "a .safetensors file holds parameters and has no inputs",
-                where="--input-dtype",
+                option="--input-dtype",
                 remedy="leave it out, or export to a file .onnx",
             )
 

@@ -63,7 +63,7 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
     except KeyError:
         raise ConfigError(
             f"models of the task {task.spec.task!r} cannot be exported to ONNX",
-            where="task.name",
+            setting="task.name",
             remedy="add converters for it in mpidl/inference/export/tasks.py; or export the "
             "parameters to a file .safetensors",
         ) from None

@@ -80,13 +80,15 @@ class RawSamples:
             return DataError(
                 f"has no column {', '.join(map(repr, lacking))}; the model takes "
                 f"{', '.join(wanted.columns)}",
-                where=self._where,
+                file=self._where,
+                column=lacking[0],
                 remedy="add what is missing, with the names that the training data had",
             )
         found = {name: field.shape for name, field in self._fields.items()}
         return DataError(
             f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {found}",
-            where=self._where,
+            file=self._where,
+            column=wanted.name,
             remedy="give data of that shape, of images with --size and --colors; a label among its "
             "columns is left out with --label NAME",
         )
@@ -105,7 +107,9 @@ class RawSamples:
             raise DataError(
                 f"the model takes {wanted.name!r}, which could be any of "
                 f"{', '.join(map(repr, fitting))}",
-                where=self._where,
+                file=self._where,
+                column=wanted.name,
+                option="--feature",
                 remedy="name the right one with --feature NAME",
             )
         return (fitting or found or [wanted.name])[0]
@@ -128,7 +132,8 @@ class RawSamples:
             raise DataError(
                 f"metrics need the target {self._target_names()!r}, found "
                 f"{', '.join(map(repr, fields))}",
-                where=self._where,
+                file=self._where,
+                option="--label",
                 remedy=NAME_IT,
             )
         return dict(zip(wanted, named, strict=True))
@@ -143,7 +148,7 @@ class RawSamples:
         if theirs and self._spec.target.classes is None:
             raise DataError(
                 f"the target must hold numbers, but holds strings such as {theirs[0]!r}",
-                where=self._where,
+                file=self._where,
                 remedy=NAME_IT,
             )
         if not ours or not theirs or ours == theirs:
@@ -154,7 +159,7 @@ class RawSamples:
             raise DataError(
                 f"the class {unknown[0]!r} is unknown to the model, which has "
                 f"{', '.join(ours[:20])}",
-                where=self._where,
+                file=self._where,
                 remedy="correct the labels, or leave out --metrics",
             )
         return np.array([numbers[word] for word in theirs], np.int64)
@@ -167,7 +172,7 @@ class RawSamples:
             field, role = self._fields[own], "label" if name in targets else "feature"
             if np.dtype(field.dtype).kind not in "iuf":
                 what = f"{own!r} holds {np.dtype(field.dtype)}, but metrics compare numbers"
-                raise DataError(what, where=self._where, remedy=NAME_IT)
+                raise DataError(what, file=self._where, column=own, remedy=NAME_IT)
             # whole numbers are amounts to a model of real ones
             real = name in targets and self._spec.target.classes is None
             found[name] = replace(
@@ -258,7 +263,8 @@ class RawSamples:
             number = self._source.number(low + int(place[0]))
             raise DataError(
                 f"sample {number} has {name!r} = {array[place]}, but values {rule}",
-                where=self._where,
+                file=self._where,
+                column=name,
                 remedy="correct the file, or leave this sample out",
             )
 

@@ -127,7 +127,7 @@ def open_samples(
         samples = open_raw(paths, task, scored=scored, options=given, loud=context.is_root)
     with context.fail_together(f"opening {where}"):
         if not len(samples):
-            raise DataError("has no samples", where=where, remedy="give other data")
+            raise DataError("has no samples", file=where, remedy="give other data")
     return samples
 
 

@@ -176,7 +176,8 @@ class PredictionJob:
             if path.exists() and any(path.samefile(other) for other in read):
                 raise ConfigError(
                     "is read by this prediction, which would replace it",
-                    where=str(path),
+                    file=path,
+                    option="--out",
                     remedy="choose another --out",
                 )
             refuse_existing(path, overwrite=self.settings.overwrite)
@@ -185,11 +186,11 @@ class PredictionJob:
         """Refuse to write rows again that are no text, or that no table has."""
         if out.suffix != TABLE:
             what = f"writes a table as text, not a file {out.suffix}"
-            raise ConfigError(what, where="--join", remedy=f"name a file {TABLE} with --out")
+            raise ConfigError(what, option="--join", remedy=f"name a file {TABLE} with --out")
         if is_dataset(paths):
             raise ConfigError(
                 "a data set no longer has the rows of its table",
-                where="--join",
+                option="--join",
                 remedy="give the table itself, or leave out --join",
             )
         choose_importers(paths, **self.settings.source)

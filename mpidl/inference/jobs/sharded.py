@@ -120,7 +120,7 @@ def layout_of(prediction: Prediction, samples: SampleSource, data: str) -> Predi
     if layout.chunks * sums * 8 > SUM_BYTES:
         raise ConfigError(
             f"the metrics have {sums:,} numbers for each of {layout.chunks:,} chunks",
-            where="--metrics",
+            option="--metrics",
             remedy="leave out --metrics, and use 'mpidl evaluate'",
         )
     return layout

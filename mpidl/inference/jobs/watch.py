@@ -102,7 +102,7 @@ class Inbox:
     ) -> None:
         for path in {folder, out}:
             if not path.is_dir():
-                raise ConfigError("is no folder", where=str(path), remedy="make the folder first")
+                raise ConfigError("is no folder", file=path, remedy="make the folder first")
         self.folder = folder
         self.report = out / REPORT
         self._pattern = pattern

@@ -89,7 +89,7 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
         if not np.isfinite(rounded.astype(np.float32)).all():
             raise CheckpointError(
                 f"{name} is not finite as {kind}",
-                where="--storage",
+                option="--storage",
                 remedy="choose float32 or bfloat16, or another checkpoint",
             )
         if name in about.names:
@@ -158,7 +158,7 @@ def _check(saved: ckpt.Checkpoint, model: Model) -> None:
 def _misfit(saved: ckpt.Checkpoint) -> CheckpointError:
     return CheckpointError(
         "does not fit its own model",
-        where=str(saved.path),
+        file=saved.path,
         remedy="use the mpidl that wrote it",
     )
 

@@ -223,7 +223,7 @@ class JoinedTable:
         if not rows.is_done:
             raise DataError(
                 "the table has fewer rows than predictions: it has changed meanwhile",
-                where="--join",
+                option="--join",
                 remedy="give the same command again",
             )
 

@@ -40,7 +40,7 @@ def check_target(path: Path) -> None:
     if path.suffix not in SUFFIXES:
         raise ConfigError(
             f"unknown suffix {path.suffix!r}",
-            where=str(path),
+            file=path,
             remedy=f"use one of {', '.join(SUFFIXES)}",
         )
     check_folder(path)
@@ -52,7 +52,7 @@ def check_size(path: Path, size: int) -> None:
         raise ConfigError(
             f"{size / 2**20:,.0f} MiB of predictions are too many for a file {path.suffix}, which "
             f"rank 0 writes alone (at most {MOST_BYTES >> 20} MiB)",
-            where=str(path),
+            file=path,
             remedy=f"name a file {path.with_suffix(HDF5).name}: all ranks write it, of any size",
         )
 
@@ -71,7 +71,7 @@ def publish_result(partial: Path, final: Path, kept: Path, *, overwrite: bool) -
     elif not publish_new(partial, final):
         raise DataError(
             f"was made by somebody else meanwhile; the predictions are complete in {kept.name}",
-            where=str(final),
+            file=final,
             remedy=f"rename {kept.name}",
         )
 

@@ -108,7 +108,8 @@ class SealedStore(PredictionFile):
         except invalid as error:
             raise DataError(
                 f"chunk {chunk} of {name!r} is not authentic",
-                where=str(self.path),
+                file=self.path,
+                column=name,
                 remedy="start again with --restart",
             ) from error
         return np.frombuffer(plain, held.dtype).reshape(held.shape)

@@ -156,7 +156,8 @@ class PredictionFile:
         if offset is None or dataset.shape != shape or dataset.dtype != np.dtype(dtype):
             raise OtherPrediction(
                 f"the dataset {name!r} of an interrupted prediction is another one",
-                where=str(self.path),
+                file=self.path,
+                column=name,
                 remedy="start again with --restart",
             )
         return int(offset)
@@ -215,7 +216,7 @@ class PredictionFile:
         if not isinstance(known, dict):
             raise OtherPrediction(
                 "is not an interrupted prediction, or it is damaged",
-                where=str(self.path),
+                file=self.path,
                 remedy="remove the file, or start again with --restart",
             )
         return known
@@ -233,7 +234,7 @@ class PredictionFile:
         if other:
             raise OtherPrediction(
                 f"an interrupted prediction is there, with another {', '.join(other)}",
-                where=str(self.path),
+                file=self.path,
                 remedy="give the same command as before, or start again with --restart",
             )
 
@@ -317,7 +318,7 @@ class PredictionFile:
         if len(missing):
             raise DataError(
                 f"{len(missing)} chunk(s) are not done, the first is {missing[0]}",
-                where=str(self.path),
+                file=self.path,
                 remedy="give the same command again",
             )
         with writing(self.final):
@@ -338,7 +339,7 @@ def _lock(handle: int, path: Path) -> None:
     except BlockingIOError as error:
         raise DataError(
             "another prediction writes this file now",
-            where=str(path),
+            file=path,
             remedy="wait for its end, or choose another --out",
         ) from error
     except OSError:

@@ -82,7 +82,8 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
         if len(labels) > 1:
             raise DataError(
                 f"several columns could be the label: {', '.join(map(repr, labels))}",
-                where=where,
+                file=where,
+                option="--label",
                 remedy="choose with --label",
             )
     features = features or _unnamed_features(names, labels, roles)
@@ -142,7 +143,8 @@ def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[
         takes = dict.fromkeys(one.partition("=")[0] for one in roles.known)
         raise DataError(
             f"has no column {', '.join(map(repr, columns))}; the model takes {', '.join(takes)}",
-            where=where,
+            file=where,
+            column=next(iter(columns)),
             remedy="add what is missing; where it has another name, --rename OLD=NEW"
             + ("; --read NAME=drop lets models take its mean" if roles.missing else ""),
         )
@@ -157,7 +159,8 @@ def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
             raise DataError(
                 f"has no column {name!r}, of which --read or --missing-value speaks; its columns "
                 f"are {known}",
-                where=where,
+                file=where,
+                column=name,
                 remedy=nearest(name, names) or "name one of these",
             )
 
@@ -172,7 +175,9 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
     known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
     raise DataError(
         f"has no column {wanted!r}; its columns are {known}",
-        where=where,
+        file=where,
+        column=wanted,
+        option=option,
         remedy=f"name one of these with {option}",
     )
 
@@ -212,6 +217,6 @@ def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str,
             return known
     raise DataError(
         f"has {len(names)} columns without names, where the training data had {', '.join(columns)}",
-        where=where,
+        file=where,
         remedy="write their names into the first line",
     )

@@ -136,7 +136,9 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
             raise DataError(
                 f"the label column {name!r} holds {'lists' if name in arrays else 'words'}, which "
                 "cannot be combined with other labels",
-                where=where,
+                file=where,
+                column=name,
+                option="--label",
                 remedy="name one --label, or several columns of numbers",
             )
 

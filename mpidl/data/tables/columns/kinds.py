@@ -51,7 +51,7 @@ class Column(NamedTuple):
 
     def error(self, what: str, remedy: str) -> DataError:
         """An error about its file."""
-        return DataError(what, where=self.where, remedy=remedy)
+        return DataError(what, file=self.where, column=self.name, remedy=remedy)
 
     def say(self, word: str, option: str = "--read") -> str:
         """What a user types to say this of it."""

@@ -111,7 +111,8 @@ class Planner(NamedTuple):
             if name in arrays and taken:
                 raise DataError(
                     f"the column {name!r} of lists has the name of the field of other columns",
-                    where=self.where,
+                    file=self.where,
+                    column=name,
                     remedy="rename it",
                 )
         return self._layout(found, tuple(labels), features, tuple(arrays))
@@ -148,7 +149,7 @@ class Planner(NamedTuple):
         if not found and not (labels and self.roles.plan.series):  # whose past is the feature
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
-                where=self.where,
+                file=self.where,
                 remedy="add columns with numbers, or say what a column is, as in --read NAME=word",
             )
         return found
@@ -158,7 +159,8 @@ class Planner(NamedTuple):
         if plan.kind not in FEATURES:
             raise DataError(
                 f"the column {name!r} is not a number, as {plan.why}",
-                where=self.where,
+                file=self.where,
+                column=name,
                 remedy="leave it out, or say what it is, as in "
                 f"{write_option('--read', name, 'word')}",
             )
@@ -172,7 +174,8 @@ class Planner(NamedTuple):
                 remedy += f"; if {text!r} is a word as others are: {known}"
             raise DataError(
                 f"{place} has no value{shown} in column {name!r}",
-                where=self.where,
+                file=self.where,
+                column=name,
                 remedy=remedy,
             )
 
@@ -184,7 +187,9 @@ class Planner(NamedTuple):
         if plan.kind not in FEATURES:
             raise DataError(
                 f"the label column {name!r} cannot be a label: {plan.why}",
-                where=self.where,
+                file=self.where,
+                column=name,
+                option="--label",
                 remedy="name another column with --label",
             )
         if not gaps or (amounts and self.roles.missing):
@@ -197,7 +202,7 @@ class Planner(NamedTuple):
         elif self.roles.missing:
             remedy += "; only real numbers may be missing, and whole ones are classes"
         what = f"{place} has no label{shown} in column {name!r}"
-        raise DataError(what, where=self.where, remedy=remedy)
+        raise DataError(what, file=self.where, column=name, remedy=remedy)
 
     def _layout(
         self,

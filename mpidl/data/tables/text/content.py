@@ -112,7 +112,7 @@ class TextBytes:
         except _DAMAGED as error:
             raise DataError(
                 f"cannot be read as a table: {error}",
-                where=str(self.path),
+                file=self.path,
                 remedy="the archive is damaged or of another kind: copy or unpack it again",
             ) from error
 

@@ -66,7 +66,7 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
         raw.pop()  # it may be cut off
     lines = [line.decode(encoding, "replace") for line in raw[: SAMPLE + 1]]
     if not any(line.strip() for line in raw):
-        raise DataError("is empty", where=str(path), remedy="check the path")
+        raise DataError("is empty", file=path, remedy="check the path")
     told = _TOLD.fullmatch(lines[0])
     top = lines[1:] if told else lines
     sample = [line for line in top[:SAMPLE] + _elsewhere(text, encoding) if line.strip()]

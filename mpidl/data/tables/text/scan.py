@@ -242,7 +242,7 @@ def _checked(
     blocks = sorted(block for one in found for block in one.blocks)
     if wrong := min((one.wrong for one in found if one.wrong), default=None):
         raise DataError(
-            f"cannot be read as a table: {wrong[1]}", where=str(path), remedy=_TEXT, agreed=agreed
+            f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT, agreed=agreed
         )
     if problem := min((one.problem for one in found if one.problem), default=None):
         lines = rows.lines + sum(block.lines for block in blocks if block.start < problem.start)
@@ -259,4 +259,4 @@ def malformed(rows: TextRows, error: MalformedRow, lines: int) -> DataError:
         lines: Above the byte that its lines are counted from.
     """
     what = error.what.replace("{line}", str(lines + error.line))
-    return DataError(what, where=str(rows.text.path), remedy=_QUOTES)
+    return DataError(what, file=rows.text.path, remedy=_QUOTES)

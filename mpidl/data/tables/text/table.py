@@ -202,17 +202,17 @@ def open_text(
 def _changed(rows: TextRows) -> DataError:
     return DataError(
         "has changed while it was read",
-        where=str(rows.text.path),
+        file=rows.text.path,
         remedy="shard it when it is complete",
     )
 
 
 def _empty(rows: TextRows) -> DataError:
     if not rows.header.named:
-        return DataError("is empty", where=str(rows.text.path), remedy="check the path")
+        return DataError("is empty", file=rows.text.path, remedy="check the path")
     return DataError(
         "has no samples below its header",
-        where=str(rows.text.path),
+        file=rows.text.path,
         remedy="check the file; or add --no-header",
     )
 
@@ -258,7 +258,8 @@ def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None)
     has, lacks = (rows, first.rows) if other in found else (first.rows, rows)
     raise DataError(
         f"lacks the column {other!r}, which {has.text.path.name} has",
-        where=str(lacks.text.path),
+        file=lacks.text.path,
+        column=other,
         remedy="give files of the same columns together, or shard each on its own",
     )
 
