@@ -21,6 +21,7 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
+from mpidl.messages import Message, Phrase
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -188,5 +189,5 @@ def _refuse_others(
             f"sample {number} has {label!r} = {values[row]}, but labels must lie in [0, {classes})",
             file=file,
             column=label,
-            remedy="correct the source data and shard it again",
+            remedy=Message("correct the source data and ", Phrase("shard_again", "shard it again")),
         )

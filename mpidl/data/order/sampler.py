@@ -25,6 +25,7 @@ from mpidl.data.order.drawing import Drawing, DrawnLanes, ascending
 from mpidl.data.order.strata import Strata
 from mpidl.errors import DataError
 from mpidl.former import with_former_names
+from mpidl.messages import Message, Setting
 
 Indices = NDArray[np.int64]
 EVALUATION_BATCHES = 64  # of a data set that is not large: as many ranks can share them
@@ -104,7 +105,7 @@ class LaneSampler:
                 f"{self.samples} samples are too few for a global batch of {self.global_batch}",
                 where="",
                 setting="train.global_batch",
-                remedy="lower train.global_batch, or use more data",
+                remedy=Message("lower ", Setting("train.global_batch"), ", or use more data"),
             )
         if self.global_batch < self.size:
             raise DataError(
@@ -112,7 +113,11 @@ class LaneSampler:
                 "some would never have a sample",
                 where="",
                 setting="train.global_batch",
-                remedy=f"raise train.global_batch to {self.size} or more, or use fewer ranks",
+                remedy=Message(
+                    "raise ",
+                    Setting("train.global_batch"),
+                    f" to {self.size} or more, or use fewer ranks",
+                ),
             )
         if self.pairs and self.depth < 2:
             raise DataError(
@@ -120,8 +125,11 @@ class LaneSampler:
                 "of one step",
                 where="",
                 setting="data.window_bytes",
-                remedy="raise data.window_bytes, lower train.global_batch, or remove "
-                "augment.mixup and augment.cutmix",
+                remedy=Message(
+                    "raise data.window_bytes, lower ",
+                    Setting("train.global_batch"),
+                    ", or remove augment.mixup and augment.cutmix",
+                ),
             )
 
     @property

@@ -20,6 +20,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
+from mpidl.messages import Message, Setting
 
 Balance = Literal["none", "classes", "sqrt"]
 # Samples of an epoch, as times of those there are, and at all: more are a slip
@@ -88,7 +89,7 @@ class Draw:
             raise ConfigError(
                 f"data.epoch_samples is {total:,}, and the data have {samples:,} samples",
                 setting="data.epoch_samples",
-                remedy="lower it, and raise train.epochs instead",
+                remedy=Message("lower it, and raise ", Setting("train.epochs"), " instead"),
                 agreed=True,
             )
         if self.weights is None:

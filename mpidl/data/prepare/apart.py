@@ -38,7 +38,7 @@ def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, A
     if os.WIFSIGNALED(status):
         raise _killed(os.WTERMSIG(status), where)
     if not raw:
-        raise DataError("the process that read it has failed", where=where)
+        raise DataError("the process that read it has failed", file=where)
     answer: dict[str, Any] = json.loads(raw)
     if "error" in answer:
         raise msgspec.convert(answer["error"], ErrorRecord).error()
@@ -68,11 +68,11 @@ def _killed(number: int, where: str) -> DataError:
     if number == signal.SIGKILL:
         return DataError(
             "the process that read it was killed",
-            where=where,
+            file=where,
             remedy="it may have needed more memory than there is: look at fewer samples",
         )
     return DataError(
         f"HDF5 crashed in reading it ({signal.Signals(number).name}): it is damaged or forged",
-        where=where,
+        file=where,
         remedy="copy the file again from where it was made, or create it again",
     )

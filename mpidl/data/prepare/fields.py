@@ -19,6 +19,7 @@ from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option, Phrase
 
 # Labels with more classes must use a tenth of them, or they are something else: years, postcodes
 SPARSE_CLASSES = 1000
@@ -122,7 +123,12 @@ def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Fi
     for name, field in source.fields.items():
         kind = np.dtype(field.dtype).kind
         if kind in "SUO" and field.role == "other":
-            note(f"{name!r} holds texts, and is left out; if they name classes, add --label {name}")
+            note(
+                Message(
+                    f"{name!r} holds texts, and is left out; if they name classes, add ",
+                    Option("--label", name),
+                )
+            )
             continue
         if not plain_name(name):
             raise DataError(
@@ -186,14 +192,23 @@ def complete_fields(
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
     if not any(field.role == "feature" for field in fields.values()):
-        note("no field is a feature, which every task needs: name it with --feature NAME")
+        note(
+            Message(
+                "no field is a feature, which every task needs: name it with ",
+                Option("--feature", "NAME"),
+            )
+        )
     tokens = any(field.role == "feature" and field.classes for field in fields.values())
     if not tokens and not any(field.role == "label" for field in fields.values()):
         others = [name for name, field in fields.items() if field.role == "other"]
         known = ", ".join(candidates or others or fields)
         note(
-            "no field is a label, which every task but rollout and language_model needs: name it "
-            f"with --label NAME, one of {known}"
+            Message(
+                "no field is a label, which every task but rollout and "
+                "language_model needs: name it with ",
+                Option("--label", "NAME"),
+                f", one of {known}",
+            )
         )
     return completed
 
@@ -257,7 +272,11 @@ def _report_empty(name: str, field: Field, elements: Any, note: Note) -> None:
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
     what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values, in no sample"
     if len(field.shape) == 1 or not np.any(elements):
-        raise DataError(what, column=name, remedy="leave it out: name the others with --feature")
+        raise DataError(
+            what,
+            column=name,
+            remedy=Message("leave it out: name the others with ", Option("--feature")),
+        )
     if field.columns:
         note(f"{what}: models take the mean of all columns")
 
@@ -304,7 +323,8 @@ def _count_classes(
         DataError: These numbers cannot be meant as classes.
     """
     if np.dtype(field.dtype).kind == "f":
-        note(f"the label {name!r} holds real numbers: models learn a regression, not classes")
+        text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
+        note(Message(Phrase("regression_note", text)))
         return None
     lowest = min(tally.lowest for tally in tallies)
     highest = max(tally.highest for tally in tallies)
@@ -312,7 +332,9 @@ def _count_classes(
         raise DataError(
             f"label {name!r} has the negative value {lowest}",
             column=name,
-            remedy="number the classes from 0; if these are amounts, add --real-labels",
+            remedy=Message(
+                "number the classes from 0; if these are amounts, add ", Option("--real-labels")
+            ),
         )
     values: set[int] = set().union(*(tally.values for tally in tallies))
     classes = max(highest + 1, len(field.class_names or ()))
@@ -328,9 +350,14 @@ def _count_classes(
     if scalar and samples >= 20 and 2 * len(values) > samples:
         number = f"{'' if counted else 'at least '}{len(values):,}"
         note(
-            f"{name!r} has {number} different values in {samples:,} samples: with one or "
-            "two samples a class nothing can be learned; if these are amounts, shard with "
-            "--real-labels"
+            Message(
+                f"{name!r} has {number} different values in {samples:,} samples: with "
+                "one or two samples a class nothing can be learned; if these are "
+                "amounts, ",
+                Phrase("shard", "shard"),
+                " with ",
+                Option("--real-labels"),
+            )
         )
     return classes
 
@@ -344,6 +371,9 @@ def _too_sparse(
         f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered from "
         f"0 they would be {classes:,}{rest}",
         column=name,
-        remedy="number the classes from 0 without gaps: "
-        "numpy.unique(y, return_inverse=True)[1]; if these are amounts, add --real-labels",
+        remedy=Message(
+            "number the classes from 0 without gaps: numpy.unique(y, "
+            "return_inverse=True)[1]; if these are amounts, add ",
+            Option("--real-labels"),
+        ),
     )

@@ -17,6 +17,7 @@ from mpidl.data.schema.field import Count, Field, Statistics, plain_name
 from mpidl.data.schema.stored_windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error
+from mpidl.messages import Message, Option, Phrase
 from mpidl.security.sealing.files import write_sealed
 from mpidl.security.sealing.reader import read_bytes
 
@@ -128,9 +129,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         else:
             what = f"has no field that is a {role}; its fields are {known}"
             if role == "label":
-                remedy = (
-                    "shard the data again with --label NAME, the field or column that holds "
-                    "the classes"
+                remedy = Message(
+                    Phrase("shard_again", "shard the data again"),
+                    " with ",
+                    Option("--label", "NAME"),
+                    ", the field or column that holds the classes",
                 )
         raise DataError(
             what,
@@ -296,8 +299,11 @@ def _check_statistics(
             "channels, was changed: their checksum does not fit",
             file=path,
             column=name,
-            remedy="copy manifest.json again or shard the data again; for another normalization "
-            "set data.mean and data.std",
+            remedy=Message(
+                "copy manifest.json again or ",
+                Phrase("shard_again", "shard the data again"),
+                "; for another normalization set data.mean and data.std",
+            ),
         )
     counts = {len(statistics.channel_means), len(statistics.channel_stds)}
     if counts not in ({0}, set(shape[-1:])):

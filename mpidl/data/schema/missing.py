@@ -14,6 +14,7 @@ from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.meaning import is_cut
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option
 
 MAP = 16  # columns from which a field of two axes is taken for a map or image, not for a series
 
@@ -93,9 +94,11 @@ class MissingValues:
             else "training takes them for values"
         )
         ending = "" if self.good else "; no sample is without, so that there are no statistics"
-        return (
-            f"{name!r} has {counts} in {self.samples:,} samples, which are not in its statistics: "
-            f"{refused}; index them with --missing mean, or leave these samples out{ending}"
+        return Message(
+            f"{name!r} has {counts} in {self.samples:,} samples, which are not in "
+            f"its statistics: {refused}; index them with ",
+            Option("--missing", "mean"),
+            f", or leave these samples out{ending}",
         )
 
 
@@ -160,8 +163,11 @@ def refuse_gaps(
                 f"sample {gaps.row} of this file",
                 file=gaps.file,
                 column=name,
-                remedy="index the files again, with --missing mean where values are missing; or "
-                "leave the samples out: mpidl index --rows",
+                remedy=Message(
+                    "index the files again, with ",
+                    Option("--missing", "mean"),
+                    " where values are missing; or leave the samples out: mpidl index --rows",
+                ),
             )
         if gaps is not None and gaps.filled:
             note(

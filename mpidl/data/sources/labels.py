@@ -19,6 +19,7 @@ from mpidl.data.reading.words import write_option
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.sources.source import MISSING, Source
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option
 
 BLOCKS, ROWS = 16, 256  # of samples that tell whether labels are one-hot
 SIGNS = ("-1", "1")  # names of two classes
@@ -88,7 +89,12 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
             file=where,
             column=words[0] if words else "",
             option="--real-labels",
-            remedy="name a label of numbers with --label, or leave out --real-labels",
+            remedy=Message(
+                "name a label of numbers with ",
+                Option("--label"),
+                ", or leave out ",
+                Option("--real-labels"),
+            ),
         )
     # what an importer says of a column has a reason
     own = [said.column(name) for name, one in columns.items() if one.role == "label"]

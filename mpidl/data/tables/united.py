@@ -26,6 +26,7 @@ from mpidl.data.tables.scan import WantedColumn, scan_columns
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, Share, is_array
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option
 
 _AS_TEXT = ("word", "class", "id", "text")
 
@@ -108,9 +109,13 @@ class UnitedTable(HeldTable):
                         f"lacks the column {name!r}, which {other.name} has",
                         file=path,
                         column=name,
-                        remedy="--missing mean lets models take its mean there; "
-                        f"{write_option('--read', name, 'drop')} leaves it out; if it has another "
-                        "name in one of the files, rename it there",
+                        remedy=Message(
+                            Option("--missing", "mean"),
+                            " lets models take its mean there; "
+                            f"{write_option('--read', name, 'drop')} leaves it out; "
+                            "if it has another name in one of the files, rename it "
+                            "there",
+                        ),
                     )
 
     def place(self, row: int) -> str:

@@ -18,11 +18,13 @@ from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
+from mpidl.messages import Message, Option
 from mpidl.task import FieldSpec, Task
 
-NAME_IT = (
-    "name the field, or the column of a table, with --label NAME; images need folders of their "
-    "classes, or --masks; or leave out --metrics"
+NAME_IT = Message(
+    "name the field, or the column of a table, with ",
+    Option("--label", "NAME"),
+    "; images need folders of their classes, or --masks; or leave out --metrics",
 )
 
 
@@ -89,8 +91,11 @@ class RawSamples:
             f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {found}",
             file=self._where,
             column=wanted.name,
-            remedy="give data of that shape, of images with --size and --colors; a label among its "
-            "columns is left out with --label NAME",
+            remedy=Message(
+                "give data of that shape, of images with --size and --colors; a "
+                "label among its columns is left out with ",
+                Option("--label", "NAME"),
+            ),
         )
 
     def _find_feature(self, wanted: FieldSpec) -> str:
@@ -110,7 +115,7 @@ class RawSamples:
                 file=self._where,
                 column=wanted.name,
                 option="--feature",
-                remedy="name the right one with --feature NAME",
+                remedy=Message("name the right one with ", Option("--feature", "NAME")),
             )
         return (fitting or found or [wanted.name])[0]
 

@@ -14,6 +14,7 @@ from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.numbers import describe_numbers
 from mpidl.errors import DataError, nearest
+from mpidl.messages import Message, Option
 
 
 class ColumnRoles(NamedTuple):
@@ -84,7 +85,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
                 f"several columns could be the label: {', '.join(map(repr, labels))}",
                 file=where,
                 option="--label",
-                remedy="choose with --label",
+                remedy=Message("choose with ", Option("--label")),
             )
     features = features or _unnamed_features(names, labels, roles)
     said |= _trained_kinds(said, labels, features, roles)
@@ -178,7 +179,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
         file=where,
         column=wanted,
         option=option,
-        remedy=f"name one of these with {option}",
+        remedy=Message("name one of these with ", Option(option)),
     )
 
 

@@ -12,6 +12,7 @@ from mpidl.data.reading.plan import ColumnPlan
 from mpidl.data.schema.field import Arrays
 from mpidl.data.tables.columns.encode import GAP
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option
 
 BLOCK = 1 << 12  # rows whose features stay in the cache of a core
 # (names, start, stop) -> the cells of these rows
@@ -139,7 +140,7 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
                 file=where,
                 column=name,
                 option="--label",
-                remedy="name one --label, or several columns of numbers",
+                remedy=Message("name one ", Option("--label"), ", or several columns of numbers"),
             )
 
 

@@ -27,6 +27,7 @@ from mpidl.data.tables.columns.kinds import (
 from mpidl.data.tables.columns.numbers import COMMA, POINT
 from mpidl.data.tables.columns.profile import Profile
 from mpidl.errors import DataError
+from mpidl.messages import Message, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # in notes: what a user types
@@ -168,7 +169,12 @@ class Planner(NamedTuple):
         if gaps_of(profile, plan) and not self.roles.missing:
             place, text = profile.first["gap"]
             shown = f" ({text!r})" if text else ""
-            remedy = "shard with --missing mean, fill the gap, or leave out that row or column"
+            remedy = Message(
+                Phrase("shard", "shard"),
+                " with ",
+                Option("--missing", "mean"),
+                ", fill the gap, or leave out that row or column",
+            )
             if text and plan.kind == "word" and name not in self.choice.learned:
                 known = write_option("--read", name, "class")
                 remedy += f"; if {text!r} is a word as others are: {known}"
@@ -190,7 +196,7 @@ class Planner(NamedTuple):
                 file=self.where,
                 column=name,
                 option="--label",
-                remedy="name another column with --label",
+                remedy=Message("name another column with ", Option("--label")),
             )
         if not gaps or (amounts and self.roles.missing):
             return
@@ -198,7 +204,9 @@ class Planner(NamedTuple):
         shown = f" ({text!r})" if text else ""
         remedy = "fill the gap, or leave out that line"
         if amounts:
-            remedy = f"shard with --missing mean, {remedy}"
+            remedy = Message(
+                Phrase("shard", "shard"), " with ", Option("--missing", "mean"), f", {remedy}"
+            )
         elif self.roles.missing:
             remedy += "; only real numbers may be missing, and whole ones are classes"
         what = f"{place} has no label{shown} in column {name!r}"
