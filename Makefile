@@ -1,4 +1,4 @@
-# mpidl: `make train` trains on sample data, `make test` runs all tests; both set everything up.
+# mpidl: `make train` trains on sample data, `make test` runs the tests; both set everything up.
 SHELL := bash
 VENV ?= .venv
 PY := $(VENV)/bin/python
@@ -19,9 +19,10 @@ MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -
 SAMPLE := data/fashion-mnist
 CONFIG ?= examples/fashion-mnist/cnn.toml
 
-.PHONY: bench-gpu test-gpu help setup setup-run data train test test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
-        test-full test-arm test-peer setup-peers setup-torch soak fuzz test-faults test-starts test-promise lint docs bench lock \
-        mpi-env clean distclean kernel-report
+.PHONY: help setup setup-run setup-torch setup-peers setup-tests data train test test-rest \
+        test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
+        test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
+        style types docs bench bench-gpu kernel-report lock mpi-env clean distclean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -41,14 +42,32 @@ $(SAMPLE)/%/manifest.json: mpidl/data/schema/manifest.py
 train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
-test: setup setup-torch data ## all tests: lint, unit tests, MPI tests, whole jobs, SLURM
-	@scripts/test.sh
+# The longest sections come first
+test: setup-tests ## every feature once, in under 10 minutes (SEED=N: in a random order)
+	@scripts/test.sh --tier quick jobs unit mpi slurm style
 
-test-unit: setup setup-torch ## unit tests only (no MPI launcher)
+test-rest: setup-tests ## what test-full adds: matrices, other MPIs, CUDA, aarch64, PyTorch, types
+	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm docs alone
+
+test-full: test ## all tests: make test, then make test-rest
+	@$(MAKE) --no-print-directory test-rest
+
+# With these variables every Python process records its lines, also ranks under mpirun
+TRACED = COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml COVERAGE_FILE=$(CURDIR)/build/coverage/data
+coverage: setup-tests ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
+	rm -rf build/coverage && mkdir -p build/coverage
+	for tier in $(or $(TIERS),test test-rest); do \
+	  $(TRACED) $(MAKE) --no-print-directory $$tier && \
+	  coverage combine -q --append --data-file=build/coverage/data && \
+	  echo "after make $$tier: $$(coverage report --data-file=build/coverage/data \
+	    --format=total --precision=1) % of lines" || exit 1; \
+	done
+
+test-unit: setup setup-torch ## unit tests of both tiers (no MPI launcher)
 	@scripts/test.sh unit
 
-test-mpi: setup setup-torch data ## tests under mpirun with 1, 2, 3 and 4 ranks, and whole jobs
-	@scripts/test.sh mpi jobs
+test-mpi: setup-tests ## tests on 1 to 4 ranks and whole jobs, of both tiers
+	@scripts/test.sh jobs mpi alone
 
 test-fresh: setup data ## whole jobs, each command under a new mpirun (JOBS="-k ..." chooses)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
@@ -83,19 +102,19 @@ setup-torch: setup ## install PyTorch, for models that are its modules
 	@scripts/setup.sh torch
 
 setup-peers: setup ## install PyTorch and transformers, for comparison only
-	@$(PY) -c 'import torch, transformers' 2>/dev/null || \
-	  $(PY) -m pip install -qq torch==2.13.0 transformers==5.23.0
+	@scripts/setup.sh peers
+
+# The summary of the tests lists missing sample data
+setup-tests: setup setup-torch
+	@$(MAKE) --no-print-directory -o setup-run data || true
 
 kernel-report: setup ## registers and shared memory of the CUDA kernels, into kernels/README.md
 	@$(PY) scripts/kernel_report.py
 
-test-full: test test-peer test-arm ## make test, then PyTorch as a reference, aarch64 and fresh mpiruns
-	$(MAKE) test-fresh JOBS="-k 'test_train or serial'"
-
 test-arm: setup ## cross-compile the C kernels for aarch64, and compare them with NumPy under qemu
 	@scripts/test.sh arm
 
-test-peer: setup-peers ## compare a whole step with PyTorch
+test-peer: setup ## compare a whole step with PyTorch
 	@scripts/test.sh peer
 
 soak: setup ## a server under mixed load for SECONDS=3600: flat memory, no leaked descriptor
@@ -121,12 +140,16 @@ bench: setup-peers data ## benchmarks beside their peers, into the manual (NAMES
 docs: setup ## build the manual into build/site; fails for links that lead nowhere
 	$(VENV)/bin/properdocs build --strict --quiet
 
-lint: setup docs ## ruff, mypy for Python 3.11 and 3.12, import-linter, the manual
+lint: style types docs ## all static checks
+
+style: setup ## ruff and import-linter
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/ruff check .
+	$(VENV)/bin/lint-imports
+
+types: setup ## mypy for Python 3.11 and 3.12
 	$(VENV)/bin/mypy --python-version 3.11
 	$(VENV)/bin/mypy --python-version 3.12
-	$(VENV)/bin/lint-imports
 
 mpi-env:
 	@echo '$(MPI_ENV)'

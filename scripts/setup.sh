@@ -87,7 +87,9 @@ locked_packages() {  # locked_packages LOCK NAME: install them; NAME is that of 
     stamp_is "$2" "$want" && return
     say "installing the packages of $1"
     # Wheels only: a source build of mpi4py can take all the memory of a login node.
-    "$VENV/bin/python" -m pip install -qq --no-compile --require-hashes --only-binary=:all: -r "$1"
+    "$VENV/bin/python" -m pip install -qq --no-compile --require-hashes --only-binary=:all: \
+        -r "$1" || die "cannot install the packages of $1. Without a network, run 'make setup'" \
+        "once on a node that has one, or set PIP_NO_INDEX=1 PIP_FIND_LINKS=FOLDER_WITH_WHEELS"
     compile_bytecode "$VENV"/lib/python3*/site-packages
     set_stamp "$2" "$want"
 }
@@ -196,11 +198,12 @@ cuda_environment() {  # made once for each list of packages, kept beside the whe
     ln -sfn "$folder" "$VENV/cuda"
 }
 
-torch_package() {  # for tests of models that are PyTorch modules, which are skipped without it
-    "$VENV/bin/python" -c 'import torch' 2>/dev/null && return
-    say "installing PyTorch"
-    "$VENV/bin/python" -m pip install -qq torch==2.13.0 ||
-        say "cannot install PyTorch: the tests that need it will be skipped"
+optional_packages() {  # optional_packages NAME==VERSION...: for tests that are skipped without them
+    local installed='import importlib.util as u, sys; assert all(map(u.find_spec, sys.argv[1:]))'
+    "$VENV/bin/python" -c "$installed" "${@%==*}" 2>/dev/null && return
+    say "installing $*"
+    "$VENV/bin/python" -m pip install -qq --retries 1 "$@" ||
+        say "cannot install $*: the tests that need it will be skipped"
 }
 
 mpi_packages() {  # mpi_packages NAME: the wheels of an MPI, such as mpich@5.0.2
@@ -245,7 +248,8 @@ more=()
 case ${1:-} in # what some tests need, on request
 cuda) cuda_environment; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
-torch) torch_package; exit 0 ;;
+torch) optional_packages torch==2.13.0; exit 0 ;;
+peers) optional_packages torch==2.13.0 transformers==5.23.0; exit 0 ;;
 slurm) more=(slurm-wlm munge) ;;
 arm) more=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user) ;;
 links) more=(iproute2 nftables vde2 vde-wirefilter) ;;

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -19,25 +17,9 @@ os.environ.setdefault(
 import mpidl  # noqa: F401  (loads MPI before anything can import h5py)
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+pytest_plugins = ["tests.tiers"]
 hypothesis.settings.register_profile("mpidl", deadline=None)  # machines can be busy
 hypothesis.settings.load_profile("mpidl")
-
-
-# Files with few tests that take long: where files are divided among processes, they come first
-LONG = re.compile(
-    "test_(device_is_busy|mixed_precision|models|docs|names|gpu|prove|device_step|network|train|"
-    "fault_tolerance|matrix|absent_ranks|soak|serial_hdf5|starts|own_data|first_run|protection|"
-    "rank_independence|pytorch)"
-)
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with what takes longest, so that no process waits for another at the end."""
-    if "PYTEST_XDIST_WORKER" in os.environ:
-        sizes = Counter(item.path for item in items)
-        items.sort(
-            key=lambda item: (not LONG.fullmatch(item.path.stem), -sizes[item.path], item.path)
-        )
 
 
 def _cupy_ops() -> Any:

@@ -16,8 +16,7 @@ from tests.paths import ROOT
 MAX_WORDS = 2  # the longest term, as in "checksum mismatch"
 EXEMPT = "# exact: "
 _WORD = re.compile(r"[A-Za-z][a-z]*(?:'s)?[,.:;?]?")
-_TEXT_METHODS = {"startswith", "endswith", "count"}
-_REGEX_FUNCTIONS = {"search", "match", "fullmatch", "findall"}
+_SEARCHES = {"startswith", "endswith", "count", "search", "match", "fullmatch", "findall"}
 
 
 def count_words(text: str) -> int:
@@ -43,9 +42,8 @@ def _asserted(node: ast.AST) -> Iterator[ast.expr]:
         yield node.left
     elif isinstance(node, ast.Compare) and _is_message(node.left):
         yield from node.comparators
-    elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
-        if node.func.attr in _TEXT_METHODS | _REGEX_FUNCTIONS:
-            yield from node.args[:1]
+    elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") in _SEARCHES:
+        yield from node.args[:1]
 
 
 def _is_message(node: ast.expr) -> bool:
