@@ -125,7 +125,7 @@ class MpidlError(Exception):
 
     def __str__(self) -> str:
         """One line for the head (what, where) and one for the remedy."""
-        head = f"{self.where}: {self.what}" if self.where else self.what
+        head = f"{self.where}: {self.what}" if self.where else str(self.what)
         return f"{head}\n  what to do: {self.remedy}" if self.remedy else head
 
 

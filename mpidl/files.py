@@ -40,6 +40,7 @@ def node_folder(setting: str, key: str) -> Path:
         raise ConfigError(
             f"the variable {missing[1]} is not set on node {socket.gethostname()}",
             where=f"{key} = {setting!r}",
+            setting=key,
             remedy="name another folder, for example /tmp or /dev/shm",
         )
     return Path(folder).expanduser().absolute()
@@ -146,15 +147,13 @@ def check_folder(path: Path) -> None:
         ConfigError: It is a folder, or its folder does not exist or is read-only.
     """
     if path.is_dir():
-        raise ConfigError("is a folder", where=str(path), remedy="name a file in it")
+        raise ConfigError("is a folder", file=path, remedy="name a file in it")
     parent = path.absolute().parent
     if not parent.is_dir():
-        raise ConfigError(
-            "its folder does not exist", where=str(path), remedy="make the folder first"
-        )
+        raise ConfigError("its folder does not exist", file=path, remedy="make the folder first")
     if not os.access(parent, os.W_OK | os.X_OK):
         raise ConfigError(
-            "its folder cannot be written to", where=str(path), remedy="name a file elsewhere"
+            "its folder cannot be written to", file=path, remedy="name a file elsewhere"
         )
 
 
@@ -167,7 +166,7 @@ def refuse_existing(path: Path, *, overwrite: bool, option: str = "--out") -> No
     """
     if path.exists() and not overwrite:
         remedy = f"choose another {option}, or add --overwrite"
-        raise ConfigError("exists already", where=str(path), remedy=remedy)
+        raise ConfigError("exists already", file=path, option=option, remedy=remedy)
 
 
 def reserve(path: Path | str, size: int) -> None:
@@ -224,17 +223,19 @@ def read_toml(path: Path | str, where: str = "") -> dict[str, Any]:
             what = f"is not a file of settings: it has more than {LARGEST_TOML >> 20} MiB"
             if len(raw) <= LARGEST_TOML:
                 what = f"is not a file of settings: a name in it has more than {MOST_DOTS} dots"
-            raise ConfigError(what, where=where or str(path), remedy="name the right file")
+            raise ConfigError(
+                what, where=where or str(path), file=path, remedy="name the right file"
+            )
         return tomllib.loads(raw.decode("utf-8-sig"))
     except OSError as error:
         remedy = meant(Path(path)) or os_remedy(error.errno or 0)
         what = f"cannot be read: {error.strerror}"
-        raise ConfigError(what, where=where or str(path), remedy=remedy) from error
+        raise ConfigError(what, where=where or str(path), file=path, remedy=remedy) from error
     # also for text that is no UTF-8, and for numbers with thousands of digits
     except (ValueError, RecursionError) as error:
         what = f"is not valid TOML: {error}"
         remedy = _correct(str(error), raw)
-        raise ConfigError(what, where=where or str(path), remedy=remedy) from error
+        raise ConfigError(what, where=where or str(path), file=path, remedy=remedy) from error
 
 
 def _correct(error: str, raw: bytes) -> str:
@@ -281,7 +282,7 @@ def writing(path: Path | str) -> Iterator[None]:
         if not code:
             raise
         raise DataError(
-            f"cannot be written: {strerror(code)}", where=str(path), remedy=os_remedy(code)
+            f"cannot be written: {strerror(code)}", file=path, remedy=os_remedy(code)
         ) from error
 
 
@@ -295,9 +296,9 @@ def read_error(error: Exception, path: Path | str, remedy: str = COPY) -> DataEr
     code, where = errno_of(error), str(path)
     if code == errno.ENOENT:
         remedy = meant(Path(path)) or "check the path"
-        return DataError("the file does not exist", where=where, remedy=remedy)
+        return DataError("the file does not exist", file=where, remedy=remedy)
     if code in WRONG_PATH:
-        return DataError(f"cannot be opened: {strerror(code)}", where=where, remedy=os_remedy(code))
+        return DataError(f"cannot be opened: {strerror(code)}", file=where, remedy=os_remedy(code))
     return unreadable(code, where) or DataError(
-        f"is damaged: {os_words(error)}", where=where, remedy=remedy
+        f"is damaged: {os_words(error)}", file=where, remedy=remedy
     )

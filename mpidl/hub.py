@@ -48,7 +48,7 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
         raise ConfigError(
             f"there is no such file, and {file} of a model with this name cannot be fetched from "
             f"the Hugging Face hub: {reason[0] if reason else type(error).__name__}",
-            where=str(name),
+            file=name,
             remedy="check the name; where compute nodes have no internet, run 'mpidl plan' with "
             "this configuration on a login node first: the file stays in ~/.cache/huggingface",
         ) from error

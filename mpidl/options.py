@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import ConfigError, nearest
+from mpidl.messages import Message, Option, Setting
 
 CORRECT = "correct that value (see docs/reference/settings.md)"
 LARGEST = 1 << 53  # of whole numbers: larger ones are no count of anything
@@ -78,7 +79,9 @@ class Place:
 
     def error(self, what: str, key: str, *, remedy: str) -> ConfigError:
         """An error about the setting `key`."""
-        return ConfigError(what, where=self.origin(self.name(key)), remedy=remedy)
+        return ConfigError(
+            what, where=self.origin(self.name(key)), setting=self.name(key), remedy=remedy
+        )
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -254,9 +257,14 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     words = [choice for choice in names if isinstance(choice, str)]
     if words and isinstance(value, str):
         remedy = nearest(value, words)
+    is_option, expected = name.startswith("--"), describe(kind) if finite else "finite"
     raise ConfigError(
-        f"{name} is {value!r}, but must be {describe(kind) if finite else 'finite'}",
+        Message(
+            Option(name) if is_option else Setting(name), f" is {value!r}, but must be {expected}"
+        ),
         where=where,
+        setting="" if is_option else name,
+        option=name if is_option else "",
         remedy=remedy,
     )
 

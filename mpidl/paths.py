@@ -30,18 +30,27 @@ def expand_path(path: str, setting: str) -> str:
     if ("$" not in path and not path.startswith("~")) or os.path.lexists(path):
         return path
 
+    def error(problem: str, remedy: str) -> ConfigError:
+        return ConfigError(
+            f"{setting} is {path!r}, but {problem}",
+            where=setting,
+            setting=setting if "." in setting else "",  # else an argument of the Python API
+            file=path,
+            remedy=remedy,
+        )
+
     def substitute(match: re.Match[str]) -> str:
         if match[1]:
             return "$"
         name = match[2] or match[3]
         if name is None:
-            what = f"{setting} is {path!r}, but only $NAME and ${{NAME}} are supported"
-            raise ConfigError(what, where=setting, remedy="write $$ for a literal dollar sign")
+            raise error(
+                "only $NAME and ${NAME} are supported", "write $$ for a literal dollar sign"
+            )
         if not os.environ.get(name):  # an empty $SCRATCH would turn $SCRATCH/run into /run
-            raise ConfigError(
-                f"{setting} is {path!r}, but the environment variable {name} is not set",
-                where=setting,
-                remedy=f"export {name} or write the path in full; $$ is a literal dollar sign",
+            raise error(
+                f"the environment variable {name} is not set",
+                f"export {name} or write the path in full; $$ is a literal dollar sign",
             )
         return os.environ[name]
 
@@ -51,8 +60,9 @@ def expand_path(path: str, setting: str) -> str:
     try:
         home = str(Path(first).expanduser())
     except RuntimeError:
-        what = f"{setting} is {path!r}, but the home directory {first} does not exist"
-        raise ConfigError(what, where=setting, remedy="write the path in full") from None
+        raise error(
+            f"the home directory {first} does not exist", "write the path in full"
+        ) from None
     return home + slash + _VARIABLE.sub(substitute, rest)
 
 

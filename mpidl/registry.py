@@ -75,6 +75,7 @@ class Registry(Mapping[str, T], Generic[T]):
             raise ConfigError(
                 f"{self.setting} is {name!r}: {what}",
                 where=where,
+                setting=self.setting,
                 remedy=nearest(str(name), self.entries),
             )
 

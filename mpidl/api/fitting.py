@@ -241,7 +241,7 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
     if not path.is_dir() or call.output is not None:
         raise ConfigError(
             "a run continues in its own folder",
-            where=str(path),
+            file=path,
             remedy="load the folder, and leave out output; save(...) copies a run",
         )
     for split, value in (("validation", call.given.get("validation")), ("test", call.test)):
@@ -252,7 +252,7 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
     if about.complete and not epochs:
         raise ConfigError(
             f"is complete after {about.epoch} epoch(s)",
-            where=str(path),
+            file=path,
             remedy="say how many more, as fit(epochs=5), or give new samples",
         )
     tree = {name: dict(section) for name, section in about.settings.items()}

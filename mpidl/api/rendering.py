@@ -25,6 +25,7 @@ ARGUMENTS: dict[Reference, str] = {
     Setting("train.epochs"): "epochs",
     Setting("train.global_batch"): "batch_size",
     Setting("train.output"): "output",
+    Setting("train.seed"): "seed",
 }
 PHRASES = {
     "shard": "try again",

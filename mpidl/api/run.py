@@ -248,7 +248,7 @@ class Run:
         with python_errors(single_rank=True):
             if not self._records:
                 remedy = "load the folder of the run, not a checkpoint"
-                raise ConfigError("there are no metrics", where=str(self.path), remedy=remedy)
+                raise ConfigError("there are no metrics", file=self.path, remedy=remedy)
             check_plot(file)
             metric = self._metric()
             title = f"{self.settings['model']['name']}, {self.path}"

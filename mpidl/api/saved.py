@@ -114,7 +114,7 @@ def _check_target(source: Path, target: Path, *, overwrite: bool) -> None:
         return
     else:
         what, remedy = "has a run already", "name another folder, or add overwrite=True"
-    raise ConfigError(what, where=str(target), remedy=remedy)
+    raise ConfigError(what, file=target, remedy=remedy)
 
 
 def _mark(source: Path, about: About) -> bytes:
@@ -145,6 +145,6 @@ def wait_for_copy(source: Path, target: Path, about: About) -> None:
         time.sleep(0.05)
     raise CheckpointError(
         f"rank 0 has not saved the run there within {PATIENCE:.0f} seconds",
-        where=str(target),
+        file=target,
         remedy="let all ranks call save, or rank 0 alone",
     )

@@ -144,7 +144,9 @@ class Trained:
         for field in wanted:
             if field.name not in given:
                 remedy = f"give x={{{field.name!r}: ..., ...}}"
-                raise DataError(f"has no field {field.name!r}", where="x", remedy=remedy)
+                raise DataError(
+                    f"has no field {field.name!r}", where="x", column=field.name, remedy=remedy
+                )
         if features.columns:  # which are compared by their names
             return {field.name: given[field.name] for field in wanted}
         return {field.name: _shaped(given[field.name], field) for field in wanted}

@@ -91,7 +91,7 @@ def train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> T
     if found is None:
         raise ConfigError(
             "this rank was a spare, and has no model",
-            where="fault.spares",
+            setting="fault.spares",
             remedy="let programs of Python train with fault={'spares': 0}",
         )
     return found
@@ -130,7 +130,7 @@ def check_output(output: str | None, start: StartingPoint) -> None:
     if earlier and not (start.overwrite or start.auto_resume):
         raise ConfigError(
             "has an earlier run",
-            where=output,
+            file=output,
             remedy=f"continue it, mpidl.load({output!r}).fit(...); name another output; or "
             "delete it with overwrite=True",
         )

@@ -54,7 +54,7 @@ class AuditCommand(Command, frozen=True):
         folder = self.folder or Path(audit.folder)
         if not self.folder and not audit.folder:
             raise ConfigError(
-                "no folder is named", where="--folder", remedy="add --folder, that of the logs"
+                "no folder is named", option="--folder", remedy="add --folder, that of the logs"
             )
         if self.action in ("trace", "export"):
             self.named()
@@ -119,7 +119,7 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
     if not links:
         raise DataError(
             "no audit log knows a file with these bytes",
-            where=str(file),
+            file=file,
             remedy="name the folder of the logs of the job that wrote it, or an unchanged copy",
         )
     if not args.json:
@@ -161,7 +161,10 @@ def _chosen(only: Iterable[str], records: list[Record]) -> list[Record]:
         name, _, value = text.partition("=")
         if name not in names:
             raise ConfigError(
-                f"{name!r} is not a field", where=f"--only {text}", remedy=nearest(name, names)
+                f"{name!r} is not a field",
+                where=f"--only {text}",
+                option="--only",
+                remedy=nearest(name, names),
             )
         records = [record for record in records if str(getattr(record, name)) == value]
     return records

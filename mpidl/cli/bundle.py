@@ -43,7 +43,7 @@ class BundleCommand(Command, frozen=True):
             if not found:
                 raise CheckpointError(
                     "no checkpoint found",
-                    where=str(path),
+                    file=path,
                     remedy="name a .h5 checkpoint or the output folder of a run",
                 )
             path, out = found[0], out or path / FILE

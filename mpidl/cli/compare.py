@@ -86,7 +86,7 @@ def _slow(text: str | None, size: int) -> tuple[int, float] | None:
     if not 0 <= found[0] < size or not 1 <= found[1] < math.inf:
         raise ConfigError(
             f"cannot use {text!r}",
-            where="--slow",
+            option="--slow",
             remedy=f"write a rank below {size} and a factor, like 1:5",
         )
     return found

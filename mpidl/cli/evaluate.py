@@ -64,7 +64,7 @@ def _evaluate(
         if folder is None:
             raise ConfigError(
                 "the run has no test data and no validation data",
-                where=str(args.checkpoint),
+                file=args.checkpoint,
                 remedy="name a data set with --data",
             )
     options = args.reading.for_source()
@@ -100,7 +100,7 @@ def _open(
             if inputs.rows is not None:
                 raise ConfigError(
                     "this model is divided by the rows of its samples, which needs a data set",
-                    where=folder,
+                    file=folder,
                     remedy="make one with 'mpidl shard'",
                 )
         options = args.reading.for_source()
@@ -124,7 +124,7 @@ def _draw(result: Evaluation, predictor: Predictor, folder: str, path: Path) -> 
     if counts is None:
         raise ConfigError(
             f"the task {predictor.spec.task!r} has no confusion matrix for this data",
-            where="--plot",
+            option="--plot",
             remedy="leave out --plot; classification and segmentation have one, with up to 1,000 "
             "classes",
         )

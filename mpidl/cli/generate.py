@@ -116,7 +116,7 @@ def _check_task(predictor: Predictor, checkpoint: Path) -> None:
     if not predictor.task.gives_tokens:
         raise ConfigError(
             f"the task {predictor.spec.task!r} writes no texts",
-            where=str(checkpoint),
+            file=checkpoint,
             remedy="name a run of a language model, or use 'mpidl predict'",
         )
 
@@ -131,12 +131,15 @@ def _prompts(args: GenerateCommand) -> list[str]:
         except UnicodeDecodeError as error:
             raise ConfigError(
                 f"is no UTF-8 text: {error.reason} at byte {error.start}",
-                where=str(args.prompts),
+                file=args.prompts,
+                option="--prompts",
                 remedy="convert it (iconv -f latin1 -t utf-8)",
             ) from error
     found = [line for line in lines if line.strip()]
     if not found:
-        raise ConfigError("holds no prompts", where=str(args.prompts), remedy="write one a line")
+        raise ConfigError(
+            "holds no prompts", file=args.prompts, option="--prompts", remedy="write one a line"
+        )
     return found
 
 
@@ -149,7 +152,7 @@ def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[R
         if len(tokens) != 1:
             raise ConfigError(
                 f"{text!r} has {len(tokens)} tokens",
-                where="--stop",
+                option="--stop",
                 remedy="give a text of one token",
             )
         stop += tokens

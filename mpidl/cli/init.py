@@ -89,7 +89,10 @@ def _check_arguments(args: InitCommand) -> None:
     check_folder(args.out)
     if args.out.suffix != ".toml":
         raise ConfigError(
-            "the name of a configuration ends in .toml", where=str(args.out), remedy="rename it"
+            "the name of a configuration ends in .toml",
+            file=args.out,
+            option="--out",
+            remedy="rename it",
         )
     refuse_existing(args.out, overwrite=args.overwrite)
 

@@ -83,7 +83,7 @@ def _resume(found: list[Status], job: str | None) -> list[str]:
     stopped = [status for status in found if status.stopped]
     if job is None or not stopped:
         what = "no job is named" if job is None else "nothing of it has stopped before its end"
-        raise ConfigError(what, where="--continue", remedy="see 'mpidl jobs'")
+        raise ConfigError(what, option="--continue", remedy="see 'mpidl jobs'")
     numbers = [resubmit(status) for status in stopped]
     print(f"submitted: job {', '.join(numbers)}", file=sys.stderr)
     return numbers

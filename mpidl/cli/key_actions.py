@@ -70,7 +70,9 @@ def issue(args: IssueKeys) -> Result:
     if args.job:
         return _issue_job(args, args.job)
     if args.by:
-        raise ConfigError("--by works with --job only", remedy="omit --by, or add --job")
+        raise ConfigError(
+            "--by works with --job only", where="", option="--by", remedy="omit --by, or add --job"
+        )
     if args.request:
         return _issue_request(args, args.request)
     kind, name = _whom(args)
@@ -93,6 +95,7 @@ def _issue_job(args: IssueKeys, job: str) -> Result:
         raise ConfigError(
             "a job has no hosts, and neither submits jobs nor signs tokens; it needs a submitter",
             where="mpidl keys issue --job",
+            option="--job",
             remedy="name the submitter with --by; omit --host, --submit and --tokens",
         )
     folder = args.out or key_folder(job)
@@ -107,6 +110,7 @@ def _issue_request(args: IssueKeys, file: Path) -> Result:
         raise ConfigError(
             "where should its certificates go?",
             where="mpidl keys issue --request",
+            option="--request",
             remedy="name a new folder with --out, for 'mpidl keys install'",
         )
     with reading(file):
@@ -181,7 +185,7 @@ def _serial(text: str) -> int:
     if not re.fullmatch(r"[0-9a-f]{1,40}", digits):
         raise ConfigError(
             f"{text[:80]!r} is no number of a certificate or token",
-            where="--serial",
+            option="--serial",
             remedy="copy it from 'mpidl keys show', or 'openssl x509 -serial -noout -in FILE'",
         )
     return int(digits, 16)
@@ -198,7 +202,7 @@ def rotate(args: RotateKeys) -> Result:
     if kind == "job":
         raise ConfigError(
             "the keys of a job are not rotated",
-            where=str(folder),
+            file=folder,
             remedy="issue those of a new job",
         )
     keys = requests.NewKeys.generate(kind, submits=(folder / enrolment.SUBMIT_KEY).exists())
@@ -207,7 +211,7 @@ def rotate(args: RotateKeys) -> Result:
         if args.revoke:
             raise ConfigError(
                 "certificates are revoked where the authority is",
-                where="--revoke",
+                option="--revoke",
                 remedy="omit --revoke here, and run 'mpidl keys revoke' there",
             )
         return _rotate_elsewhere(args.name, args.out, keys, passphrase, text)
@@ -370,7 +374,7 @@ def _own(name: str) -> Path:
         names = sorted(path.name for path in keystore.keys_folder().glob("[!.]*"))
         raise ConfigError(
             f"there are no keys of {name[:80]!r}",
-            where=str(keystore.keys_folder()),
+            file=keystore.keys_folder(),
             remedy=nearest(name, names) if names else "'mpidl keys issue' or 'request' makes them",
         )
     return folder
@@ -381,7 +385,7 @@ def _check_passphrase(args: IssueKeys | RequestKeys, kind: str) -> None:
     if args.no_passphrase and kind == "person":
         raise ConfigError(
             "the keys of a person are always encrypted",
-            where="--no-passphrase",
+            option="--no-passphrase",
             remedy="omit it; only keys of jobs, services and nodes may be unencrypted",
         )
 

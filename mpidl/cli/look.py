@@ -55,7 +55,7 @@ class LookCommand(Command, frozen=True):
             check_plot(self.picture)
         if self.write is not None and self.write.suffix != ".toml":
             raise ConfigError(
-                f"is {str(self.write)!r}", where="--write", remedy="give a name that ends in .toml"
+                f"is {str(self.write)!r}", option="--write", remedy="give a name that ends in .toml"
             )
         found = run_apart(lambda: examine(self), ", ".join(map(str, self.data)))
         if launcher.rank() == 0:
@@ -124,11 +124,11 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
     if plan == OPEN:
         raise ConfigError(
             "these data have no columns and no axes whose meaning could be another",
-            where="--write",
+            option="--write",
             remedy="leave it out",
         )
     if path.exists():
-        raise ConfigError("exists already", where=str(path), remedy="choose another --write")
+        raise ConfigError("exists already", file=path, remedy="choose another --write")
     write_file(path, write_plan(plan).encode())
 
 

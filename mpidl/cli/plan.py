@@ -59,7 +59,7 @@ class PlanCommand(Command, frozen=True):
         """Predict; needs no MPI launcher."""
         if self.plot and (self.division.split or self.unlike):
             remedy = "leave out --plot"
-            raise ConfigError("--split and --unlike draw no plot", where="--plot", remedy=remedy)
+            raise ConfigError("--split and --unlike draw no plot", option="--plot", remedy=remedy)
         machine, notes = read_machine(self.machine, needs_gflops=self.division.split)
         ranks = _read_ranks(self.ranks)
         if self.division.split or self.division.config:
@@ -95,7 +95,7 @@ def _plan_split(machine: Machine, args: PlanCommand, ranks: tuple[int, int]) -> 
     """The ways to divide the model of a run."""
     if ranks[0] != ranks[1]:
         what = f"a model is divided among one number of ranks, not {args.ranks}"
-        raise ConfigError(what, where="--ranks", remedy="give one number: --split --ranks 8")
+        raise ConfigError(what, option="--ranks", remedy="give one number: --split --ranks 8")
     return plan_split.run(
         args.division, machine, ranks[0], _read_spread(args.spread), quiet=args.json
     )
@@ -130,7 +130,7 @@ def _read_kinds(text: str) -> list[tuple[int, float]]:
     found = [(int(kind[1]), float(kind[2]) / 1e3) for kind in kinds if kind]
     if len(found) < len(kinds) or not all(count and seconds for count, seconds in found):
         remedy = "write ranks x milliseconds, such as 8x250,4x750"
-        raise ConfigError(f"cannot understand {text!r}", where="--unlike", remedy=remedy)
+        raise ConfigError(f"cannot understand {text!r}", option="--unlike", remedy=remedy)
     return found
 
 
@@ -140,7 +140,7 @@ def _read_ranks(text: str) -> tuple[int, int]:
     last = last or first
     if not (first.isdigit() and last.isdigit() and 1 <= int(first) <= int(last) <= LARGEST):
         remedy = f"write 64, or 2..4096; at most {LARGEST:,}"
-        raise ConfigError(f"cannot understand {text!r}", where="--ranks", remedy=remedy)
+        raise ConfigError(f"cannot understand {text!r}", option="--ranks", remedy=remedy)
     return int(first), int(last)
 
 
@@ -173,7 +173,7 @@ def _read_spread(text: str | None) -> float:
     except OSError as error:
         remedy = "give a percentage such as 2, or the folder of a run"
         what = f"cannot read {text!r}: {error.strerror}"
-        raise ConfigError(what, where="--spread", remedy=remedy) from error
+        raise ConfigError(what, option="--spread", remedy=remedy) from error
     return measured_spread(records)
 
 

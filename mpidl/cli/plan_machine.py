@@ -75,7 +75,8 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"cannot be used: {error}",
-            where=str(args.machine),
+            file=args.machine,
+            option="--machine",
             remedy="make it with 'mpidl bench network --output FILE'",
         ) from error
 

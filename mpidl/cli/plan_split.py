@@ -72,6 +72,7 @@ def find_config(args: SplitOptions) -> str:
         raise ConfigError(
             "--split and the configuration of a run belong together",
             where="mpidl plan",
+            option="--split",
             remedy="give both, as in: mpidl plan run.toml --split --ranks 8",
         )
     return args.config

@@ -125,12 +125,12 @@ def _check(args: PredictCommand) -> None:
     if args.join and args.ids:
         raise ConfigError(
             "the rows of a table tell samples apart: there are no numbers to place",
-            where="--ids",
+            option="--ids",
             remedy="leave out --ids, or --join",
         )
     if args.join and args.watch and args.suffix != TABLE:
         remedy = f"add --suffix {TABLE}"
-        raise ConfigError("writes tables as text", where="--join", remedy=remedy)
+        raise ConfigError("writes tables as text", option="--join", remedy=remedy)
     if args.watch is None:
         if not args.data or args.out is None:
             raise ConfigError(
@@ -142,7 +142,7 @@ def _check(args: PredictCommand) -> None:
     if args.data or args.metrics or args.restart:
         raise ConfigError(
             "a folder is watched: data, --metrics and --restart have no meaning",
-            where="--watch",
+            option="--watch",
             remedy="leave them out",
         )
 

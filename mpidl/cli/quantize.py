@@ -106,7 +106,7 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
             "name a data set with --data",
         )
     if what or folder is None:
-        raise ConfigError(what, where=where, remedy=remedy)
+        raise ConfigError(what, file=where, remedy=remedy)
     return folder
 
 
@@ -142,7 +142,7 @@ def _check(args: QuantizeCommand) -> None:
     if args.out.suffix != SUFFIX:
         remedy = f"name a file {args.out.with_suffix(SUFFIX).name}"
         what = f"unknown suffix {args.out.suffix!r}"
-        raise ConfigError(what, where=str(args.out), remedy=remedy)
+        raise ConfigError(what, file=args.out, option="--out", remedy=remedy)
     check_folder(args.out)
     refuse_existing(args.out, overwrite=args.overwrite)
 

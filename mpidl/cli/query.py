@@ -126,6 +126,8 @@ def _check(args: QueryCommand) -> None:
     where = str(args.output)
     if args.output.suffix not in WRITERS:
         remedy = f"use one of {', '.join(WRITERS)}"
-        raise ConfigError(f"unknown suffix {args.output.suffix!r}", where=where, remedy=remedy)
+        raise ConfigError(
+            f"unknown suffix {args.output.suffix!r}", file=where, option="--output", remedy=remedy
+        )
     check_folder(args.output)
     refuse_existing(args.output, overwrite=args.overwrite, option="--output")

@@ -79,4 +79,4 @@ def _files(paths: Sequence[Path]) -> Iterator[tuple[Path, Path]]:
         elif path.is_file():
             yield path, Path(path.name)
         else:
-            raise DataError("the file does not exist", where=str(path), remedy="check the path")
+            raise DataError("the file does not exist", file=path, remedy="check the path")

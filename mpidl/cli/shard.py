@@ -140,7 +140,7 @@ def _given_parts(
     if fractions is not None:
         raise ConfigError(
             f"the file is divided already, into {', '.join(source.parts)}",
-            where="--split",
+            option="--split",
             remedy="leave it out, or divide one of them: --part train",
         )
     options = {name: one for name, one in given.items() if name != "context"}
@@ -161,7 +161,7 @@ def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
     if args.ahead or args.stride:
         raise ConfigError(
             "--ahead and --stride describe samples of several steps",
-            where="--frames",
+            option="--frames",
             remedy="say how many with --frames, or leave them out",
         )
     return None
@@ -193,6 +193,8 @@ def _fractions(args: ShardCommand) -> dict[str, float] | None:
             if getattr(args, option):
                 raise ConfigError(
                     f"--{option} works with --split only",
+                    where="",
+                    option=f"--{option}",
                     remedy="add --split 0.9,0.1, or leave it out",
                 )
         return None
@@ -216,7 +218,7 @@ def _parts(
             if args.stratify:
                 raise ConfigError(
                     "the parts of a series follow each other in time",
-                    where="--stratify",
+                    option="--stratify",
                     remedy="leave it out",
                 )
             found = divide_series(source.spans, fractions)
@@ -243,7 +245,7 @@ def _divide_groups(
     if args.stratify:
         raise ConfigError(
             "groups stay together, whatever their classes are",
-            where="--stratify",
+            option="--stratify",
             remedy="leave it out, or --group",
         )
     return divide_groups(read_groups(source, group), fractions, args.seed)

@@ -109,7 +109,7 @@ def _read_wish(args: SubmitCommand) -> JobOptions:
     seconds = parse_clock(args.time)
     if args.time and not seconds:
         remedy = "write 90 (minutes), 01:30:00 or 2-00:00:00"
-        raise ConfigError(f"{args.time!r} is not a time", where="--time", remedy=remedy)
+        raise ConfigError(f"{args.time!r} is not a time", option="--time", remedy=remedy)
     return JobOptions(
         args.config,
         args.overrides,

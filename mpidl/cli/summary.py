@@ -91,7 +91,7 @@ def _read_shape(text: str) -> tuple[int, ...]:
     if not shape or min(shape) < 1 or math.prod(shape) > LARGEST:
         raise ConfigError(
             f"{text!r} is not a shape",
-            where="--input",
+            option="--input",
             remedy="write sizes with commas: 28,28,1",
         )
     return shape

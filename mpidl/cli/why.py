@@ -47,13 +47,13 @@ class WhyCommand(Command, frozen=True):
         if not 0 <= self.job < len(found):
             raise DataError(
                 f"has records of {len(found)} job(s)",
-                where=str(run_folder),
+                file=run_folder,
                 remedy="name the folder train.output of a run; its jobs are counted back from 0",
             )
         folder = found[-1 - self.job]
         flights, runs = look(folder)
         if not flights:
-            raise DataError("holds no record of a rank", where=str(folder))
+            raise DataError("holds no record of a rank", file=folder)
         verdict = diagnose(flights, runs=runs)
         if not self.json:
             _print(verdict, flights)

@@ -91,6 +91,8 @@ def _missing(setting: str, text: str, what: str, path: Path) -> ConfigError:
     return ConfigError(
         f"{setting} is {text!r}, but there is no {what}",
         where=f"{Path.cwd()} and {_folder(path)}",
+        setting=setting,
+        file=text,
         remedy="correct the path: it is looked for in the working directory, then beside the "
         "configuration",
     )

@@ -127,13 +127,12 @@ class Config(Section, frozen=True):
                 raise ConfigError(
                     f"train.shares works where gradients are summed over samples, which "
                     f"{self.sync.strategy!r} does not do",
-                    where="train.shares",
+                    setting="train.shares",
                     remedy='set sync.strategy = "allreduce" or "zero", or remove train.shares',
                 )
         except ConfigError as error:
-            setting = error.where
-            where = place.origin(setting)
-            raise ConfigError(error.what, where=where or setting, remedy=error.remedy) from None
+            setting = error.setting or error.where
+            raise error.replace(where=place.origin(setting), setting=setting) from None
 
     def _check_warmup(self, place: Place) -> None:
         """Refuse a learning rate that never leaves 0, and note one that never gets to its peak."""
@@ -165,6 +164,7 @@ class Config(Section, frozen=True):
                 raise ConfigError(
                     f"differential privacy bounds what one sample can do in a step, but {reason}",
                     where=place.origin(setting) or setting,
+                    setting=setting,
                     remedy="remove that setting, or the section [privacy]",
                 )
 
@@ -413,14 +413,20 @@ def override(tree: dict[str, Any], text: str) -> str:
     parts = key.strip().split(".")
     if not separator or not all(parts) or "\n" in value:
         remedy = "write it as section.key=value"
-        raise ConfigError(f"cannot understand {text!r}", where="--set", remedy=remedy)
+        raise ConfigError(f"cannot understand {text!r}", option="--set", remedy=remedy)
     for part in parts[:-1]:
         if isinstance(tree.get(part), str):  # the short form of a section: a name alone
             tree[part] = {"strategy" if part == "sync" else "name": tree[part]}
         tree = tree.setdefault(part, {})
         if not isinstance(tree, dict):
             what = f"{part!r} is a value, not a section"
-            raise ConfigError(what, where=f"--set {text}", remedy="check the name")
+            raise ConfigError(
+                what,
+                where=f"--set {text}",
+                setting=".".join(parts),
+                option="--set",
+                remedy="check the name",
+            )
     tree[parts[-1]] = _read_value(value.strip())
     return ".".join(parts)
 

@@ -112,7 +112,7 @@ class DataConfig(Section, frozen=True):
             if any(map(has_secret, places)):
                 raise ConfigError(
                     "a URL with a password or a query would be shown in messages and checkpoints",
-                    where=place.name(key),  # the text of --set has the secret
+                    setting=place.name(key),  # the text of --set has the secret
                     remedy="remove it from the URL, and write it to a file that fsspec reads: "
                     "~/.config/fsspec/conf.json (see docs/how-to/clusters.md)",
                 )

@@ -107,7 +107,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         if trained := _find_trained(name, sha256, guard):
             return trained
         remedy = f"put it there again, or name it: {CODE.name}=FILE; {COPY}"
-        raise ConfigError(error.what, where=error.where, remedy=remedy) from None
+        raise error.replace(remedy=remedy) from None
     if sha256 == NO_CHECKSUM:
         if any(code.content == allowed.content for allowed in listed):
             return code
@@ -125,7 +125,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
 def _not_allowed(code: Code, reason: str) -> ConfigError:
     return ConfigError(
         f"a checkpoint or weights file names this code as {code.name!r}, {reason}",
-        where=str(code.path),
+        file=code.path,
         remedy=f"read it, and if you trust it, allow it: {CODE.name}={code.path}",
     )
 

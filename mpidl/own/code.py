@@ -63,7 +63,7 @@ class Code:
         if self.sha256 != sha256:
             raise ConfigError(
                 f"has changed since the model was trained that names {self.name!r}",
-                where=str(self.path),
+                file=self.path,
                 remedy=remedy,
             )
 
@@ -85,7 +85,7 @@ class Code:
         ]
         raise ConfigError(
             f"there is no class or function {attribute!r}",
-            where=str(self.path),
+            file=self.path,
             remedy=nearest(attribute, own, f"{source}:"),
         )
 
@@ -101,7 +101,7 @@ def split_name(name: str, setting: str) -> tuple[str, str]:
         example = f"{source or name.strip(':')}:Net"
         raise ConfigError(
             f"{setting} is {name!r}: it does not say what to take from that file",
-            where=setting,
+            setting=setting,
             remedy=f'write the name of the class or function after a colon: "{example}"',
         )
     return source, attribute
@@ -126,6 +126,8 @@ def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = 
         raise ConfigError(
             f"{setting} is {name!r}, but there is no {kind} {source!r}",
             where=str(Path.cwd()),
+            setting=setting,
+            file=source,
             remedy="paths are relative to the working directory; a module must be installed, or "
             "lie in a folder of PYTHONPATH",
         )
@@ -149,7 +151,7 @@ def _execute(source: str, path: Path, content: bytes, original: Path) -> types.M
     except Exception as error:
         raise ConfigError(
             f"cannot be executed: {explain(error, path)}",
-            where=str(path),
+            file=path,
             remedy=_remedy(error),
         ) from error
 

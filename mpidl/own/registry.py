@@ -126,6 +126,8 @@ class OpenChoice(Choice, frozen=True):
             raise ConfigError(
                 f"{getattr(self, self.KEY)} has changed since this checkpoint was written",
                 where=where,
+                setting=f"{self.SECTION}.{self.KEY}",
+                file=where,
                 remedy="put back the file, of which the run has a copy in its folder 'code', or "
                 "start a new run: model.weights takes the parameters of this one (mpidl export)",
                 agreed=True,

@@ -207,7 +207,7 @@ def _read_history(folder: Path) -> History:
     except FileNotFoundError:
         return History([], [], 0)
     except OSError as error:
-        raise DataError(f"cannot be read: {error}", where=str(folder / "metrics.jsonl")) from error
+        raise DataError(f"cannot be read: {error}", file=folder / "metrics.jsonl") from error
 
 
 def _read_flights(folder: Path, *, wait: bool) -> tuple[list[Flight], str]:

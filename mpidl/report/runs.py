@@ -72,7 +72,7 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError) as error:  # also those of msgspec
         raise DataError(
             f"is not the folder of a run: {error}",
-            where=str(folder),
+            file=folder,
             remedy="name the folder train.output of a run that has begun",
         ) from error
     if "options" in config.get("model", {}):
@@ -112,14 +112,14 @@ def read_run(folder: Path) -> TrainingRun:
     except OSError as error:
         raise DataError(
             f"is not the folder of a run: {error}",
-            where=str(folder),
+            file=folder,
             remedy="name the folder train.output of a run that has begun",
         ) from error
     metric, best = choose_best(settings, records)
     if best is None:
         raise DataError(
             "has no evaluation on validation or test data",
-            where=str(folder),
+            file=folder,
             remedy="wait for the end of its first epoch; a run without data.validation has none",
         )
     return TrainingRun(folder, settings, records, metric, best)

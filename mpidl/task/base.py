@@ -211,7 +211,7 @@ class Task(ABC):
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but the task "
             f"{self.spec.task!r} takes {wanted}",
-            where="model",
+            setting="model",
             remedy="choose another model or other options, or another task.name",
         )
 

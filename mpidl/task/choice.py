@@ -96,6 +96,6 @@ def check_loss(task: str, loss: str) -> None:
         kind = "classes" if LOSSES[loss].targets == "classes" else "real values"
         raise ConfigError(
             f"the loss {loss!r} compares {kind}: the task {task!r} takes {fitting}",
-            where="loss.name",
+            setting="loss.name",
             remedy=f"choose one of {fitting}, or another task.name",
         )

@@ -120,7 +120,7 @@ def one_label(fields: Mapping[str, Field], task: str, where: str) -> tuple[str, 
     if len(fields) != 1:
         raise DataError(
             f"the task {task!r} takes one label, not {len(fields)}: {', '.join(fields)}",
-            where=where,
+            file=where,
             remedy="name one with data.label",
         )
     return next(iter(fields.items()))
@@ -132,7 +132,8 @@ def refuse_real_labels(field: Field, name: str, where: str) -> None:
         raise DataError(
             f"the label {name!r} holds real numbers ({field.dtype}), but cross_entropy compares "
             "classes",
-            where=where,
+            file=where,
+            column=name,
             remedy='for a regression set task.name = "regression"; for classes shard whole numbers '
             "from 0, or words",
         )
@@ -144,7 +145,8 @@ def check_one_class(field: Field, name: str, where: str) -> None:
         raise DataError(
             f"the label {name!r} has the shape {field.shape}, but a classifier learns one class "
             "for each sample",
-            where=where,
+            file=where,
+            column=name,
             remedy="shard one class for each sample, or choose another task.name: segmentation "
             "(a class for each pixel), multilabel (several labels of 0 or 1) or regression",
         )
@@ -160,7 +162,8 @@ def count_classes(field: Field, name: str, where: str) -> int:
         return field.classes
     raise DataError(
         f"the field {name!r} was not sharded as a label, so that its classes were not counted",
-        where=where,
+        file=where,
+        column=name,
         remedy=Message(
             Phrase("shard_again", "shard the data again"), " with ", Option("--label", name)
         ),
@@ -181,7 +184,8 @@ def check_classes(target: TargetSpec, label: Field | None, where: str) -> None:
         return
     raise DataError(
         f"the model knows {classes} classes in {own.name!r}, the data set has {found}",
-        where=where,
+        file=where,
+        column=own.name,
         remedy=OTHER_DATA,
     )
 
@@ -197,6 +201,6 @@ def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
     raise DataError(
         f"class {number} of {target.names!r} is {words[1]} here, but {words[0]} in the training "
         "data",
-        where=where,
+        file=where,
         remedy=OTHER_DATA,
     )

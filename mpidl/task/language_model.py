@@ -83,27 +83,32 @@ class LanguageModel(Task):
             raise DataError(
                 f"a language model takes one field of tokens (t,), whole numbers, but {name!r} is "
                 f"{field.dtype} of shape {field.shape}",
-                where=where,
+                file=where,
+                column=name,
                 remedy="make such a data set from text files with 'mpidl shard FILE.txt', or name "
                 "the field with data.feature",
             )
         if field.shape[0] < 2:
             raise DataError(
                 f"windows of {field.shape[0]} token(s) have no next token",
-                where=where,
+                file=where,
                 remedy="shard the text again with a larger --window",
             )
         vocabulary = options.vocabulary or field.classes
         if not vocabulary:
             raise DataError(
                 f"the data set does not say how many tokens the vocabulary of {name!r} has",
-                where=where,
+                file=where,
+                column=name,
                 remedy="set task.vocabulary, or make it with 'mpidl shard FILE.txt'",
             )
         if vocabulary < (field.classes or 0):
             raise ConfigError(
                 f"task.vocabulary is {vocabulary}, but {name!r} has {field.classes} tokens",
                 where=where,
+                setting="task.vocabulary",
+                file=where,
+                column=name,
                 remedy="leave task.vocabulary out, or set it to that number or more",
             )
         _check_tokens(field, name, vocabulary, where)
@@ -115,7 +120,7 @@ class LanguageModel(Task):
         if (field.classes or 0) > self.vocabulary:
             raise DataError(
                 f"the model knows {self.vocabulary} tokens, the data set has {field.classes}",
-                where=where,
+                file=where,
                 remedy=OTHER_DATA + "; shard both texts with the same tokenizer",
             )
         _check_tokens(field, own.name, self.vocabulary, where)
@@ -145,7 +150,7 @@ class LanguageModel(Task):
             f"{name!r} has outputs of shape {output_shape} for a sample, but a language model "
             f"gives numbers for each of {self.vocabulary} tokens at each of {self.input_shape[0]} "
             "places",
-            where="model",
+            setting="model",
             remedy="choose gpt or lstm",
         )
 
@@ -157,6 +162,7 @@ class LanguageModel(Task):
                 f"there are tokens from {int(tokens.min())} to {largest}, but the model knows "
                 f"those from 0 to {self.vocabulary - 1}",
                 where=f"field {self.spec.features[0].name!r}",
+                column=self.spec.features[0].name,
                 remedy=VOCABULARY,
             )
         return [tokens[:, :-1]]
@@ -179,6 +185,7 @@ def _check_tokens(field: Field, name: str, vocabulary: int, where: str) -> None:
         raise DataError(
             f"{name!r} holds tokens from {low:.0f} to {high:.0f}, but the model knows those from 0 "
             f"to {vocabulary - 1}",
-            where=where,
+            file=where,
+            column=name,
             remedy=VOCABULARY,
         )

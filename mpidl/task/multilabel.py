@@ -48,7 +48,8 @@ class Multilabel(Task):
             if field.present < 1:
                 raise DataError(
                     f"the label {name!r} lacks values, which the task 'multilabel' needs",
-                    where=where,
+                    file=where,
+                    column=name,
                     remedy=Message(
                         "leave out samples without all labels, and ",
                         Phrase("shard_again", "shard the data again"),
@@ -58,7 +59,8 @@ class Multilabel(Task):
                 raise DataError(
                     f"the label {name!r} holds numbers up to {(field.classes or 0) - 1}, but the "
                     "task 'multilabel' takes labels of 0 and 1",
-                    where=where,
+                    file=where,
+                    column=name,
                     remedy='set task.name = "classification" for one class of several, or shard '
                     "one column of 0 and 1 for each label",
                 )
@@ -72,7 +74,8 @@ class Multilabel(Task):
             if (manifest.fields[own.name].classes or 2) > 2:
                 raise DataError(
                     f"the label {own.name!r} holds other numbers than 0 and 1",
-                    where=where,
+                    file=where,
+                    column=own.name,
                     remedy=OTHER_DATA,
                 )
 

@@ -64,7 +64,8 @@ class Regression(Task):
                 raise ConfigError(
                     f"a regression compares real values, but the label {name!r} holds whole "
                     f"numbers ({field.dtype})",
-                    where=where,
+                    file=where,
+                    column=name,
                     remedy=Message(
                         'for classes set task.name = "classification" (loss '
                         "cross_entropy); for a regression ",
@@ -93,7 +94,8 @@ class Regression(Task):
                 raise DataError(
                     f"the model was trained for real values {own.name!r} of shape {own.shape}, "
                     f"the data set has {found}",
-                    where=where,
+                    file=where,
+                    column=own.name,
                     remedy=OTHER_DATA,
                 )
 
@@ -121,7 +123,7 @@ class Regression(Task):
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but the label "
             f"{self.spec.target.names!r} has the shape {self.shape}",
-            where="model",
+            setting="model",
             remedy="choose a model whose outputs have that shape (unet or fno for fields, mlp for "
             "vectors), other options, or another label (data.label)",
         )
@@ -134,7 +136,7 @@ class Regression(Task):
             if not isinstance(loss, RegressionLoss) or not loss.leaves_out:
                 raise ConfigError(
                     f"{self.spec.target.names!r} lacks values, which this loss cannot leave out",
-                    where="loss.name",
+                    setting="loss.name",
                     remedy="choose mse, mae or huber",
                 )
             loss.present = present

@@ -107,7 +107,7 @@ class Rollout(Task):
             raise DataError(
                 f"a rollout takes one field of real numbers, (t, *space, channels), but "
                 f"{', '.join(data.features)} is {field.dtype} of shape {field.shape}",
-                where=where,
+                file=where,
                 remedy="name a field of trajectories with data.feature",
             )
         needed = options.history + options.steps
@@ -115,7 +115,7 @@ class Rollout(Task):
             raise ConfigError(
                 f"task.history + task.steps is {needed}, but trajectories of {name!r} have "
                 f"{field.shape[0]} frames",
-                where="task.steps",
+                setting="task.steps",
                 remedy=f"let them add up to at most {field.shape[0]}",
             )
         _frame_shape(field.shape, options.dimensions, name)
@@ -127,7 +127,8 @@ class Rollout(Task):
             raise DataError(
                 f"the model was trained for real numbers, but {own.name!r} holds "
                 f"{manifest.fields[own.name].dtype}",
-                where=where,
+                file=where,
+                column=own.name,
                 remedy="shard the data set again as real numbers",
             )
 
@@ -162,7 +163,7 @@ class Rollout(Task):
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but a rollout gives the "
             f"next frame, {self.frame}",
-            where="model",
+            setting="model",
             remedy="choose a model whose outputs are fields (fno or unet); mlp for vectors",
         )
 
@@ -257,14 +258,14 @@ def _frame_shape(shape: Shape, dimensions: int, name: str) -> Shape:
         raise ConfigError(
             f"frames of {name!r} of shape {shape[1:]} may be points with channels, or two axes of "
             "space",
-            where="task.dimensions",
+            setting="task.dimensions",
             remedy="set task.dimensions to 1 or 2",
         )
     space = dimensions if dimensions != AUTO else 1 if axes == 1 else axes - 1
     if axes - space not in (0, 1) or axes == 0:
         raise ConfigError(
             f"task.dimensions is {space}, but frames of {name!r} have the shape {shape[1:]}",
-            where="task.dimensions",
+            setting="task.dimensions",
             remedy=f"set it to {axes} (one channel) or {axes - 1} (channels on the last axis)",
         )
     return shape[1:] if axes == space + 1 else (*shape[1:], 1)

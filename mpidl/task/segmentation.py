@@ -60,7 +60,8 @@ class Segmentation(ClassTask):
             raise ConfigError(
                 f"the masks {name!r} hold numbers up to {classes - 1}, which task.ignore leaves "
                 "out",
-                where=where,
+                file=where,
+                column=name,
                 remedy="set task.classes to the number of the other classes",
             )
         if options.classes > classes or 0 <= options.ignore < options.classes:
@@ -68,6 +69,9 @@ class Segmentation(ClassTask):
                 f"task.classes is {options.classes}, but the masks {name!r} hold numbers up to "
                 f"{classes - 1}, and task.ignore is {options.ignore}",
                 where=where,
+                setting="task.classes",
+                file=where,
+                column=name,
                 remedy="number the classes from 0, and ignore a larger number (for example 255)",
             )
         strays = set(range(options.classes, classes)) - {options.ignore, *field.absent}
@@ -78,7 +82,8 @@ class Segmentation(ClassTask):
             raise DataError(
                 f"the label {name!r} is one number for a sample, but a segmentation learns a class "
                 "for each pixel",
-                where=where,
+                file=where,
+                column=name,
                 remedy='set task.name = "classification", or name the masks with data.label',
             )
         return TargetSpec((FieldSpec.of(name, field),), classes, field.class_names)
@@ -99,7 +104,7 @@ class Segmentation(ClassTask):
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but the masks "
             f"{own.name!r} have the shape {own.shape} with {self.classes} classes",
-            where="model",
+            setting="model",
             remedy="choose a model with an output for each pixel (unet or fno)",
         )
 
@@ -124,7 +129,7 @@ def _stray(number: int, classes: int, where: str) -> DataError:
     return DataError(
         f"masks hold the number {number}, which is neither one of the {classes} classes nor "
         "task.ignore",
-        where=where,
+        file=where,
         remedy=Message(
             f"find the masks with {number}, correct them and ",
             Phrase("shard_again", "shard them again"),

@@ -70,7 +70,7 @@ class FieldSpec(msgspec.Struct, frozen=True):
             columns = field.columns if field else ()
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
-            raise DataError(what, where=where, remedy=OTHER_DATA)
+            raise DataError(what, file=where, column=self.name, remedy=OTHER_DATA)
         refuse_other(self.name, field, self, where, "the training data")
 
 

@@ -133,7 +133,7 @@ def split_specs(text: str) -> list[Spec]:
         words = words.replace(",", " ")
     if not words.split():
         remedy = f"name some of {', '.join(STRATEGIES)}"
-        raise ConfigError("there is nothing to compare", where="--strategies", remedy=remedy)
+        raise ConfigError("there is nothing to compare", option="--strategies", remedy=remedy)
     return [read_spec(word) for word in words.split()]
 
 

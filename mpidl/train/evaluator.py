@@ -107,7 +107,7 @@ def _follow(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str)
     try:
         _admit(inputs.model, config, task)
     except ShapeError as error:
-        raise error.replace(where=where) from error
+        raise error.replace(where=where, file=where) from error
     return Inputs(task, inputs.model)
 
 

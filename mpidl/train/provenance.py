@@ -128,7 +128,7 @@ def describe_checkpoint(path: Path) -> Provenance:
     if not meta.origins:
         raise CheckpointError(
             "does not say what it was made from",
-            where=str(path),
+            file=path,
             remedy="train with this mpidl, or resume the run for at least one step",
         )
     dependencies = {("mpidl", job.code): None for job in meta.origins}
@@ -173,7 +173,7 @@ def _audited(config: dict[str, Any], digest: str) -> tuple[DigestedResource, ...
                 return (DigestedResource(f"audit log {record.event}", Digests(line)),)
     raise SecurityError(
         "no audit log knows this checkpoint, though its run has one",
-        where=audit.folder,
+        file=audit.folder,
         remedy="restore the logs in security.audit.folder",
     )
 
@@ -198,5 +198,5 @@ def open_bundle(path: Path, trusted: TrustedSigners) -> tuple[Provenance, Signat
         return msgspec.json.decode(envelope.payload, type=Provenance), signatory
     except (ValueError, RecursionError) as error:
         raise SecurityError(
-            "is no provenance of a training run", where=str(path), remedy=AGAIN
+            "is no provenance of a training run", file=path, remedy=AGAIN
         ) from error

@@ -55,6 +55,7 @@ def read_frame(
         raise DataError(
             f"the column {others[0]!r} holds lists, which are not numbers",
             where="x",
+            column=others[0],
             remedy="leave the column out, or give its lists as an array of their own",
         )
     return NumberColumns(found["features"], source.fields["features"].columns, source.notes)

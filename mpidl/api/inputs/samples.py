@@ -90,6 +90,7 @@ def take_column(pair: Pair) -> Pair:
             raise DataError(
                 f"has no column {name!r}; its columns are {known}",
                 where="x",
+                column=str(name),
                 remedy="name one of these as y, or give y itself",
             )
     rest = x[[name for name in x.columns if name not in names]]
@@ -220,6 +221,7 @@ def check_complete(
             raise DataError(
                 f"sample {bad[0]} has {'no value' if lacks else 'an infinity'}{column}",
                 where="x" if name == FEATURES else f"x[{name!r}]",
+                column=columns[bad[1]] if columns else "",
                 remedy=remedy if lacks else "repair that value, or leave the sample out",
             )
     bad = None if labels is None else _find(np.isinf if missing else np.isnan, labels)

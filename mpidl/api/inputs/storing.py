@@ -130,6 +130,7 @@ def _check_width(train: Source, held_out: Source, split: str) -> None:
                 f"{name!r} must have the shape of the training samples, {field.shape}, but has "
                 f"shape {other.shape}",
                 where=split,
+                column=name,
                 remedy="give samples with the same columns as x",
             )
 

@@ -35,6 +35,13 @@ LOOKED_AT = 64 << 20  # bytes of labels of each sample with many
 COMPARED = 1 << 16  # bytes of series that are compared with their labels, at every distance
 BYTE_MASK = 256  # values of masks in bytes
 FEW = 20  # whole numbers: they look like classes
+ROLLOUT_OR_LABEL = Message(
+    "where samples are trajectories (t, ...), whose next frame is "
+    "predicted, add --task rollout; else ",
+    Phrase("shard_again", "shard the data again"),
+    " with ",
+    Option("--label", "NAME"),
+)
 OTHER_LABEL = Message(
     "shard the data with another ",
     Option("--label"),
@@ -155,7 +162,7 @@ def read_manifest(
     """
     where = ", ".join(map(str, folders))
     if not manifest.samples:
-        raise DataError("has no samples", where=where, remedy="shard data that has some")
+        raise DataError("has no samples", file=where, remedy="shard data that has some")
     features = _features(manifest, wish, where)
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")
@@ -218,20 +225,12 @@ def _labels(
         )
         if wish.labels or "label" in roles or not trajectories:
             raise
-        raise error.replace(
-            remedy=Message(
-                "where samples are trajectories (t, ...), whose next frame is "
-                "predicted, add --task rollout; else ",
-                Phrase("shard_again", "shard the data again"),
-                " with ",
-                Option("--label", "NAME"),
-            )
-        ) from None
+        raise error.replace(remedy=ROLLOUT_OR_LABEL) from None
     real = all(np.dtype(field.dtype).kind == "f" for field in labels.values())
     if len(labels) > 1 and wish.task != "multilabel" and not real:
         raise DataError(
             f"has several labels, of which not all are real numbers: {', '.join(labels)}",
-            where=where,
+            file=where,
             remedy=Message(
                 "name one with ",
                 Option("--label"),
@@ -243,7 +242,8 @@ def _labels(
     if both:
         raise DataError(
             f"{both[0]!r} is both the feature and the label: a model would only copy it",
-            where=where,
+            file=where,
+            column=both[0],
             remedy=Message(
                 "name different fields with ", Option("--feature"), " and ", Option("--label")
             ),
@@ -257,7 +257,8 @@ def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
         join_shapes([field.shape for field in fields.values()], "image")
     except DataError as error:
         raise error.replace(
-            where=where, remedy=f"name one of {', '.join(fields)} with --{role}"
+            file=where,
+            remedy=Message(f"name one of {', '.join(fields)} with ", Option(f"--{role}")),
         ) from None
 
 
@@ -271,7 +272,8 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
             raise DataError(
                 f"the label {name!r} is {field.statistics.mean:g} in all samples: there is "
                 "nothing to learn",
-                where=where,
+                file=where,
+                column=name,
                 remedy=OTHER_LABEL,
             )
         facts = replace(facts, look_like_classes=_looks_like_classes(name, field, readers))
@@ -288,7 +290,8 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
     if facts.classes < 2 or (facts.counts and sum(map(bool, facts.counts)) < 2):
         raise DataError(
             f"the label {name!r} has one class only: there is nothing to learn",
-            where=where,
+            file=where,
+            column=name,
             remedy=OTHER_LABEL,
         )
     return facts
@@ -357,6 +360,8 @@ def check_test(
         raise ConfigError(
             "is also training data: results on it would be too good",
             where=f"--{split} {folder}",
+            file=folder,
+            option=f"--{split}",
             remedy="name other data, or divide these: mpidl shard --split 0.9,0.1",
         )
     return load_manifest(folder)

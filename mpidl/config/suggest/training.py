@@ -87,7 +87,7 @@ def divide(
     elif power_below(2 * ranks - 1) > most:
         raise ConfigError(
             f"{ranks} ranks for {samples} training sample(s): some would have none in a step",
-            where="--ranks",
+            option="--ranks",
             remedy=f"choose at most {most}",
         )
     parts = power_below(2 * ranks - 1)  # the next power of two

@@ -38,18 +38,18 @@ def augment(
         return None
     if inputs.ids:
         raise ConfigError(
-            "tokens cannot be augmented", where="augment", remedy="remove the section [augment]"
+            "tokens cannot be augmented", setting="augment", remedy="remove the section [augment]"
         )
     if inputs.spec.apart:
         raise ConfigError(
             "the model takes several separate fields, which cannot be augmented",
-            where="augment",
+            setting="augment",
             remedy="remove the section [augment], and augment in the forward pass of the module",
         )
     if inputs.task.draws:
         raise ConfigError(
             f"the task {inputs.spec.task!r} takes parts of samples, which cannot be augmented",
-            where="augment",
+            setting="augment",
             remedy="remove the section [augment]",
         )
     spec = inputs.spec
@@ -81,7 +81,7 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
     if "jitter" in chosen and apart:
         raise ConfigError(
             "augment.jitter compares channels, but each has a normalization of its own",
-            where="augment.jitter",
+            setting="augment.jitter",
             remedy='set data.normalize = "field"',
         )
     options = chosen.get("rotate")
@@ -96,7 +96,7 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
             raise ConfigError(
                 f"augment.rotate.{key} turns components of vectors, but each channel has a "
                 "normalization of its own",
-                where=f"augment.rotate.{key}",
+                setting=f"augment.rotate.{key}",
                 remedy=remedy,
             )
 

@@ -112,6 +112,7 @@ def _check_local(place: str) -> None:
     if is_remote(place):
         raise ConfigError(
             f"{place} is a URL: such data sets are copied to the nodes first",
-            where="data",
+            setting="data",
+            file=place,
             remedy='name a folder for the copies: --set stage.folder="\\$TMPDIR"',
         )

@@ -240,14 +240,14 @@ def choose_shares(
             raise ConfigError(
                 "the ranks wait for each other within passes (batch norm over all ranks, zero of "
                 "stage 3), so that their own speed cannot be measured",
-                where="train.shares",
+                setting="train.shares",
                 remedy="give a list of one number for each rank",
             )
         return MeasuredShares(feed, context, Speedometer(strategy), say)
     if len(setting) != context.size:
         raise ConfigError(
             f"train.shares has {len(setting)} entries for {context.size} rank(s)",
-            where="train.shares",
+            setting="train.shares",
             remedy='give one number for each rank, or "measured"',
         )
     feed.divide(borders(feed.sampler.global_batch, setting))

@@ -71,7 +71,7 @@ class Teacher:
             if held.shape != array.shape or held.dtype != array.dtype:
                 raise CheckpointError(
                     "does not fit its own model",
-                    where=str(saved.path),
+                    file=saved.path,
                     remedy="use the mpidl that wrote it",
                 )
             array[...] = self.ops.to_device(held)
@@ -91,7 +91,7 @@ class Teacher:
                 raise ConfigError(
                     f"the teacher has learned from {reader.place} without differential privacy, "
                     "and would pass on what it knows of single samples",
-                    where=SETTING,
+                    setting=SETTING,
                     remedy="choose a teacher of other data, or one with the section [privacy]",
                 )
 
@@ -180,7 +180,7 @@ def open_teacher(
         if output == Path(run).resolve() or output in Path(run).resolve().parents:
             raise ConfigError(
                 "the teacher lies in the output folder of the run itself",
-                where=SETTING,
+                setting=SETTING,
                 remedy="choose another train.output",
             )
 
@@ -226,6 +226,8 @@ def _refused(why: str, where: str) -> ConfigError:
     return ConfigError(
         f"cannot be the teacher of this run: {why}",
         where=where,
+        setting=SETTING,
+        file=where,
         remedy=f"name a run of the same task on the same fields in {SETTING}, or remove it",
     )
 

@@ -45,7 +45,7 @@ def read_steps(text: str) -> tuple[int, int]:
     if not 1 <= first <= last < first + MOST:
         raise ConfigError(
             f"train.trace is {text!r}",
-            where="train.trace",
+            setting="train.trace",
             remedy=f'write the steps, at most {MOST:,}, as "steps 100-120"',
         )
     return first, last

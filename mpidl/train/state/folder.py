@@ -68,7 +68,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         resume = Option("--resume") if newest else Option("--resume-from", str(existing[0]))
         raise ConfigError(
             "holds the checkpoints of an earlier run",
-            where=str(output),
+            file=output,
             remedy=Message(
                 "resume it with ",
                 resume,

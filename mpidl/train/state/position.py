@@ -79,7 +79,7 @@ def choose_best_metric(
         if wanted not in known:
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {wanted!r}",
-                where="task.best",
+                setting="task.best",
                 remedy=nearest(wanted, known),
                 agreed=True,
             )

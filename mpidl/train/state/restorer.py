@@ -17,6 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.messages import Message, Setting
 from mpidl.optim import RunState
 from mpidl.privacy.steps import check_resumed
 from mpidl.task import Evaluation
@@ -195,7 +196,9 @@ class Restorer:
         if set(meta.frozen) != set(self.arrays.frozen().get("frozen", {})):
             what = "other parameters are frozen than in the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
-            raise ConfigError(what, where=where, remedy=remedy, agreed=True)
+            raise ConfigError(
+                what, where=where, setting="model.frozen", file=where, remedy=remedy, agreed=True
+            )
         inputs = ckpt.read_input_spec(meta, where).named_as(self.task.spec)
         is_same_model = meta.parameters == self.arrays.layout()
         if not is_same_model or inputs != self.task.spec:
@@ -209,24 +212,38 @@ class Restorer:
                     "keep data.train; to go on with new data, begin a run in another train.output "
                     f'with model.weights = "{self.config.train.output}"'
                 )
-            raise CheckpointError(what, where=where, remedy=remedy, agreed=True)
+            raise CheckpointError(what, file=where, remedy=remedy, agreed=True)
         for section in (self.config.model, self.config.loss):
             section.check_same(meta.config.get(section.SECTION, {}), where)
         before = meta.config["train"]
         for key in ("global_batch", "seed"):
             now = getattr(self.config.train, key)
             if before[key] != now:
-                what = f"train.{key} is {now}, but the run to resume has {before[key]}"
+                setting = f"train.{key}"
+                what = Message(
+                    Setting(setting), f" is {now}, but the run to resume has {before[key]}"
+                )
                 remedy = "the order of the data depends on it: keep it, or start a new run"
-                raise ConfigError(what, where=where, remedy=remedy, agreed=True)
+                raise ConfigError(
+                    what,
+                    where=where,
+                    setting=setting,
+                    file=where,
+                    remedy=remedy,
+                    agreed=True,
+                )
         if meta.teacher != self.teacher:
             what = "the run to resume has another teacher than task.distill names"
             remedy = "resume with the teacher that it had, unchanged, or start a new run"
-            raise ConfigError(what, where=where, remedy=remedy, agreed=True)
+            raise ConfigError(
+                what, where=where, setting="task.distill", file=where, remedy=remedy, agreed=True
+            )
         check_resumed(meta.privacy, self.private, where)
         buffers = {name for name in datasets if not name.startswith((ckpt.OWN, ckpt.SHARED))}
         if self.arrays.names() != buffers - {"parameters"}:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]
             what = f"optim.name is {optim!r}, but the run to resume has {had!r}"
             remedy = "resume with the optimizer it was made with, or start a new run"
-            raise ConfigError(what, where=where, remedy=remedy, agreed=True)
+            raise ConfigError(
+                what, where=where, setting="optim.name", file=where, remedy=remedy, agreed=True
+            )

@@ -44,7 +44,7 @@ def check_divisible(config: Config, task: Task) -> None:
         if wanted:
             raise ConfigError(
                 f"{what} needs whole models, but [parallel] divides them",
-                where=where,
+                setting=where,
                 remedy=f"remove the section [parallel], or do without {what}",
             )
 

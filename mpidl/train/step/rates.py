@@ -43,7 +43,7 @@ class Rates:
         if isinstance(self.schedule, Plateau) and self._metric not in known:
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {self._metric!r}",
-                where="optim.plateau.metric",
+                setting="optim.plateau.metric",
                 remedy=nearest(self._metric, known),
                 agreed=True,
             )
