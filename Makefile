@@ -19,7 +19,7 @@ MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -
 SAMPLE := data/fashion-mnist
 CONFIG ?= examples/fashion-mnist/cnn.toml
 
-.PHONY: help setup setup-run setup-torch setup-peers setup-tests data train test test-rest \
+.PHONY: help setup setup-run setup-torch setup-peers data train test test-rest \
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean
@@ -43,18 +43,18 @@ train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
 # The longest sections come first
-test: setup-tests ## every feature once, in under 10 minutes (SEED=N: in a random order)
+test: setup-torch ## every feature once, in under 10 minutes (SEED=N: in a random order)
 	@scripts/test.sh --tier quick jobs unit mpi slurm style
 
-test-rest: setup-tests ## what test-full adds: matrices, other MPIs, CUDA, aarch64, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm docs alone
+test-rest: setup-torch ## what test-full adds: matrices, other MPIs, CUDA, aarch64, PyTorch, types
+	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm data docs alone
 
 test-full: test ## all tests: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
 
 # With these variables every Python process records its lines, also ranks under mpirun
 TRACED = COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml COVERAGE_FILE=$(CURDIR)/build/coverage/data
-coverage: setup-tests ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
+coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
 	rm -rf build/coverage && mkdir -p build/coverage
 	for tier in $(or $(TIERS),test test-rest); do \
 	  $(TRACED) $(MAKE) --no-print-directory $$tier && \
@@ -63,16 +63,16 @@ coverage: setup-tests ## line coverage of mpidl/ by make test, then by both tier
 	    --format=total --precision=1) % of lines" || exit 1; \
 	done
 
-test-unit: setup setup-torch ## unit tests of both tiers (no MPI launcher)
+test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
 	@scripts/test.sh unit
 
-test-mpi: setup-tests ## tests on 1 to 4 ranks and whole jobs, of both tiers
+test-mpi: setup-torch ## tests on 1 to 4 ranks and whole jobs, of both tiers
 	@scripts/test.sh jobs mpi alone
 
-test-fresh: setup data ## whole jobs, each command under a new mpirun (JOBS="-k ..." chooses)
+test-fresh: setup-torch ## whole jobs, each command under a new mpirun (JOBS="-k ..." chooses)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
 
-test-slurm: setup data ## train through a real SLURM on this machine
+test-slurm: setup ## train through a real SLURM on this machine
 	@scripts/test.sh slurm
 
 test-mpis: setup ## the same jobs under Open MPI 4 and 5, MPICH and Intel MPI
@@ -103,10 +103,6 @@ setup-torch: setup ## install PyTorch, for models that are its modules
 
 setup-peers: setup ## install PyTorch and transformers, for comparison only
 	@scripts/setup.sh peers
-
-# The summary of the tests lists missing sample data
-setup-tests: setup setup-torch
-	@$(MAKE) --no-print-directory -o setup-run data || true
 
 kernel-report: setup ## registers and shared memory of the CUDA kernels, into kernels/README.md
 	@$(PY) scripts/kernel_report.py

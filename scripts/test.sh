@@ -83,13 +83,16 @@ start_sections() {  # start_sections NAME
         for ranks in "${counts[@]}"; do section "tests on $ranks rank(s)" rank_tests "$ranks"; done
         ;;
     jobs)
-        needs "jobs on Fashion-MNIST" "the package dataset-fashion-mnist is not installed" \
-            test -f data/fashion-mnist/test/manifest.json
         if [ "$tier" != quick ]; then
             scripts/setup.sh mpi mpich@5.0.2
             needs "jobs under MPICH" "it could not be installed" test -d "$venv/mpi/mpich@5.0.2"
         fi
         section "jobs under mpirun" tests --timeout=400 "${workers[@]}" -m "not alone" tests/jobs
+        ;;
+    data)
+        needs "sample data" "the package dataset-fashion-mnist is not installed" \
+            dpkg -L dataset-fashion-mnist &&
+            section "sample data" make --no-print-directory -o setup-run data
         ;;
     alone)
         wait

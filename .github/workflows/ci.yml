@@ -15,7 +15,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     # Debian has the sample data and a parallel HDF5; `make setup` installs both
     container: debian:12
     steps:
