@@ -27,6 +27,7 @@ from mpidl.backend.recording import CallRecorder, Work
 from mpidl.backend.signature import Argument, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
+from mpidl.messages import Message, Setting
 
 try:
     from mpidl._kernels.product import multiply as _multiply
@@ -275,7 +276,9 @@ class NumpyOps(Ops):
 
 
 def _raise_out_of_memory(kernel: str) -> NoReturn:
-    raise BackendError(f"out of memory in kernel {kernel}", remedy="lower train.global_batch")
+    raise BackendError(
+        f"out of memory in kernel {kernel}", remedy=Message("lower ", Setting("train.global_batch"))
+    )
 
 
 def _check_labels(labels: Array, classes: int) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 from mpidl.errors import PlatformError, notice
 from mpidl.extras import hidden, load_extra
+from mpidl.messages import Message, Phrase
 
 MOST_WAITING = 1000  # records of steps: the run waits at its end until they are written
 
@@ -96,7 +97,8 @@ class _Board(threading.Thread):
             with hidden("torch"):
                 tensorboard = load_extra("tensorboardX", "writing TensorBoard events")
         except PlatformError as error:
-            self._note(f"{error.what}; metrics.jsonl has all metrics ({error.remedy})")
+            text = f"{error.what}; metrics.jsonl has all metrics ({error.remedy})"
+            self._note(Message(Phrase("tensorboard_note", text)))
             return
         finally:
             self.ready.set()
