@@ -166,7 +166,8 @@ def refuse_existing(path: Path, *, overwrite: bool, option: str = "--out") -> No
     """
     if path.exists() and not overwrite:
         remedy = f"choose another {option}, or add --overwrite"
-        raise ConfigError("exists already", file=path, option=option, remedy=remedy)
+        flag = option if option.startswith("--") else ""  # else a positional argument
+        raise ConfigError("exists already", file=path, option=flag, remedy=remedy)
 
 
 def reserve(path: Path | str, size: int) -> None:

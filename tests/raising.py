@@ -5,6 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
+REMEDY = "what to do:"  # precedes the remedy in a printed error
+
 
 @contextmanager
 def raises(kind, match=None, **fields):

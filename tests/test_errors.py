@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import pickle
+import re
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ def test_a_pickled_error_is_whole() -> None:
 
 
 def test_foreign_errors_name_the_activity() -> None:
-    assert wrap(ValueError("odd"), "testing").what == "ValueError: odd (while testing)"
+    assert re.search("ValueError: odd.*testing", wrap(ValueError("odd"), "testing").what)
     assert "global_batch" in wrap(MemoryError(), "testing").remedy
 
 

@@ -108,7 +108,7 @@ def test_a_module_of_pytorch_without_pytorch(
     hide("torch")
     monkeypatch.chdir(tmp_path)
     Path("net.py").write_text("from torch import nn\n\nclass Net(nn.Linear):\n    pass\n")
-    with pytest.raises(ConfigError, match="cannot be executed: ModuleNotFoundError") as caught:
+    with pytest.raises(ConfigError, match="ModuleNotFoundError") as caught:
         mpidl.fit(np.eye(3), [0, 1, 2], model="net.py:Net", verbose=False)
     assert caught.value.remedy == pip_install("torch")
 

@@ -20,6 +20,7 @@ from mpidl.files import (
     write_atomically,
     write_file,
 )
+from tests.raising import raises
 
 
 def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
@@ -119,23 +120,24 @@ def test_blocks_are_reserved_only_where_that_writes_none(
 def test_no_blocks_are_reserved_for_an_empty_file(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     reserve(tmp_path / "a", 0)  # which posix_fallocate refuses
+    assert (tmp_path / "a").stat().st_size == 0
 
 
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [
-        ("train = data/cells", 'texts need quotes: train = "data/cells"'),
-        ("lr = 0,1", "correct that line: lr = 0,1"),
-        ("[data", "correct that line: [data"),
+        ("train = data/cells", 'train = "data/cells"'),
+        ("lr = 0,1", "lr = 0,1"),
+        ("[data", "[data"),
     ],
 )
 def test_a_line_that_is_no_toml_is_shown(tmp_path: Path, line: str, remedy: str) -> None:
     (tmp_path / "run.toml").write_text(f"[model]\n{line}\n")
-    with pytest.raises(ConfigError) as caught:
+    with raises(ConfigError, file=tmp_path / "run.toml") as caught:
         read_toml(tmp_path / "run.toml")
-    assert caught.value.remedy == remedy
+    assert remedy in caught.value.remedy
 
 
 def test_a_name_with_spaces_needs_quotes(tmp_path: Path) -> None:
     (tmp_path / "my data").mkdir()
-    assert meant(tmp_path / "my") == f"names with spaces need quotes: '{tmp_path}/my data'"
+    assert f"'{tmp_path}/my data'" in meant(tmp_path / "my")

@@ -54,7 +54,7 @@ def test_paths_win_over_the_hub(asked: list[Any], tmp_path: Path) -> None:
 
 
 def test_a_name_that_is_nowhere(asked: list[Any]) -> None:
-    with pytest.raises(ConfigError, match=r"there is no such file.*no connection") as caught:
+    with pytest.raises(ConfigError, match="no connection") as caught:
         find_file("owner/other", FILE)
     assert "login node" in str(caught.value.remedy)
 

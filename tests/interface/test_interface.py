@@ -34,26 +34,28 @@ def test_what_is_left_out_has_a_reason_and_is_still_needed() -> None:
 
 
 def test_lists_hold_nothing_of_this_machine() -> None:
-    for path in lists.FOLDER.iterdir():
+    paths = list(lists.FOLDER.iterdir())
+    assert paths
+    for path in paths:
         text = path.read_text()
         assert not re.search(r"PosixPath\('/|/home/|/root/|/tmp/|0x[0-9a-f]{6}", text), path.name
         assert str(ROOT) not in text
 
 
 CHANGES = {  # what is edited in a copy -> the loss that must be noticed
-    ("distributed/operations.py", ", tag: int = 0", ""): "distributed:send: has no parameter 'tag'",
+    ("distributed/operations.py", ", tag: int = 0", ""): "distributed:send: .*'tag'",
     (
         "cli/train.py",
         "    auto_resume: bool",
         "    auto: bool",
-    ): "command mpidl train --auto-resume: gone",
+    ): "train --auto-resume: gone",
     ("config/sections.py", "    keep_every: ", "    keep_all: "): "checkpoint.keep_every: gone",
-    ("config/sections.py", "lr: Rate = 0.05", "lr: Rate = 0.1"): "optim.lr: is 0.1 by default",
+    ("config/sections.py", "lr: Rate = 0.05", "lr: Rate = 0.1"): r"optim\.lr: .*0\.1",
     (  # a new field of a base class moves the positional arguments of its subclasses
         "registry.py",
         "    options: Section = NoOptions()\n",
         "    options: Section = NoOptions()\n    inserted: int = 0\n",
-    ): "config:OptimConfig: 'name' is number 3, not 2",
+    ): "config:OptimConfig: 'name'.* 3.* 2",
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
     ("environment.py", '"MPIDL_GUARD", "auto"', '"MPIDL_GUARD", "on"'): "env MPIDL_GUARD: is 'on'",
@@ -79,4 +81,4 @@ def test_changes_of_the_interface_are_noticed(tmp_path: Path) -> None:
         text=True,
     )
     assert done.returncode == 1, done.stderr
-    assert [loss for loss in CHANGES.values() if loss not in done.stdout] == []
+    assert [loss for loss in CHANGES.values() if not re.search(loss, done.stdout)] == []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -68,10 +69,11 @@ def test_runs_give_their_numbers_and_stay_as_they_are(
     expected: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
-    for name in ("vit", "cnn", "resnet1", "col", "seg", "orders", "stations"):
-        if name in expected["evaluate"]:
-            found, _ = run(capsys, "evaluate", f"runs/{name}")
-            assert found["loss"] == pytest.approx(expected["evaluate"][name], rel=2e-3, abs=1e-6)
+    names = {"vit", "cnn", "resnet1", "col", "seg", "orders", "stations"} & {*expected["evaluate"]}
+    assert names
+    for name in sorted(names):
+        found, _ = run(capsys, "evaluate", f"runs/{name}")
+        assert found["loss"] == pytest.approx(expected["evaluate"][name], rel=2e-3, abs=1e-6)
     assert {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()} == files
 
 
@@ -83,8 +85,8 @@ def test_a_run_goes_on_with_the_same_numbers(
     settings = ["--set", "train.epochs=4", "--set"]
     begun = Path("runs/mid/checkpoints/step-00000007.h5").read_bytes()
     _, said = run(capsys, "train", "configs/mid.toml", "--resume", *settings, "train.max_steps=10")
-    for what in ("a data set of mpidl 0.1.0", "a checkpoint of mpidl 0.1.0", "settings of mpidl"):
-        assert said.count(what) == 1, said
+    for kind in ("data ?set", "checkpoint", "settings"):
+        assert len(re.findall(rf"{kind}.*0\.1\.0", said)) == 1, said
     run(capsys, "train", "configs/mid.toml", "--resume", *settings, "train.max_steps=14")
     assert Path("runs/mid/checkpoints/step-00000007.h5.former").read_bytes() == begun
     found = read_losses(Path("runs/mid"))

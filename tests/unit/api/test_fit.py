@@ -21,6 +21,7 @@ from mpidl.cli.main import main
 from mpidl.errors import ConfigError, DataError
 from mpidl.train.observers.events import Observer, StepRecord
 from tests.paths import ROOT
+from tests.raising import raises
 
 RNG = np.random.default_rng(0)
 CODES = RNG.integers(0, 3, 300)
@@ -69,24 +70,24 @@ def test_tables_keep_their_columns() -> None:
     assert run.predictor.spec.features[0].columns == ("a", "b", "soil=clay", "soil=sand")
     other = table[["soil", "b", "a"]]  # in another order, without the label
     assert (run.predict(other) == run.predict(table)).all()
-    with pytest.raises(DataError, match="no column 'b'"):
+    with pytest.raises(DataError, match="column 'b'"):
         run.predict(table[["a", "soil"]])
 
 
 def test_numbers_and_missing_values() -> None:
     holes = np.where(RNG.random(X.shape) < 0.1, np.nan, X)
-    with pytest.raises(DataError, match=r'has no value\n.*missing="mean"'):
+    with pytest.raises(DataError, match='missing="mean"'):
         mpidl.fit(holes, X.sum(axis=1), **FAST)
     run = mpidl.fit(holes, X.sum(axis=1), missing="mean", **FAST)
     assert run.predict(holes[:5]).shape == (5,) and run.classes is None
-    with pytest.raises(ConfigError, match="predicts numbers"):
+    with raises(ConfigError, where="predict_proba"):
         run.predict_proba(X)
 
 
 def test_saved_runs_go_on_in_folders_of_their_own(folder: Path) -> None:
     run = mpidl.fit(X, NAMES, **FAST)
     run.save("mine")
-    with pytest.raises(ConfigError, match="has a run already"):
+    with raises(ConfigError, match="overwrite=True", file="mine"):
         run.save("mine")
     before = (folder / "mine/checkpoints/best.h5").read_bytes()
     again = mpidl.load("mine")
@@ -96,13 +97,13 @@ def test_saved_runs_go_on_in_folders_of_their_own(folder: Path) -> None:
     assert other is again and again.path != Path("mine")
     assert again.predictor.spec.features[0].mean == normalization  # what the model has learned with
     assert (folder / "mine/checkpoints/best.h5").read_bytes() == before
-    with pytest.raises(DataError, match="'elm' is unknown to the model"):
+    with pytest.raises(DataError, match="'elm'"):
         again.fit(X[:2], ["elm", "fir"], **FAST)
 
 
 def test_more_epochs_are_those_of_a_longer_run() -> None:
     run = mpidl.fit(X, NAMES, **FAST, optim={"schedule": "constant", "warmup_epochs": 0})
-    with pytest.raises(ConfigError, match="is complete after 2"):
+    with raises(ConfigError, match="complete.* 2", file=run.path):
         run.fit(verbose=False)
     run.fit(epochs=1, verbose=False)
     whole = mpidl.fit(
@@ -129,7 +130,7 @@ def test_code_that_only_a_checkpoint_names_does_not_run(
     assert mpidl.load(path).predict(X).shape == (300,)
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(folder / "somebody"))
-    with pytest.raises(ConfigError, match="you have not trained with it here"):
+    with raises(ConfigError, match="MPIDL_CODE", file=folder / "net.py"):
         mpidl.load(run.path)
 
 
@@ -175,14 +176,14 @@ def test_classes_of_a_notebook_are_kept_as_files(folder: Path) -> None:
     assert run.settings["model"]["name"] == f"runs/code/{file.name}:Net"
     assert "table" not in file.read_text() and "WIDTH = 8" in file.read_text()
     assert mpidl.load(run.path).fit(epochs=1, verbose=False).metrics["epoch"] == [1, 2, 3]
-    with pytest.raises(ConfigError, match="it uses 'table', which is not a plain constant"):
+    with pytest.raises(ConfigError, match="'table'.*constant"):
         mpidl.fit(X, NAMES, **FAST, model=names["Uses"])
     linecache.cache["<ipython-input-1>"][2][4] = "WIDTH = 9\n"  # not what the class is made of
     linecache.cache["<ipython-input-1>"][2][14] = "        self.width = 2 * width\n"
-    with pytest.raises(ConfigError, match="has changed since 'Net' was defined"):
+    with pytest.raises(ConfigError, match="changed"):
         mpidl.fit(X, NAMES, **FAST, model=names["Net"])
     del linecache.cache["<ipython-input-1>"]
-    with pytest.raises(ConfigError, match="does not know the source of 'Net'"):
+    with pytest.raises(ConfigError, match="source"):
         mpidl.fit(X, NAMES, **FAST, model=names["Net"])
 
 
@@ -200,7 +201,7 @@ def test_modules_bring_their_weights(folder: Path) -> None:
         for name, tensor in module.named_parameters():
             np.testing.assert_allclose(found.value(f"torch1.{name}"), tensor.detach(), atol=1e-6)
     module.more = [torch.ones(3)]
-    with pytest.raises(ConfigError, match="its attribute 'more' is not a plain constant"):
+    with pytest.raises(ConfigError, match="attribute 'more'"):
         mpidl.fit(X, NAMES, **FAST, model=module)
 
 
@@ -208,7 +209,7 @@ def test_the_example_forecasts(folder: Path) -> None:
     script = ROOT / "examples/sunspots/forecast.py"
     command = [sys.executable, str(script), "--epochs", "1"]
     done = subprocess.run(command, capture_output=True, text=True)
-    assert "sunspots of 11 years" in done.stdout, done.stderr
+    assert done.returncode == 0 and "11 years" in done.stdout, done.stderr
     assert (folder / "runs/lstm-1/training.png").is_file()
 
 
@@ -233,7 +234,7 @@ def test_a_data_set_is_used_where_it_is(folder: Path) -> None:
     run.fit(X[:100], CODES[:100], **FAST)  # arrays have no names of their own
     after = run.predictor.spec.features[0]
     assert (before.name, after.name) == ("numbers", "features") and before.mean == after.mean
-    with pytest.raises(ConfigError, match="has its own labels"):
+    with raises(ConfigError, match="labels", where="y"):
         mpidl.fit("trees", CODES, **FAST)
 
 
@@ -265,7 +266,7 @@ def test_an_interrupt_keeps_what_was_learned(monkeypatch: pytest.MonkeyPatch) ->
     with monkeypatch.context() as patch:
         patch.setattr(Teller, "observers", lambda self: [Interrupt()])
         run = mpidl.fit(X, NAMES, **FAST)
-    assert run.stopped and "fit() continues it" in repr(run)
+    assert run.stopped and "interrupted" in repr(run)
     assert run.predict(X).shape == (300,)
     run.fit(verbose=False)
     assert not run.stopped and run.metrics["epoch"] == [1, 2]
@@ -287,7 +288,7 @@ def test_commands_take_what_python_has_trained(
 
 def test_an_earlier_run_is_never_replaced_silently() -> None:
     mpidl.fit(X, NAMES, **FAST, output="mine")
-    with pytest.raises(ConfigError, match="has an earlier run"):
+    with raises(ConfigError, match="overwrite=True", file="mine"):
         mpidl.fit(X, NAMES, **FAST, output="mine")
     resumed = mpidl.fit(X, NAMES, epochs=3, verbose=False, output="mine", resume=True)
     assert resumed.metrics["epoch"] == [1, 2, 3]
@@ -298,12 +299,12 @@ def test_an_earlier_run_is_never_replaced_silently() -> None:
     ("ask", "message"),
     [
         (lambda run: run.predict(X[0]), "x[None]"),
-        (lambda run: run.predict(X[:, :3]), "the model takes (4,)"),
-        (lambda run: run.predict([[np.nan, 1, 2, 3]]), "sample 0 has no value"),
-        (lambda run: run.evaluate(X), "there are no labels"),
-        (lambda run: run.fit(X[:, :3], NAMES, epochs=1, verbose=False), "the model takes (4,)"),
-        (lambda run: run.plot("curves.xyz"), "unknown kind of plot"),
-        (lambda run: run.save("."), "name another folder"),
+        (lambda run: run.predict(X[:, :3]), "(4,)"),
+        (lambda run: run.predict([[np.nan, 1, 2, 3]]), "sample 0"),
+        (lambda run: run.evaluate(X), "no labels"),
+        (lambda run: run.fit(X[:, :3], NAMES, epochs=1, verbose=False), "(4,)"),
+        (lambda run: run.plot("curves.xyz"), "'.xyz'"),
+        (lambda run: run.save("."), "another folder"),
     ],
 )
 def test_slips_with_a_run_are_named(
@@ -318,17 +319,17 @@ def test_slips_with_a_run_are_named(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"epoch": 3}, "did you mean 'epochs'"),
-        ({"lr": 0.1}, "write optim={'lr': ...}"),
-        ({"model": "mpl"}, "did you mean 'mlp'"),
-        ({"model": lambda shape, outputs: []}, "file of its own"),
+        ({"epoch": 3}, "'epochs'?"),
+        ({"lr": 0.1}, "optim={'lr': ...}"),
+        ({"model": "mpl"}, "'mlp'?"),
+        ({"model": lambda shape, outputs: []}, "%%writefile"),
         ({"test": 50}, "test=0.2"),
-        ({"batch_size": 1000}, "lower batch_size"),
-        ({"x": X[:7]}, "x has 7 samples, y has 300"),
-        ({"x": [[1], [2, 3]]}, "samples of one shape"),
-        ({"y": None}, "there are no labels"),
-        ({"x": "nowhere"}, "does not exist"),
-        ({"overwrite": True}, "add output="),
+        ({"batch_size": 1000}, "batch_size"),
+        ({"x": X[:7]}, "7 samples"),
+        ({"x": [[1], [2, 3]]}, "shape"),
+        ({"y": None}, "no labels"),
+        ({"x": "nowhere"}, "nowhere"),
+        ({"overwrite": True}, "output="),
     ],
 )
 def test_slips_are_named(arguments: dict[str, Any], message: str, folder: Path) -> None:

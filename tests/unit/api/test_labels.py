@@ -34,9 +34,8 @@ def test_classes_are_numbered_and_come_back(given: Any, codes: list[int], alone:
     labels = read_labels(given)
     coding = agree(LabelSummary.of(labels), "", alone)
     assert coding.encode(labels).tolist() == codes and not coding.real
-    if coding.names:
-        back = typed(coding.names, coding.kind)[codes]
-        assert back.tolist() == np.asarray(given).reshape(-1).tolist()
+    back = typed(coding.names, coding.kind)[codes] if coding.names else np.array(codes)
+    assert back.tolist() == np.asarray(given).reshape(-1).tolist()
 
 
 @pytest.mark.parametrize(
@@ -64,10 +63,10 @@ def test_several_labels_of_0_and_1(alone: Context) -> None:
 @pytest.mark.parametrize(
     ("given", "task", "message"),
     [
-        (["a", "a"], "", "one class only"),
-        ([1.5, 1.5], "", "1.5 for all samples"),
-        ([0.5, 1.5], "classification", "not classes"),
-        ([["a", "b"], ["c", "d"]], "", "one class for each sample"),
+        (["a", "a"], "", "one class"),
+        ([1.5, 1.5], "", r"1\.5"),
+        ([0.5, 1.5], "classification", "real numbers"),
+        ([["a", "b"], ["c", "d"]], "", r"shape \(2,\)"),
     ],
 )
 def test_labels_without_use_are_refused(
@@ -79,7 +78,7 @@ def test_labels_without_use_are_refused(
 
 @pytest.mark.parametrize(
     ("given", "message"),
-    [(["a", None], "sample 1 has no label"), (["a", 1, None], "beside"), ("a", "holds no samples")],
+    [(["a", None], "sample 1"), (["a", 1, None], "beside"), ("a", "no samples")],
 )
 def test_what_are_no_labels(given: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):
@@ -88,5 +87,5 @@ def test_what_are_no_labels(given: Any, message: str) -> None:
 
 def test_unknown_classes_are_named(alone: Context) -> None:
     coding = agree(LabelSummary.of(np.array(["a", "b"])), "", alone)
-    with pytest.raises(DataError, match="'c' is unknown to the model"):
+    with pytest.raises(DataError, match="'c'"):
         coding.encode(np.array(["a", "c"]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -12,6 +13,7 @@ from mpidl.cli.arguments import whole
 from mpidl.cli.command import Command, Flag, JsonObject, OptionGroup, Positional
 from mpidl.errors import ConfigError
 from mpidl.options import Positive
+from tests.raising import raises
 
 
 class Where(OptionGroup, frozen=True):
@@ -79,10 +81,10 @@ def test_fields_are_options() -> None:
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ("--ranks 10", "'10' is not a whole number from 1 to 9"),
-        ("--near a --far b", "not allowed with argument --near"),
-        ("--kind c", "invalid choice: 'c'"),
-        ("--count x", "invalid int value: 'x'"),
+        ("--ranks 10", "--ranks: '10'.* 1 .* 9"),
+        ("--near a --far b", "--far.*--near"),
+        ("--kind c", "--kind.*'c'"),
+        ("--count x", "--count.*'x'"),
     ],
 )
 def test_what_cannot_be_read_ends_with_status_2(
@@ -90,11 +92,11 @@ def test_what_cannot_be_read_ends_with_status_2(
 ) -> None:
     with pytest.raises(SystemExit) as caught:
         parse(f"a --out b {more}")
-    assert caught.value.code == 2 and message in capsys.readouterr().err
+    assert caught.value.code == 2 and re.search(message, capsys.readouterr().err.splitlines()[-1])
 
 
 def test_values_beyond_their_limits_are_named() -> None:
-    with pytest.raises(ConfigError, match="--count is 0, but must be a whole number of at least 1"):
+    with raises(ConfigError, match="0.* 1", option="--count", setting=""):
         parse("a --out b --count 0")
 
 
@@ -108,9 +110,11 @@ def test_the_help_is_what_the_docstring_says(capsys: pytest.CaptureFixture[str])
     with pytest.raises(SystemExit):
         parse("--help")
     shown = " ".join(capsys.readouterr().out.split())
-    assert "FILE HDF5 files" in shown and "--out OUT a folder, 100 % new" in shown
-    assert "--count COUNT number of samples (default: 4)" in shown
-    assert "--no-fold do not fold them" in shown
+    assert "FILE HDF5 files" in shown
+    assert "--out OUT a folder, 100 % new" in shown  # exact: docstring in this file
+    assert "--count COUNT number of samples (default: 4)" in shown  # exact: docstring in this file
+    assert "--no-fold do not fold them" in shown  # exact: docstring in this file
     with pytest.raises(SystemExit):
         parse("--help", Several)
-    assert "sample draw samples" in " ".join(capsys.readouterr().out.split())
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "sample draw samples" in shown  # exact: docstring in this file

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 from mpidl.cli import main as command_line
 from mpidl.cli.command import Command
 from mpidl.cli.main import main
+from tests.raising import REMEDY
 
 
 @pytest.mark.parametrize(
@@ -20,17 +22,14 @@ from mpidl.cli.main import main
 def test_a_misspelt_command(word: str, meant: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main([word])
-    assert (
-        caught.value.code == 2
-        and f"invalid choice: '{word}': did you mean '{meant}'?" in capsys.readouterr().err
-    )
+    assert caught.value.code == 2 and re.search(rf"'{word}'.*'{meant}'\?", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(
     ("arguments", "meant"),
     [
-        (["shard", "a.csv", "--out", "x", "--lable", "y"], "; did you mean --label?"),
-        (["train", "run.toml", "--epochs=3"], "; did you mean --set train.epochs=VALUE?"),
+        (["shard", "a.csv", "--out", "x", "--lable", "y"], "--label?"),
+        (["train", "run.toml", "--epochs=3"], "--set train.epochs=VALUE?"),
         (["train", "run.toml", "--xyzzy"], ""),
     ],
 )
@@ -41,14 +40,15 @@ def test_a_misspelt_option(
         main(arguments)
     word = arguments[-2 if len(arguments) > 3 else -1].partition("=")[0]
     assert caught.value.code == 2
-    assert capsys.readouterr().err.endswith(f"there is no option {word}{meant}\n")
+    line = capsys.readouterr().err.splitlines()[-1]
+    assert word in line and line.endswith(meant or word)
 
 
 def test_a_command_that_is_near_to_none(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["xyzzy"])
     err = capsys.readouterr().err
-    assert "invalid choice" in err and "did you mean" not in err and "train" in err
+    assert "'xyzzy'" in err and "?" not in err and "train" in err
 
 
 @pytest.mark.parametrize(
@@ -69,9 +69,9 @@ def test_errors_of_the_machine_have_no_traceback(
     err = capsys.readouterr().err
     assert (
         err.count("mpidl: error") == 1
-        and "what to do:" in err
+        and REMEDY in err
         and "Traceback" not in err
-        and "running mpidl doctor" in err
+        and "mpidl doctor" in err
     )
 
 
@@ -85,7 +85,7 @@ def test_plan_says_that_it_assumes_one_rank_a_node(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found, err = plan(capsys)
-    assert len(found["notes"]) == 1 and "one is assumed" in found["notes"][0] and "note:" in err
+    assert len(found["notes"]) == 1 and "--ranks-per-node" in found["notes"][0] and "note:" in err
     assert main(["plan", "--ranks", "8"]) == 0 and "--ranks-per-node" in capsys.readouterr().err
     (tmp_path / "m.json").write_text('{"latency_us": 3}')
     assert plan(capsys, "--machine", str(tmp_path / "m.json"))[0]["notes"] == found["notes"], (
@@ -102,8 +102,8 @@ def test_plan_says_that_it_assumes_one_rank_a_node(
     [
         (["--plot", "x.xyz"], ["'.xyz'", ".png", ".svg"]),
         (["--plot", "x"], ["''", ".png"]),
-        (["--plot", "none/x.png"], ["folder does not exist"]),
-        (["--ranks", "2..99999999999"], ["--ranks", "at most 1,048,576"]),
+        (["--plot", "none/x.png"], ["none/x.png", "folder"]),
+        (["--ranks", "2..99999999999"], ["--ranks", "1,048,576"]),
         (["--compute-ms", "nan"], ["--compute-ms", "finite"]),
         (["--gradient-mb", "inf"], ["--gradient-mb", "finite"]),
         (["--latency-us", "nan"], ["latency_us"]),
@@ -119,7 +119,7 @@ def test_what_plan_refuses(
     monkeypatch.chdir(tmp_path)
     assert main(["plan", *args]) == 1
     err = capsys.readouterr().err
-    assert all(word in err for word in (*words, "mpidl: error", "what to do:")), err
+    assert all(word in err for word in (*words, "mpidl: error", REMEDY)), err
     assert not list(tmp_path.iterdir())
 
 
@@ -132,7 +132,7 @@ def test_machines_that_are_none(
     (tmp_path / "m.json").write_bytes(text.encode("latin-1"))
     assert main(["plan", "--machine", str(tmp_path / "m.json")]) == 1
     err = capsys.readouterr().err
-    assert "what to do:" in err and "Traceback" not in err
+    assert REMEDY in err and "Traceback" not in err
 
 
 def test_a_plot_is_complete_or_not_there(
@@ -151,4 +151,4 @@ def test_a_plot_is_complete_or_not_there(
 def test_what_summary_refuses(args: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["summary", "mlp", "--input", "28", *args]) == 1
     err = capsys.readouterr().err
-    assert args[0] in err and "what to do:" in err
+    assert args[0] in err and REMEDY in err

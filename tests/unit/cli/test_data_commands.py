@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
+import re
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,6 +21,7 @@ from mpidl.data import Reader
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import REMEDY
 from tests.unit.data.test_dataset import edit_manifest
 
 CONFIG = """
@@ -122,10 +126,10 @@ def test_options_of_a_format_on_the_command_line(tmp_path: Path, mpidl: Run) -> 
     status, made, err = mpidl(*shard, "--format", "csv", "--no-header")
     assert status == 0 and made["samples"] == 4 and made["notes"] == [], err
     status, made, err = mpidl(*shard, "--format", "csv", "--overwrite")
-    assert status == 0 and "the first line is not a header" in made["notes"][0], err
+    assert status == 0 and "header" in made["notes"][0], err
     np.savez(tmp_path / "a.npz", **vectors())
     status, _, err = mpidl("shard", tmp_path / "a.npz", "--out", tmp_path / "b", "--header")
-    assert status == 1 and "--header: the format npz has no such option, only csv" in err
+    assert status == 1 and re.search("--header.*npz.*csv", err)
 
 
 def test_the_way_out_of_a_label_with_an_unusual_name(tmp_path: Path, mpidl: Run) -> None:
@@ -135,7 +139,7 @@ def test_the_way_out_of_a_label_with_an_unusual_name(tmp_path: Path, mpidl: Run)
     shard = ("shard", tmp_path / "a.npz", "--out", tmp_path / "data", "--overwrite")
     status, made, err = mpidl(*shard)
     assert (
-        status == 0 and "one of category" in made["notes"][0] and "note: no field is a label" in err
+        status == 0 and re.search("--label.*category", made["notes"][0]) and made["notes"][0] in err
     )
     status, _, err = mpidl("train", configure(tmp_path))
     assert status == 1 and "category (other)" in err and "--label NAME" in err
@@ -164,12 +168,14 @@ def test_channels_first_images_on_the_command_line(tmp_path: Path, mpidl: Run) -
     np.savez(tmp_path / "a.npz", x=np.zeros((30, 3, 8, 9), np.uint8), y=np.arange(30) % 3)
     shard = ("shard", tmp_path / "a.npz", "--out", tmp_path / "data")
     status, made, err = mpidl(*shard)
-    assert status == 0 and "'x' is (sample, channel, y, x)" in err
+    assert status == 0 and re.search(r"'x'.*\(sample,\schannel,\sy,\sx\)", err)
     status, made, err = mpidl(*shard, "--axes=sample,channel,y,x", "--overwrite")
     assert status == 0 and made["fields"]["x"] == "uint8[8, 9, 3] (feature)"
-    assert "is 0 in all samples" in made["notes"][0]
+    assert re.search("'x'.* 0 ", made["notes"][0])
     status, _, err = mpidl("train", configure(tmp_path, "cnn"))
-    assert status == 0 and "is 0 in all samples" in err, "said again, not silently divided by 1"
+    assert status == 0 and re.search("note: .*'x'.* 0 ", err), (
+        "said again, not silently divided by 1"
+    )
 
 
 def test_series_are_trained_evaluated_and_predicted(tmp_path: Path, mpidl: Run) -> None:
@@ -180,7 +186,7 @@ def test_series_are_trained_evaluated_and_predicted(tmp_path: Path, mpidl: Run) 
     run = configure(tmp_path, "lstm", "units = 16\ndepth = 1", epochs=6)
     status, result, err = mpidl("train", run, "--set", f"data.test={tmp_path}/test")
     assert status == 0 and result["accuracy"] > 0.9 and result["evaluated_on"] == "test", err
-    assert "done after 6 epoch(s): test accuracy" in err
+    assert re.search("6 epoch.*test accuracy", err)
     assert (
         read_checkpoint(tmp_path / "run" / "checkpoints" / "best.h5").meta.inputs["layout"]
         == "series"
@@ -211,22 +217,22 @@ def test_the_layout_of_a_field_can_be_chosen(tmp_path: Path, mpidl: Run) -> None
     )
     for model, layout, words in [
         ("cnn", "series", "'cnn' takes images"),
-        ("lstm", "image", "'lstm' takes series"),
+        ("lstm", "image", "'lstm'.*series"),
     ]:
         status, _, err = mpidl(
             "train", configure(tmp_path, model), "--set", f"data.layout={layout}", "--overwrite"
         )
-        assert status == 1 and words in err and "set data.layout" in err
+        assert status == 1 and re.search(words, err) and "set data.layout" in err
 
 
 @pytest.mark.parametrize(
     ("model", "shape", "words"),
     [
-        ("cnn", (20,), "'cnn' takes images (height, width, channels)"),
-        ("lstm", (20,), "'lstm' takes series (steps, channels)"),
-        ("lstm", (8, 8, 3), "'lstm' takes series"),
-        ("unet", (8, 8, 3), "the task 'classification' takes (3,)"),
-        ("gpt", (20,), "the task 'classification' takes (3,)"),
+        ("cnn", (20,), "'cnn'.*images"),
+        ("lstm", (20,), "'lstm'.*series"),
+        ("lstm", (8, 8, 3), "'lstm'.*series"),
+        ("unet", (8, 8, 3), r"'classification'.*\(3,\)"),
+        ("gpt", (20,), r"'classification'.*\(3,\)"),
     ],
 )
 def test_models_that_do_not_fit_the_data(
@@ -239,14 +245,14 @@ def test_models_that_do_not_fit_the_data(
     )
     mpidl("shard", tmp_path / "a.npz", "--out", tmp_path / "data")
     status, _, err = mpidl("train", configure(tmp_path, model))
-    assert status == 1 and words in err and "what to do:" in err
+    assert status == 1 and re.search(words, err) and REMEDY in err
 
 
 def test_a_label_for_each_step_is_refused(tmp_path: Path, mpidl: Run) -> None:
     np.savez(tmp_path / "a.npz", x=series(60)["x"], y=np.zeros((60, 12), np.int64))
     mpidl("shard", tmp_path / "a.npz", "--out", tmp_path / "data")
     status, _, err = mpidl("train", configure(tmp_path, "lstm"))
-    assert status == 1 and "(12,)" in err and "one class for each sample" in err
+    assert status == 1 and "(12,)" in err and "one class" in err
 
 
 def test_an_impossible_number_of_classes_in_a_manifest(tmp_path: Path, mpidl: Run) -> None:
@@ -257,7 +263,7 @@ def test_an_impossible_number_of_classes_in_a_manifest(tmp_path: Path, mpidl: Ru
             tmp_path / "data"
         )
         status, _, err = mpidl("train", configure(tmp_path))
-        assert status == 1 and "classes" in err and "manifest.json" in err and "what to do:" in err
+        assert status == 1 and "classes" in err and "manifest.json" in err and REMEDY in err
 
 
 @pytest.fixture
@@ -289,7 +295,10 @@ def test_a_full_disk_leaves_nothing_and_says_so(
     with full_disk():
         status, _, err = mpidl(*(part.format(trained) for part in command))
     assert (
-        status == 1 and "mpidl: error" in err and "File too large" in err and "ulimit -f" in err
+        status == 1
+        and "mpidl: error" in err
+        and os.strerror(errno.EFBIG) in err
+        and "ulimit -f" in err
     ), err
     assert "train.output" not in err and sorted(trained.iterdir()) == before
 
@@ -315,7 +324,7 @@ def test_curves_that_cannot_be_drawn_do_not_fail_a_run(trained: Path, mpidl: Run
     (trained / "run" / "training.png").unlink()
     (trained / "run" / "training.png").mkdir()
     status, result, err = mpidl("train", configure(trained), "--overwrite")
-    assert status == 0 and result["checkpoint"] and "the curves could not be drawn" in err
+    assert status == 0 and result["checkpoint"] and re.search("note: .*curves", err)
 
 
 @pytest.mark.parametrize("pattern", ["a.npz", "run/checkpoints/*.h5"])
@@ -326,13 +335,13 @@ def test_predictions_replace_nothing_that_they_read(
     before = out.read_bytes()
     options = ("--out", out, "--overwrite")
     status, _, err = mpidl("predict", trained / "run", trained / "a.npz", *options)
-    assert status == 1 and "is read by this prediction" in err and out.read_bytes() == before
+    assert status == 1 and re.search(f"{out.name}.*replace", err) and out.read_bytes() == before
 
 
 def test_what_is_no_checkpoint_is_not_to_be_sharded_again(trained: Path, mpidl: Run) -> None:
     (trained / "notes.h5").write_text("hello " * 100)
     status, _, err = mpidl("evaluate", trained / "notes.h5", "--data", trained / "data")
-    assert status == 1 and "not an HDF5 file" in err and "shard" not in err
+    assert status == 1 and re.search("notes.h5.*HDF5", err) and "shard" not in err
 
 
 def test_words_that_would_be_numbered_otherwise(tmp_path: Path, mpidl: Run) -> None:
@@ -346,10 +355,10 @@ def test_words_that_would_be_numbered_otherwise(tmp_path: Path, mpidl: Run) -> N
         assert mpidl("shard", tmp_path / name, "--out", tmp_path / out)[0] == 0
     run = ("train", configure(tmp_path), "--overwrite", "--set")
     status, _, err = mpidl(*run, f"data.test={tmp_path}/test")
-    assert status == 1 and "class 0 of 'label' is 'dog' here, but 'cat' in the training data" in err
+    assert status == 1 and re.search("0 .*'label'.*'dog'.*'cat'", err)
     assert mpidl(*run, f"data.test={tmp_path}/data")[0] == 0
     status, _, err = mpidl("evaluate", tmp_path / "run", "--data", tmp_path / "test")
-    assert status == 1 and "class 0 of 'label' is 'dog' here" in err, (
+    assert status == 1 and re.search("0 .*'label'.*'dog'.*'cat'", err), (
         "the checkpoint knows the names"
     )
     assert mpidl("evaluate", tmp_path / "run", "--data", tmp_path / "data")[0] == 0
@@ -368,12 +377,12 @@ def test_several_features_and_labels_of_a_table(tmp_path: Path, mpidl: Run) -> N
     assert found["label"].tolist() == [[n / 4, 1] for n in range(9)]
     assert load_manifest(tmp_path / "t").fields["label"].statistics is not None
     for more, words in (
-        (("--feature", "z"), "no column 'z'; its columns are a, b, c, d, word"),
-        (("--feature", "a", "--label", "a"), "'a' is both a feature and a label"),
+        (("--feature", "z"), r"'z'.*a,\sb,\sc,\sd,\sword"),
+        (("--feature", "a", "--label", "a"), "'a'.*feature.*label"),
         (("--feature", "a", "--label", "b", "--label", "word"), "'word' holds words"),
     ):
         status, _, err = mpidl(*shard, *more)
-        assert status == 1 and words in err and "what to do:" in err
+        assert status == 1 and re.search(words, err) and REMEDY in err
 
 
 def test_look_takes_the_label_of_an_hdf5_file(tmp_path: Path, mpidl: Run) -> None:
@@ -405,7 +414,7 @@ def test_files_of_next_month_are_trained_on_with_those_before(tmp_path: Path, mp
     assert samples["label"].tolist() == [1, 2]
     second.write_text("y,t,kind\nnew,1.5,B\n")
     status, _, err = mpidl("shard", second, "--out", tmp_path / "3", "--like", tmp_path / "one")
-    assert status == 1 and "the class 'new' is none of the data set before: x, y, z" in err
+    assert status == 1 and re.search(r"'new'.*x,\sy,\sz", err)
 
 
 def test_a_run_that_goes_on_with_new_data_keeps_the_units_of_its_model(
@@ -422,8 +431,8 @@ def test_a_run_that_goes_on_with_new_data_keeps_the_units_of_its_model(
     assert mpidl("train", tmp_path / "run.toml")[0] == 0
     new = "--set", f"data.train={tmp_path}/new"
     status, _, err = mpidl("train", tmp_path / "run.toml", "--resume", *new)
-    assert status == 1 and "data.train has other samples" in err
-    assert f'begin a run in another train.output with model.weights = "{tmp_path}/run"' in err
+    assert status == 1 and "data.train" in err
+    assert f'model.weights = "{tmp_path}/run"' in err
     more = "--set", f"model.weights={tmp_path}/run", "--set", f"train.output={tmp_path}/next"
     status, _, err = mpidl("train", tmp_path / "run.toml", *new, *more, "--set", "train.epochs=1")
     assert status == 0, err

@@ -7,6 +7,7 @@ from pathlib import Path
 import onnxruntime
 import pytest
 
+from tests.raising import REMEDY
 from tests.unit.cli.test_data_commands import Run, mpidl, trained
 from tests.unit.data.test_dataset import edit_manifest
 
@@ -16,9 +17,7 @@ __all__ = ["mpidl", "trained"]  # fixtures
 @pytest.mark.parametrize("name", ["w.pt", "w", "none/w.safetensors", "run"])
 def test_export_refuses_other_kinds_of_files(trained: Path, mpidl: Run, name: str) -> None:
     status, _, err = mpidl("export", trained / "run", trained / name)
-    assert (
-        status == 1 and "what to do:" in err and (".safetensors" in err or "make the folder" in err)
-    )
+    assert status == 1 and ("folder" if "/" in name else ".safetensors") in err.partition(REMEDY)[2]
     assert not (trained / "w.pt").exists()
 
 
@@ -26,7 +25,7 @@ def test_export_replaces_no_file_unasked(trained: Path, mpidl: Run) -> None:
     path = trained / "w.safetensors"
     path.write_text("an older file")
     status, _, err = mpidl("export", trained / "run", path)
-    assert status == 1 and "exists already" in err and path.read_text() == "an older file"
+    assert status == 1 and "--overwrite" in err and path.read_text() == "an older file"
     assert mpidl("export", trained / "run", path, "--overwrite")[0] == 0
     assert path.stat().st_mode == (trained / "a.npz").stat().st_mode
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ import pytest
 
 from mpidl.cli.look import BARS, WIDTH, bars
 from mpidl.cli.main import main
+from mpidl.data.sources.examine import NO_NUMBERS
 from mpidl.data.storage.hdf5 import h5py
+from tests.raising import REMEDY
 from tests.unit.cli.test_data_commands import Run, configure, mpidl, series
 
 __all__ = ["mpidl"]  # the fixture
@@ -57,7 +60,7 @@ def test_a_file_that_changes_ends_the_run_with_one_message(tmp_path: Path, mpidl
     with h5py.File(path, "r+") as file:
         file["more"] = np.zeros(1000)
     status, _, err = mpidl("train", configure(tmp_path))
-    assert status == 1 and str(path) in err and "run 'mpidl index' again" in err
+    assert status == 1 and str(path) in err and "mpidl index" in err
 
 
 def test_what_index_says(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -65,13 +68,13 @@ def test_what_index_says(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
     out = tmp_path / "data"
     assert main(["index", str(path), "--out", str(out), "--label", "y", "--sample", "0.1"]) == 0
     text, err = capsys.readouterr()
-    assert "600 samples in 1 file(s) in place" in text and "x: float32[12, 2] (feature)" in text
-    assert "estimates from 60 evenly spaced samples of 600" in text
-    assert "text (it does not hold numbers)" in err and "h5repack" not in err
+    assert re.search("600 samples.* 1 file", text) and "x: float32[12, 2] (feature)" in text
+    assert re.search("estimate.* 60 .* 600", text)
+    assert f"text ({NO_NUMBERS})" in err and "h5repack" not in err
     path = make(tmp_path / "b.h5", 6000, chunks=(6000, 12, 1), compression="gzip")
     assert main(["index", str(path), "--out", str(out), "--label", "y", "--overwrite"]) == 0
     err = capsys.readouterr().err
-    assert "reads and decompresses 576,000 bytes (6,000 times as many)" in err
+    assert re.search("576,000 bytes.*6,000", err)
     assert f"h5repack -l waves/x:CHUNK=2730x12x2 {path} {tmp_path}/b.repacked.h5" in err
 
 
@@ -91,7 +94,7 @@ def test_what_look_shows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
     out, err = capsys.readouterr()
     assert "60 samples" in out and "evenly spaced" not in out
     assert "waves/x: float32[12, 2], feature" in out and "4 NaN" in out
-    assert "in the file: chunks 7x12x2, gzip" in out and "text: it does not hold numbers" in err
+    assert "chunks 7x12x2, gzip" in out and f"text: {NO_NUMBERS}" in err
     assert picture.stat().st_size > 1000 and str(picture) in out
     assert main(["look", str(path), "--samples", "20", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -116,9 +119,9 @@ def test_look_knows_coordinates_and_missing_values(
     assert main(["look", str(tmp_path / "a.nc")]) == 0
     out = capsys.readouterr().out
     assert "y: float64, coordinate" in out and "label" not in out
-    assert "min 1, mean 1, std 0, max 1; 20 NaN" in out
-    assert "1 samples\n  depth: float32[3, 4], feature" in out
-    assert "sst  (time, y, x)  feature" in out
+    assert "min 1, mean 1, std 0, max 1; 20 NaN" in out  # exact: a table of data
+    assert "1 samples\n  depth: float32[3, 4], feature" in out  # exact: a table of data
+    assert "sst  (time, y, x)  feature" in out  # exact: a table of data
 
 
 def test_look_shows_each_column_of_a_table(
@@ -127,22 +130,24 @@ def test_look_shows_each_column_of_a_table(
     (tmp_path / "a.csv").write_text("depth,pressure,kind\n1,1000,a\n,1020,b\n")
     assert main(["look", str(tmp_path / "a.csv"), "--label", "kind"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "    depth     min 1, mean 1, std 0, max 1; 1 NaN" in lines
-    assert "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines
+    assert "    depth     min 1, mean 1, std 0, max 1; 1 NaN" in lines  # exact: table row
+    assert (
+        "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines
+    )  # exact: table row
 
 
 def test_look_needs_something_to_look_at(tmp_path: Path, mpidl: Run) -> None:
     for words, arguments in {
-        "does not exist": [tmp_path / "none"],
-        "--samples is -1, but must be a whole number of at least 0": [
+        str(tmp_path / "none"): [tmp_path / "none"],
+        "--samples": [
             make(tmp_path / "a.h5"),
             "--samples",
             "-1",
         ],
-        "unknown kind of plot": [tmp_path / "a.h5", "--picture", tmp_path / "a.docx"],
+        "'.docx'": [tmp_path / "a.h5", "--picture", tmp_path / "a.docx"],
     }.items():
         status, _, err = mpidl("look", *arguments)
-        assert status == 1 and words in err and "what to do" in err
+        assert status == 1 and words in err and REMEDY in err
 
 
 def test_bars() -> None:

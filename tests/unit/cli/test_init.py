@@ -17,6 +17,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.config import load_config
+from tests.raising import REMEDY
 
 Run = Callable[..., tuple[int, dict[str, Any], str]]
 Shard = Callable[..., Path]
@@ -119,29 +120,29 @@ def test_masks_that_use_255_ignore_it(init: Run, shard: Shard) -> None:
 def test_real_numbers_that_look_like_classes_are_noticed(init: Run, shard: Shard) -> None:
     data = vectors()
     assert init(shard("a", x=data["x"], y=data["y"].astype(np.float32)))[1]["task"] == "regression"
-    assert "few whole ones" in Path("run.toml").read_text()
+    assert "integers" in Path("run.toml").read_text()
     noisy = data["y"] + np.linspace(0, 1, 200)
     assert init(shard("b", x=data["x"], y=noisy.astype(np.float32)), "--overwrite")[0] == 0
-    assert "few whole ones" not in Path("run.toml").read_text()
+    assert "integers" not in Path("run.toml").read_text()
 
 
 @pytest.mark.parametrize(
     ("change", "args", "words"),
     [
-        ({"y": np.zeros(200, int)}, (), ("'y' has one class only", "--label NAME")),
-        ({"y": np.full(200, 2.5)}, (), ("is 2.5 in all samples", "--label NAME")),
-        ({"y": None}, (), ("no field that is a label", "shard the data again with --label NAME")),
-        ({}, ("--ranks", "300"), ("300 ranks for 200 training sample(s)", "at most 128")),
-        ({}, ("--ranks", "0"), ("--ranks is 0", "of at least 1")),
-        ({}, ("--test", "data"), ("is also training data", "--split")),
-        ({}, ("--test", "other"), ("other: the model takes 'x' of shape (5,)", "(4,)")),
-        ({}, ("other",), ("'x' has shape (4,) here, but (5,) in data", "--like DATA")),
-        ({}, ("--label", "z"), ("has no field 'z'", "--label")),
-        ({}, ("--label", "x"), ("'x' is both the feature and the label", "--label")),
-        ({}, ("--task", "segmentation"), ("one number for a sample", "classification")),
-        ({}, ("--out", "run.txt"), ("ends in .toml", "rename")),
-        ({}, ("--out", "none/run.toml"), ("its folder does not exist", "make the folder")),
-        ({}, ("missing",), ("missing/manifest.json: cannot read the manifest", "mpidl shard")),
+        ({"y": np.zeros(200, int)}, (), ("'y'", "one class", "--label NAME")),
+        ({"y": np.full(200, 2.5)}, (), ("'y'", "2.5", "--label NAME")),
+        ({"y": None}, (), ("no field", "--label NAME")),
+        ({}, ("--ranks", "300"), ("--ranks", "300", "200", "128")),
+        ({}, ("--ranks", "0"), ("--ranks", " 0", " 1")),
+        ({}, ("--test", "data"), ("--test data", "--split")),
+        ({}, ("--test", "other"), ("other:", "'x'", "(5,)", "(4,)")),
+        ({}, ("other",), ("'x'", "(4,)", "(5,)", "--like DATA")),
+        ({}, ("--label", "z"), ("field 'z'", "--label")),
+        ({}, ("--label", "x"), ("'x'", "--feature", "--label")),
+        ({}, ("--task", "segmentation"), ("segmentation", "classification")),
+        ({}, ("--out", "run.txt"), ("run.txt", ".toml")),
+        ({}, ("--out", "none/run.toml"), ("none/run.toml", "folder")),
+        ({}, ("missing",), ("missing/manifest.json", "mpidl shard")),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )  # fmt: skip
@@ -153,7 +154,7 @@ def test_what_cannot_be_trained_is_refused(
     if "other" in args:
         shard("other", **(vectors() | {"x": np.ones((200, 4), np.float32) * vectors()["x"][:, :4]}))
     status, _, err = init(folder, *args)
-    assert status == 1 and "what to do:" in err, err
+    assert status == 1 and REMEDY in err, err
     for word in words:
         assert word in err, err
     assert not list(Path().glob("run.t*"))

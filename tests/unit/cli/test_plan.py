@@ -14,12 +14,13 @@ from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.performance.machine import Machine
+from tests.raising import REMEDY
 
 
 def test_plan_shows_its_calculation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["plan", "--ranks", "2..1024", "--plot", str(tmp_path / "plan.png")]) == 0
     text = capsys.readouterr().out
-    assert "calculation for 1024 ranks" in text and "rabenseifner" in text and " 1024" in text
+    assert "1024 ranks" in text and "rabenseifner" in text and " 1024" in text
     assert (tmp_path / "plan.png").stat().st_size > 10_000
     assert (
         main(["plan", "--ranks", "64", "--json", "--bandwidth-gbit", "10", "--ranks-per-node", "4"])
@@ -54,7 +55,7 @@ def test_unlike_nodes_come_with_the_notes_on_the_machine(
 )
 def test_plan_refuses_nonsense(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", *arguments]) == 1
-    assert "what to do" in capsys.readouterr().err or arguments[0] == "--compute-ms"
+    assert REMEDY in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("entry", ['"latency_us": "5"', '"nodes_per_switch": 2.5'])
@@ -63,7 +64,7 @@ def test_a_machine_file_with_a_wrong_type_is_refused(
 ) -> None:
     (tmp_path / "m.json").write_text(f"{{{entry}}}")
     assert main(["plan", "--machine", str(tmp_path / "m.json")]) == 1
-    assert "must be a" in capsys.readouterr().err
+    assert entry.split('"')[1] in capsys.readouterr().err
 
 
 def test_a_machine_file_with_an_unknown_key_is_refused(
@@ -111,7 +112,8 @@ def test_split_compares_ways_and_writes_the_best(
     assert math.prod(section.values()) == 4 and "no experts" in text
     assert main([*split, "--json", "--memory-gib", "1e-9"]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert found["best"] is None and all(way["refused"] for way in found["ways"])
+    assert found["best"] is None and found["ways"]
+    assert all(way["refused"] for way in found["ways"])
 
 
 @pytest.mark.parametrize(
@@ -139,4 +141,4 @@ def test_split_needs_a_run_and_a_number(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["plan", "--gflops", "50", *arguments]) == 1
-    assert "what to do" in capsys.readouterr().err
+    assert REMEDY in capsys.readouterr().err

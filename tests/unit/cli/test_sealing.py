@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
@@ -38,7 +39,7 @@ def test_a_data_set_is_sealed_opened_and_handed_on(tmp_path: Path, mpidl: Run, k
     (folder / "manifest.json.rewrap").write_bytes(header)  # as a killed job leaves it
     status, found, err = mpidl("rewrap", folder, "--remove", "bob", "--add", "carol")
     assert len(found["recipients"]) == len(before)
-    assert status == 0 and "bob may have kept the data key" in err
+    assert status == 0 and re.search("bob .*data key", err)
     assert set(map(tuple, found["recipients"].values())) == {("alice", "carol")}
     status, _, err = mpidl("rewrap", folder, "--remove", "alice", "--new-key")
     assert status == 0 and "kept" not in err
@@ -58,7 +59,7 @@ def test_recipients_of_a_folder_change_though_some_files_are_done(
     assert mpidl("rewrap", folder / "a", "--remove", "bob")[0] == 0
     before = (folder / "b").read_bytes()
     status, _, err = mpidl("rewrap", folder, "--remove", "bob", "--remove", "bbo")
-    assert status == 1 and "no file is sealed for bbo, but for alice, bob" in err
+    assert status == 1 and re.search("bbo.*alice, bob", err)
     assert (folder / "b").read_bytes() == before
     status, found, _ = mpidl("rewrap", folder, "--remove", "bob")
     assert status == 0 and found["recipients"] == {
@@ -82,16 +83,16 @@ def test_a_signed_data_set_is_sealed_and_handed_on(
         open_signed(folder, init(), strict, driver="posix").close()
     assert mpidl("sign", data, "--identity", key)[0] == 0
     status, _, err = mpidl("rewrap", data, "--add", "bob")
-    assert status == 0 and f"{data / 'model.sig'}: a signature that was made of sealed" in err
+    assert status == 0 and f"{data / 'model.sig'}: " in err and "mpidl sign" in err
 
 
 def test_what_is_asked_for_must_be_possible(tmp_path: Path, mpidl: Run, keys: Path) -> None:
     (tmp_path / "a").write_bytes(b"text")
     for arguments, words in (
-        (("seal", tmp_path / "a", "--for", "nobody"), "no sealing-certificate of 'nobody'"),
-        (("seal", tmp_path / "b", "--for", "alice"), "does not exist"),
-        (("rewrap", tmp_path / "a"), "nothing is to be changed"),
-        (("rewrap", tmp_path / "b", "--add", "bob"), "does not exist"),
+        (("seal", tmp_path / "a", "--for", "nobody"), "'nobody'"),
+        (("seal", tmp_path / "b", "--for", "alice"), f"{tmp_path / 'b'}:"),
+        (("rewrap", tmp_path / "a"), "--add"),
+        (("rewrap", tmp_path / "b", "--add", "bob"), f"{tmp_path / 'b'}:"),
     ):
         status, _, err = mpidl(*arguments)
         assert status == 1 and words in err
@@ -131,7 +132,7 @@ def test_a_run_on_sealed_data_is_the_run_on_plain_data(
         ("predict", folder / "run", folder / "data", "--out", folder / "q.h5"),
     ):
         status, _, err = mpidl(*command)
-        assert status == 1 and "is sealed for alice" in err
+        assert status == 1 and re.search("sealed.*alice", err)
 
 
 def test_plain_files_in_place_of_sealed_ones_are_refused(
@@ -147,7 +148,7 @@ def test_plain_files_in_place_of_sealed_ones_are_refused(
         + '[security]\nseal_for = ["alice"]\nrequire_sealed = true'
     )
     status, _, err = mpidl("train", config)
-    assert status == 1 and "manifest.json: is not sealed" in err
+    assert status == 1 and re.search("manifest.json: .*not sealed", err)
     sealed = ("--set", f"data.train={tmp_path / 'other'}")
     assert mpidl("train", config, *sealed)[0] == 0
     checkpoints = tmp_path / "run" / "checkpoints"
@@ -157,7 +158,7 @@ def test_plain_files_in_place_of_sealed_ones_are_refused(
     for required in ("true", "false"):
         more = ("--set", f"security.require_sealed={required}", "--set", "train.epochs=2")
         status, _, err = mpidl("train", config, *sealed, *more, "--resume")
-        assert status == 1 and "is not sealed" in err
+        assert status == 1 and "not sealed" in err
 
 
 def test_commands_refuse_plain_files_where_the_site_does(
@@ -180,6 +181,6 @@ def test_commands_refuse_plain_files_where_the_site_does(
     ):
         for command in commands:
             status, _, err = mpidl(*command)
-            assert status == 1 and f"{plain}: is not sealed" in err
+            assert status == 1 and f"{plain}: " in err and "not sealed" in err
         assert mpidl("seal", sealed, "--for", "alice")[0] == 0
     assert [mpidl(*command)[0] for command in commands] == [0, 0]

@@ -9,7 +9,7 @@ import pytest
 from mpidl.cli.main import main
 
 TABLE = "a,b,kind\n" + "".join(f"{n}.5,{n % 3},{'oak' if n % 2 else 'elm'}\n" for n in range(12))
-DESCRIBED = "a run is described in a TOML file: 'mpidl init DATA --out run.toml'"
+DESCRIBED = "mpidl init DATA --out run.toml"
 
 
 @pytest.fixture(scope="module")
@@ -26,15 +26,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("train run.tmol", "did you mean 'run.toml'?"),
+        ("train run.tmol", "'run.toml'?"),
         ("train data/train", DESCRIBED),
         ("train trees.csv", DESCRIBED),
-        ("shard tress.csv --out x", "did you mean 'trees.csv'?"),
-        ("shard trees.csv --out x --label knid", "its columns are a, b, kind\n"),
-        ("init trees.csv --out r.toml", "'mpidl shard trees.csv --out FOLDER' makes a data set"),
-        ("init dat --out r.toml", "did you mean 'data'?"),
-        ("train run.toml --set data.train=data", "name one of data/test, data/train"),
-        ("evaluate runs/mine", "no checkpoint found: there is no such path"),
+        ("shard tress.csv --out x", "'trees.csv'?"),
+        ("shard trees.csv --out x --label knid", "a, b, kind\n"),  # exact: the columns of TABLE
+        ("init trees.csv --out r.toml", "mpidl shard trees.csv --out FOLDER"),
+        ("init dat --out r.toml", "'data'?"),
+        ("train run.toml --set data.train=data", "data/test, data/train"),
+        ("evaluate runs/mine", "such path"),
     ],
 )
 def test_the_cause_is_named(

@@ -17,7 +17,7 @@ from mpidl.parallel.pipeline.schedule import SCHEDULES
 def test_a_subfolder_stays_within_the_output(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         parse(["train", "run.toml", f"--subfolder={name}"])
-    assert caught.value.code == 2 and "is not a name of letters" in capsys.readouterr().err
+    assert caught.value.code == 2 and "letters, digits" in capsys.readouterr().err
 
 
 def test_a_subfolder_of_a_job_array() -> None:

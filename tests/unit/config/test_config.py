@@ -69,7 +69,7 @@ def test_a_model_follows_the_file_that_it_starts_from(tmp_path: Path) -> None:
     assert found.weights == str(tmp_path / "model.safetensors")
     assert model("model.hidden=[9]").options.hidden == (9,)
     assert model("model.name=cnn").options == ModelConfig.read({}, Place()).options
-    with pytest.raises(CheckpointError, match="cannot be read as safetensors"):
+    with pytest.raises(CheckpointError, match="as safetensors"):
         model(f"model.weights={tmp_path}/none.safetensors")
 
 
@@ -89,18 +89,18 @@ def test_the_command_line_is_read_as_it_is_meant(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "overrides", "words"),
     [
-        (MINIMAL + "[optm]\nlr = 1", [], "unknown key 'optm'"),
+        (MINIMAL + "[optm]\nlr = 1", [], "'optm'"),
         (MINIMAL, ["optim.lrr=1"], "optim.lr"),
         (MINIMAL, ["optim.lr=0"], "optim.lr"),
         (MINIMAL, ["optim.lr='a'"], "optim.lr"),
         (MINIMAL, ["optim"], "section.key=value"),
         (MINIMAL, ["optim.lr.x=1"], "optim.lr"),
-        (MINIMAL, ["optim=3"], "must be a section"),
-        (MINIMAL, ["train.micro_batches=3"], "power of two"),
+        (MINIMAL, ["optim=3"], "[optim]"),
+        (MINIMAL, ["train.micro_batches=3"], "power"),
         (
             MINIMAL,
             ["train.micro_batches=1048576", "train.global_batch=6"],
-            "a global batch has 6 samples",
+            "6 samples",
         ),
         (MINIMAL, ["optim.schedule=step"], "milestones"),
         (MINIMAL, ["sync.algorithm=rnig"], "sync.algorithm"),
@@ -109,7 +109,7 @@ def test_the_command_line_is_read_as_it_is_meant(tmp_path: Path) -> None:
         ("x = " + "[" * 5000, [], "TOML"),
         ("x = " + "9" * 5000, [], "TOML"),
         ("", ["train.seed=" + "9" * 5000], "train.seed"),
-        ("", ["optim.lr=1\noptim.x=2"], "cannot understand"),
+        ("", ["optim.lr=1\noptim.x=2"], "section.key=value"),
         ("", ["sync.bucket_mib=1e308"], "sync.bucket_mib"),
         ("", ["sync.strategy=local_sgd", "sync.start_epoch=1e308"], "start_epoch"),
     ],
@@ -133,76 +133,76 @@ def test_a_url_with_a_secret_is_refused_without_showing_it(
 
 @pytest.mark.parametrize("path", sorted((ROOT / "examples").glob("*/*.toml")), ids=str)
 def test_the_configurations_that_are_shipped_are_valid(path: Path) -> None:
-    load_config(path)
+    assert load_config(path).data.train
 
 
 WORDS: dict[str, tuple[str, list[str], list[str]]] = {
     "a misspelt choice": (
         MINIMAL,
         ["sync.algorithm=rnig"],
-        ["sync.algorithm is 'rnig'", "'ring', 'rabenseifner'", "did you mean 'ring'?"],
+        ["'rnig'", "'ring', 'rabenseifner'", "'ring'?"],
     ),
     "a choice that is near to none": (
         MINIMAL,
         ["optim.name=7"],
-        ["one of sgd, adam, adamw, lars, lamb"],
+        ["sgd, adam, adamw, lars, lamb"],
     ),
     "a choice or a number": (
         MINIMAL,
         ["sync.strategy=parameter_server", "sync.staleness=unbouned"],
-        ["a whole number of at least 0 or 'unbounded'", "did you mean 'unbounded'?"],
+        [" 0 ", "'unbouned'", "'unbounded'?"],
     ),
     "a misspelt strategy": (
         MINIMAL,
         ["sync.strategy=gosip"],
-        ["no such strategy", "did you mean 'gossip'?"],
+        ["'gosip'", "'gossip'?"],
     ),
     "a number out of its limits": (
         MINIMAL,
         ["optim.momentum=2"],
-        ["momentum is 2", "of at least 0 and at most 1"],
+        [" 2", "least 0", "most 1"],
     ),
     "a number below 0": (
         MINIMAL,
         ["optim.lr=-1"],
-        ["optim.lr is -1, but must be a number above 0"],
+        ["-1", "above 0"],
     ),
-    "infinity": (MINIMAL, ["optim.lr=inf"], ["optim.lr is inf, but must be finite"]),
-    "not a number": (MINIMAL, ["data.mean=nan"], ["data.mean is nan, but must be finite"]),
+    "infinity": (MINIMAL, ["optim.lr=inf"], [" inf", "finite"]),
+    "not a number": (MINIMAL, ["data.mean=nan"], [" nan", "finite"]),
     "a huge number": (MINIMAL, [f"train.global_batch={10**30}"], ["train.global_batch"]),
-    "half a number": (MINIMAL, ["train.epochs=1.5"], ["a whole number of at least 1"]),
+    "half a number": (MINIMAL, ["train.epochs=1.5"], ["1.5", "least 1"]),
     "a word for a switch": (
         MINIMAL,
         ["data.verify=maybe"],
-        ["data.verify is 'maybe', but must be true or false"],
+        ["'maybe'", "true", "false"],
     ),
     "a number in a list": (
         MINIMAL,
         ["optim.milestones=[1, -2]"],
-        ["[1, -2]", "a list, in it a number above 0"],
+        ["[1, -2]", "list", "above 0"],
     ),
     "pairs": (
         MINIMAL,
         ["sync.strategy=gossip", "sync.edges=[[1]]"],
-        ["a list, in it a list of 2, in it a whole number"],
+        ["[[1]]", "list of 2"],
     ),
-    "an option that nothing has": (MINIMAL, ["model.hiden=[3]"], ["unknown key 'model.hiden'"]),
-    "a misspelt section": (MINIMAL, ["optimizer.lr=1"], ["did you mean 'optim'?"]),
-    "a misspelt key": (MINIMAL, ["optim.momentun=1"], ["did you mean 'optim.momentum'?"]),
-    "a key like no other": (MINIMAL, ["optim.learning_rate=1"], ["do: choose one of optim.base"]),
+    "an option that nothing has": (MINIMAL, ["model.hiden=[3]"], ["'model.hiden'"]),
+    "a misspelt section": (MINIMAL, ["optimizer.lr=1"], ["'optim'?"]),
+    "a misspelt key": (MINIMAL, ["optim.momentun=1"], ["'optim.momentum'?"]),
+    "a key like no other": (MINIMAL, ["optim.learning_rate=1"], ["optim.base_batch, "]),
     "no data": (
         "[train]\nepochs = 1\n",
         [],
-        ["the section [data] is missing", 'add [data] and below it train = "..."'],
+        ["[data]", "missing", 'train = "..."'],
     ),
     "no training data": (
         "[data]\ntest = 'x'\n",
         [],
-        ["'data.train' is missing", 'train = "..."', "--set data.train="],
+        ["data.train", "missing", 'train = "..."', "--set data.train="],
     ),
-    "a list for a section": ("data = [1]\n", [], ["'data' must be a section", "[data]"]),
+    "a list for a section": ("data = [1]\n", [], ["section", "[data]"]),
     "a word for the strategies": (MINIMAL + "sync = 1\n", [], ["data.sync"]),
-    "sync that is no section": ("sync = 1\n" + MINIMAL, [], ["'sync' must be a section"]),
+    "sync that is no section": ("sync = 1\n" + MINIMAL, [], ["section", "[sync]"]),
 }
 
 
@@ -213,6 +213,9 @@ def test_the_words_of_an_error(tmp_path: Path, name: str) -> None:
         config(tmp_path, text, *overrides)
     said = str(caught.value)
     assert all(word in said for word in words), said
+    setting = caught.value.setting
+    assert setting and setting in said
+    assert not overrides or overrides[-1].startswith(setting)
     assert "$" not in said and "`" not in said and caught.value.remedy
     assert ("--set" in caught.value.where) == bool(overrides) and caught.value.where
 
@@ -251,17 +254,17 @@ def test_settings_without_effect_are_said(tmp_path: Path) -> None:
     assert notes(tmp_path, MINIMAL, "optim.name=adam") == [], (
         "only what was written counts, not the defaults"
     )
-    assert notes(tmp_path, MINIMAL, "optim.name=adam", "optim.momentum=0.8") == [
-        "optim.momentum has no effect: optim.name is 'adam', and it works with optim.name = "
-        "'sgd' or 'lars' only"
-    ]
+    (note,) = notes(tmp_path, MINIMAL, "optim.name=adam", "optim.momentum=0.8")
+    assert all(
+        name in note for name in ("optim.momentum", "optim.name", "'adam'", "'sgd'", "'lars'")
+    )
     found = notes(tmp_path, MINIMAL + "[optim]\nmilestones = [1]\ngamma = 0.5\nscaling = 'sqrt'\n")
     assert [text.split()[0] for text in found] == [
         "optim.scaling",
         "optim.milestones",
         "optim.gamma",
     ]
-    assert "where optim.base_batch is set" in found[0]
+    assert "optim.base_batch" in found[0]
     step = ("optim.schedule=step", "optim.milestones=[1]", "optim.gamma=0.5")
     assert notes(tmp_path, MINIMAL, *step) == []
     assert (

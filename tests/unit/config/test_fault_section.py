@@ -6,6 +6,7 @@ import pytest
 
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
+from tests.raising import raises
 
 
 def test_strategies_that_send_messages_survive() -> None:
@@ -14,15 +15,15 @@ def test_strategies_that_send_messages_survive() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "sync", "said"),
+    ("fault", "sync", "setting"),
     [
-        ({"mode": "spare"}, {}, "no spare ranks"),
-        ({"mode": "shrink"}, {"strategy": "hogwild"}, "hogwild"),
+        ({"mode": "spare"}, {}, "fault.spares"),
+        ({"mode": "shrink"}, {"strategy": "hogwild"}, "fault.mode"),
     ],
 )
 def test_what_cannot_work_is_refused(
-    fault: dict[str, str], sync: dict[str, str], said: str
+    fault: dict[str, str], sync: dict[str, str], setting: str
 ) -> None:
     tree = {"data": {"train": "x"}, "fault": fault, "sync": sync}
-    with pytest.raises(ConfigError, match=said):
+    with raises(ConfigError, match=sync.get("strategy"), setting=setting):
         build_config(tree, "run.toml")

@@ -30,6 +30,7 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 HASH = "0" * 64
 NAMES = st.text(st.characters(codec="utf-8", exclude_characters="/\0"), min_size=1, max_size=12)
@@ -115,11 +116,11 @@ def test_what_is_suggested_loads_and_its_model_is_built(
     wish = DataWish(task=task, ranks=ranks)
     facts = read_manifest(found, [Path(folder)], None, wish, cores)
     if ranks is not None and power_below(2 * ranks - 1) > found.samples:
-        with pytest.raises(ConfigError, match=r"some would have none|no model goes"):
+        with pytest.raises(ConfigError, match=r"--ranks|frames"):
             suggest(facts, "name")  # whichever it sees first
         return
     if task == "rollout" and (facts.kind == "other" or min(facts.shape[:-1], default=9) < 4):
-        with pytest.raises(ConfigError, match="no model goes from frames"):
+        with pytest.raises(ConfigError, match="frames"):
             suggest(facts, "name")
         return
     suggestion = suggest(facts, "name")
@@ -316,7 +317,7 @@ def test_several_fields_are_joined_or_one_must_be_named() -> None:
     both = manifest(9, a=real(3), b=real(2), y=classes(2))
     assert list(read_manifest(both, [Path("d")], None, DataWish(), 1).features) == ["a", "b"]
     other = manifest(9, a=real(3), b=real(5, 5, 2), y=classes(2))
-    with pytest.raises(DataError, match="cannot be joined") as caught:
+    with raises(DataError, match="joined", file="d") as caught:
         read_manifest(other, [Path("d")], None, DataWish(), 1)
     assert "--feature" in caught.value.remedy
     chosen = read_manifest(other, [Path("d")], None, DataWish(features=("b",)), 1)
@@ -328,7 +329,7 @@ def test_several_fields_are_joined_or_one_must_be_named() -> None:
 
 
 def test_no_label_says_how_to_get_one() -> None:
-    with pytest.raises(DataError, match="no field that is a label") as caught:
+    with pytest.raises(DataError, match="label") as caught:
         facts_of(9, real(3))
     assert "--label NAME" in caught.value.remedy
 

@@ -23,7 +23,7 @@ from mpidl.former.rows import Call, Name, every_table, find, names_of
 from mpidl.nn import BatchNorm, Conv2D, Dense, Layer, LossResult, Model, ParameterSpec, ReLU
 from mpidl.optim import SGD, Adam, AdamW, Optimizer
 
-OUTDATED = "is outdated since mpidl|are outdated since mpidl"
+OUTDATED = r"mpidl 0\.\d"
 
 
 def outdated() -> Any:
@@ -52,9 +52,8 @@ def test_each_former_name_is_there(place: str, old: str, row: Name) -> None:
     if not kind:
         with outdated():
             assert getattr(importlib.import_module(module), old)
-        return
-    held = vars(find_callable(module, kind))[old]
-    assert isinstance(held, FormerAttribute)
+    else:
+        assert isinstance(vars(find_callable(module, kind))[old], FormerAttribute)
 
 
 def find_callable(package: str, name: str) -> Any:
@@ -76,7 +75,7 @@ def test_each_former_signature_is_taken(place: str, row: Call) -> None:
     owner, _, method = name.rpartition(".")
     function = find_callable(package, owner or name)
     if owner and not (function := getattr(function, method, None)):
-        return  # each class made from it has one of its own
+        pytest.skip("each subclass defines this method itself")
     assert getattr(function, "__func__", function).former is row
     assert not row.by or callable(find(row.by))
 
@@ -103,7 +102,7 @@ def test_one_rank_warns_unless_warnings_are_errors(monkeypatch: pytest.MonkeyPat
 
 
 def test_wrong_arguments_are_refused_as_before() -> None:
-    with pytest.raises(TypeError, match=r"unexpected keyword argument 'sinchronised'"):
+    with pytest.raises(TypeError, match="'sinchronised'"):
         BatchNorm(sinchronised=False)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="missing 1 required"):
         send(np.zeros(1), comm=None)  # type: ignore[call-arg, arg-type]

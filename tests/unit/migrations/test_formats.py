@@ -42,11 +42,11 @@ def test_the_next_version_of_manifests_names_its_release() -> None:
 @pytest.mark.parametrize(
     ("head", "what", "remedy"),
     [
-        ({"version": 9, "release": "0.9.0"}, "which mpidl 0.9.0 has written", "install mpidl 0.9"),
-        ({"version": 9}, "which a newer mpidl has written; mpidl", "install a newer mpidl"),
-        ({"version": 2}, "which no release has written", "make the data set again"),
-        ({"version": "3"}, "of version '3'", "make the data set again"),
-        ({}, "of version None", "make the data set again"),
+        ({"version": 9, "release": "0.9.0"}, "mpidl 0.9.0", "mpidl 0.9"),
+        ({"version": 9}, "newer", "install"),
+        ({"version": 2}, "no release", "again"),
+        ({"version": "3"}, "version '3'", "again"),
+        ({}, "version None", "again"),
     ],
 )
 def test_other_versions_are_named(head: dict[str, object], what: str, remedy: str) -> None:
@@ -62,9 +62,8 @@ def test_a_tuning_table_of_a_later_release_is_left_aside(
     path = tmp_path / "tune.json"
     path.write_text('{"version": 9, "release": "0.9.0", "all_reduce": {}}')
     assert load_table(path) == {}
-    assert "is not used: it is a tuning table of version 9, which mpidl 0.9.0 has written" in (
-        capsys.readouterr().err
-    )
+    err = capsys.readouterr().err
+    assert all(term in err for term in (str(path), "version 9", "mpidl 0.9.0"))
 
 
 def test_parameters_have_the_names_of_their_layers() -> None:

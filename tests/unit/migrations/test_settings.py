@@ -84,7 +84,7 @@ def test_a_file_of_0_1_0_means_what_it_meant(tmp_path: Path, name: str) -> None:
     notes: list[str] = []
     found = load_config(former(tmp_path, text), note=notes.append)
     assert found == build_config({"data": {"train": "a"}, **now}, "here")
-    assert len(notes) == 1 and "settings of mpidl 0.1.0" in notes[0]
+    assert len(notes) == 1 and "mpidl 0.1.0" in notes[0]
 
 
 def test_settings_of_both_releases_go_together(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.models import build_layers
 from mpidl.options import Place
 from mpidl.own.allowed import agreed, guarded
+from tests.raising import raises
 
 NET = """
 from mpidl.nn import Dense, Flatten, ReLU
@@ -52,12 +53,12 @@ def test_a_function_that_returns_layers_is_a_model_with_its_arguments_as_options
 @pytest.mark.parametrize(
     ("tree", "message"),
     [
-        ({"hiden": 4}, "did you mean 'model.hidden'"),
-        ({"hidden": "many"}, "must be a whole number"),
-        ({"name": "net.py:nets"}, "did you mean 'net.py:net'"),
-        ({"name": "net.py"}, 'write the name .* "net.py:Net"'),
-        ({"name": "nets.py:net"}, "there is no file 'nets.py'"),
-        ({"name": "no.such.module:net"}, "there is no Python module"),
+        ({"hiden": 4}, r"'model.hidden'\?"),
+        ({"hidden": "many"}, "model.hidden.*'many'"),
+        ({"name": "net.py:nets"}, r"'net.py:net'\?"),
+        ({"name": "net.py"}, '"net.py:Net"'),
+        ({"name": "nets.py:net"}, "file 'nets.py'"),
+        ({"name": "no.such.module:net"}, "module 'no.such.module'"),
     ],
 )
 def test_slips_are_answered(tree: dict[str, Any], message: str) -> None:
@@ -90,11 +91,11 @@ def test_changed_or_missing_code_is_refused_and_a_copy_can_be_given(
 ) -> None:
     tree = read().to_tree()
     Path("net.py").rename("copy.py")
-    with pytest.raises(ConfigError, match=r"there is no file 'net\.py'") as caught:
+    with raises(ConfigError, file="net.py", setting="model.name") as caught:
         read(**tree)
     assert "MPIDL_CODE=FILE" in caught.value.remedy
     Path("net.py").write_text(NET + "\n# changed\n")
-    with pytest.raises(ConfigError, match="has changed since"):
+    with pytest.raises(ConfigError, match="changed"):
         read(**tree)
     monkeypatch.setenv("MPIDL_CODE", "copy.py")
     assert kinds(read(**tree)) == ["flatten", "dense", "relu", "dense"]

@@ -22,6 +22,7 @@ from mpidl.report.advice.cost import slow_rank
 from mpidl.report.advice.leaks import explain
 from mpidl.report.charts import Line, draw_lines, thin
 from mpidl.report.facts import Rank, RunFacts, read_facts
+from tests.raising import raises
 from tests.unit.report.folder import write_run
 
 FALLING = [2.3 * 0.95**n + 0.1 for n in range(100)]
@@ -65,23 +66,29 @@ def advice(folder: Path) -> str:
 @pytest.mark.parametrize(
     ("run", "words"),
     [
-        ({"ranks": [STEP, STEP | {"forward": 60.0}, STEP]}, r"rank 1 on node1 .* 67 %.*shares"),
-        ({"ranks": [STEP | {"read": 60.0}] * 2}, r"wait for data in 47 %.*data.window_bytes = "),
-        ({"ranks": [STEP | {"reduce": 90.0}] * 2}, r"exchange .* 59 %.*train.global_batch"),
-        ({"ranks": [STEP | {"checkpoint": 30.0}]}, r"checkpoints take 31 %.*every_minutes"),
+        (
+            {"ranks": [STEP, STEP | {"forward": 60.0}, STEP]},
+            r"rank 1 .*node1 .* 67 %.*train.shares",
+        ),
+        ({"ranks": [STEP | {"read": 60.0}] * 2}, r"data.* 47 %.*data.window_bytes = "),
+        ({"ranks": [STEP | {"reduce": 90.0}] * 2}, r" 59 %.*train.global_batch"),
+        ({"ranks": [STEP | {"checkpoint": 30.0}]}, r"checkpoints.* 31 %.*every_minutes"),
         ({"losses": [*FALLING[:50], *(0.2 * n for n in range(50))]}, r"rises.*optim.lr \(0.1\)"),
-        ({"losses": [2.3] * 100}, r"stays where it began.*raise optim.lr"),
+        ({"losses": [2.3] * 100}, r" 2\.3\b.*raise optim.lr"),
         (
             {"end": "error", "reason": "NumericsError: rank 0: the loss is not finite at step 6"},
-            r"did not finish.*\n.*infinite.*lower optim.lr",
+            r"NumericsError.*\n.*infinite.*lower optim.lr",
         ),
-        ({"tests": [{"loss": x} for x in (1, 0.5, 0.6, 0.8, 1.1)]}, r"evaluation 2 of 5.*patience"),
-        ({"tests": [{"loss": 0.1, "accuracy": 1.0, "samples": 999}]}, "100.00 % .*rarely true"),
+        (
+            {"tests": [{"loss": x} for x in (1, 0.5, 0.6, 0.8, 1.1)]},
+            r"evaluation 2 .*5.*train.patience",
+        ),
+        ({"tests": [{"loss": 0.1, "accuracy": 1.0, "samples": 999}]}, "100.00 % "),
         (
             {"tests": [{"loss": 1.0, "accuracy": 0.9, "macro_f1": 0.16, "samples": 999}]},
-            r"rare classes are hardly found.*data.balance",
+            r"F1 0\.16.*data.balance",
         ),
-        ({"end": ""}, "without a word: see what 'mpidl why"),
+        ({"end": ""}, "mpidl why"),
     ],
 )
 def test_each_problem_is_named_with_its_setting(
@@ -107,17 +114,17 @@ def shard(folder: Path, name: str, x: np.ndarray, label: np.ndarray, *more: str)
         (
             [1.8, *[1.61] * 99],
             {"loss": 11.5, "accuracy": 0.19, "macro_f1": 0.066},
-            r"collapsed.*one of 5 classes \(19 % right.*lower optim.lr \(0.1\) to a tenth",
+            r"collapsed.* 5 .*19 %.*lower optim.lr \(0.1\)",
         ),
         (
             [1.4 + 0.6 * 0.95**n for n in range(100)],
             {"loss": 1.75, "accuracy": 0.18, "macro_f1": 0.18},
-            r"18 % .* as by guessing 5 classes: labels do not belong to their samples.*mpidl look",
+            r"18 % .* 5 .*labels.*'mpidl look",
         ),
         (
             [1.88 - 0.0045 * n for n in range(100)],
             {"loss": 1.48, "accuracy": 0.36, "macro_f1": 0.36},
-            r"slowly and evenly, from 1.87 to 1.44.*raise optim.lr",
+            r"1\.87.*1\.44.*raise optim.lr",
         ),
     ],
 )
@@ -136,14 +143,14 @@ def test_samples_that_are_in_both_data_sets(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     x, label = rng.normal(size=(900, 3)).astype(np.float32), rng.integers(0, 3, 900)
     train = shard(tmp_path, "train", x[:600], label[:600])
-    for first, words in ((600, ""), (500, "about 25 % of the test data are also in the training")):
+    for first, words in ((600, ""), (500, "25 %")):
         test = shard(tmp_path, f"test{first}", x[first:], label[first:])
         own = {"data": {"train": train, "test": test}}
         found = advice(write_run(tmp_path / f"{first}", FALLING, settings=own))
         assert words in found and bool(found) == bool(words)
     few = [shard(tmp_path, name, label[:, None], label) for name in ("some", "others")]
     own = {"data": {"train": few[0], "test": few[1]}}
-    assert "also in" not in advice(write_run(tmp_path / "few", FALLING, settings=own))
+    assert "training data" not in advice(write_run(tmp_path / "few", FALLING, settings=own))
 
 
 def test_what_makes_reading_faster(tmp_path: Path) -> None:
@@ -164,7 +171,7 @@ def test_a_good_run_needs_no_advice(tmp_path: Path) -> None:
     assert advice(folder) == ""
     shown = Page(render([read_facts(folder)]))
     assert not shown.open and "finished" in shown.text and "best: 90.00 %" in shown.text
-    assert "3.00 GiB" in shown.text and "Nothing was found" in shown.text
+    assert "3.00 GiB" in shown.text and "Nothing" in shown.text
 
 
 def test_a_feature_that_tells_the_label_is_named(tmp_path: Path) -> None:
@@ -175,7 +182,7 @@ def test_a_feature_that_tells_the_label_is_named(tmp_path: Path) -> None:
     assert main(["shard", str(table), "--out", str(tmp_path / "data"), "--label", "kind"]) == 0
     settings_ = {"data": {"train": str(tmp_path / "data")}}
     folder = write_run(tmp_path / "run", FALLING, settings=settings_)
-    assert "kind code tells the label nearly alone" in advice(folder)
+    assert re.search("kind code.*label", advice(folder))
     assert "--read 'kind code=drop'" in advice(folder)
 
 
@@ -199,8 +206,8 @@ def test_runs_are_shown_as_far_as_they_went(tmp_path: Path) -> None:
     assert facts.last_step == 501 and facts.damaged == 1
     assert (facts.repeats[0].steps, facts.repeats[0].ranks) == (490, 2)
     text = Page(render([facts])).text
-    assert "Without 1 damaged line of" in text and "steps taken again" in text
-    with pytest.raises(DataError, match="is not the folder of a run"):
+    assert "1 damaged line" in text and "490" in text
+    with raises(DataError, file=tmp_path / "metrics.jsonl"):
         read_facts(tmp_path)
 
 

@@ -12,6 +12,7 @@ from PIL import Image
 from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.report.runs import differences, read_run
+from tests.raising import raises
 
 
 def write(folder: Path, task: str, lr: float, *records: dict[str, Any]) -> Path:
@@ -74,9 +75,9 @@ def test_a_table_shows_the_settings_that_differ(
 
 
 def test_what_is_no_run(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="is not the folder of a run"):
+    with raises(DataError, match="train.output", file=tmp_path):
         read_run(tmp_path)
-    with pytest.raises(DataError, match="has no evaluation"):
+    with pytest.raises(DataError, match="no evaluation"):
         read_run(write(tmp_path / "a", "auto", 0.1))
 
 

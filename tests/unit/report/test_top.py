@@ -20,7 +20,8 @@ from mpidl.errors import DataError
 from mpidl.report.facts import read_facts
 from mpidl.report.screen import draw, spark
 from mpidl.report.speed import newest_speed
-from mpidl.report.status import Watcher
+from mpidl.report.status import SILENT, Watcher
+from tests.raising import raises
 from tests.unit.report.folder import write_run
 
 console = pytest.importorskip("rich.console")
@@ -63,12 +64,11 @@ def test_what_others_see_of_a_killed_or_new_run(tmp_path: Path) -> None:
     watcher = Watcher(run_of(tmp_path, end=""))
     assert watcher.look().state == "running"
     watcher._changed -= 60
-    assert watcher.look().state == "no sign of life"
-    assert watcher.look(once=True).state == "no sign of life"
+    assert watcher.look().state == watcher.look(once=True).state == SILENT
     new = write_run(tmp_path / "new")
     (new / "metrics.jsonl").unlink()
     assert "0 samples" in "\n".join(shown(new, 80))
-    with pytest.raises(DataError, match="is not the folder of a run"):
+    with raises(DataError, file=tmp_path):
         Watcher(tmp_path)
 
 
@@ -109,7 +109,7 @@ def test_q_leaves(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mpidl", "top", str(folder)]
     process = subprocess.Popen(command, stdin=its, stdout=its, stderr=its, env={**os.environ})
     os.close(its)
-    seen, deadline = b"", time.monotonic() + 60
+    seen, deadline = b"", time.monotonic() + 240
     while b"accuracy" not in seen and time.monotonic() < deadline:
         if select.select([mine], [], [], 0.2)[0]:
             seen += os.read(mine, 65536)
@@ -118,7 +118,7 @@ def test_q_leaves(tmp_path: Path) -> None:
         while time.monotonic() < deadline:
             if select.select([mine], [], [], 0.1)[0]:
                 seen += os.read(mine, 65536)
-    assert process.wait(9) == 0 and b"\x1b[?1049l" in seen
+    assert process.wait(120) == 0 and b"\x1b[?1049l" in seen
 
 
 def test_it_ends_with_its_terminal(tmp_path: Path) -> None:

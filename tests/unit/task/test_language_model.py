@@ -12,6 +12,7 @@ from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.errors import MpidlError
+from tests.raising import raises
 
 
 def manifest(classes: int | None = None) -> Manifest:
@@ -28,9 +29,9 @@ def test_the_settings_say_how_many_tokens_there_are() -> None:
     assert choose_task(manifest(), config(vocabulary=50)).output_sizes == [50]
     assert choose_task(manifest(40), config()).output_sizes == [40]
     assert choose_task(manifest(40), config(vocabulary=64)).output_sizes == [64]
-    with pytest.raises(MpidlError, match=r"(?s)does not say how many.*set task\.vocabulary"):
+    with pytest.raises(MpidlError, match=r"set task\.vocabulary"):
         choose_task(manifest(), config())
-    with pytest.raises(MpidlError, match=r"task\.vocabulary is 30, but 'tokens' has 40"):
+    with raises(MpidlError, match="30.*40", setting="task.vocabulary", column="tokens"):
         choose_task(manifest(40), config(vocabulary=30))
 
 
@@ -40,5 +41,5 @@ def test_other_tokens_are_refused(dtype: str, token: int) -> None:
     tokens = np.full((4, 9), 49, dtype)
     np.testing.assert_array_equal(task.features({"tokens": tokens})[0], tokens[:, 1:])
     tokens[2, -1] = token
-    with pytest.raises(MpidlError, match="the model knows those from 0 to 49"):
+    with raises(MpidlError, match=" 0 .* 49", column="tokens"):
         task.features({"tokens": tokens})

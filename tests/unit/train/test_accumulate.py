@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpidl.backend.numpy_ops import NumpyOps
@@ -65,8 +65,7 @@ def test_an_unfinished_step_is_forgotten() -> None:
 def test_the_cuts_are_between_the_same_lanes_for_every_rank_count(
     samples: int, batch: int, parts: int
 ) -> None:
-    if samples < batch:
-        return
+    assume(samples >= batch)
     for step in (0, (samples - 1) // batch):
         wanted: list[int] | None = None
         for size in (1, 2, 4, 8, 16):

@@ -6,6 +6,7 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.train.compare import split_specs
+from tests.raising import raises
 
 
 def test_strategies_are_separated_as_people_write_them() -> None:
@@ -19,5 +20,5 @@ def test_strategies_are_separated_as_people_write_them() -> None:
 
 @pytest.mark.parametrize("text", ["", " ", ","])
 def test_nothing_to_compare_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="nothing to compare"):
+    with raises(ConfigError, option="--strategies"):
         split_specs(text)

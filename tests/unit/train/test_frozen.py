@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
@@ -15,6 +14,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 
 NET = {"name": "resnet", "size": "tiny"}
 
@@ -63,7 +63,7 @@ def test_fine_tuning_in_steps(tmp_path: Path, context: Any) -> None:
     assert not np.array_equal(first.buffers["state"], second.buffers["state"])
     predictor = Predictor(second.path, context)
     np.testing.assert_array_equal(predictor.model.parameters.values, second.buffers["parameters"])
-    with pytest.raises(MpidlError, match="other parameters are frozen"):
+    with raises(MpidlError, setting="model.frozen"):
         train(tmp_path, context, "second", weights=str(first.path), steps=6)
     third = parameters(train(tmp_path, context, "third", weights=str(second.path), steps=1))
     assert all(not np.array_equal(third[name], after[name]) for name in after)

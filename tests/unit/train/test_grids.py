@@ -15,6 +15,7 @@ from mpidl.errors import MpidlError
 from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 
 MODELS = {
     "fno": {"name": "fno", "width": 8, "modes": 3, "depth": 2},
@@ -38,8 +39,8 @@ def store(folder: Path, context: Any, size: tuple[int, int], *, classes: bool) -
     return x
 
 
-@pytest.mark.parametrize("name", MODELS)
-def test_other_grids(tmp_path: Path, context: Any, name: str) -> None:
+def two_grids(tmp_path: Path, context: Any, name: str) -> tuple[Any, Any, bool]:
+    """Return the settings, the test samples, and whether the labels are classes."""
     classes = name in ("resnet", "cnn")
     store(tmp_path / "train", context, (16, 16), classes=classes)
     x = store(tmp_path / "test", context, (24, 32), classes=classes)
@@ -49,10 +50,18 @@ def test_other_grids(tmp_path: Path, context: Any, name: str) -> None:
         "optim": {"name": "adam", "lr": 0.01},
         "train": {"epochs": 8, "global_batch": 8, "output": str(tmp_path / "run")},
     }
-    if name == "cnn":
-        with pytest.raises(MpidlError, match=r"(?s)test: .*convolutional throughout"):
-            Trainer(build_config(tree, "test"), context, observers=[])
-        return
+    return tree, x, classes
+
+
+def test_a_model_with_a_fixed_grid_rejects_another(tmp_path: Path, context: Any) -> None:
+    tree, _, _ = two_grids(tmp_path, context, "cnn")
+    with raises(MpidlError, match="convolutional", file=tmp_path / "test"):
+        Trainer(build_config(tree, "test"), context, observers=[])
+
+
+@pytest.mark.parametrize("name", [name for name in MODELS if name != "cnn"])
+def test_other_grids(tmp_path: Path, context: Any, name: str) -> None:
+    tree, x, classes = two_grids(tmp_path, context, name)
     trainer = Trainer(build_config(tree, "test"), context, observers=[])
     trainer.prepare()
     result = trainer.run()

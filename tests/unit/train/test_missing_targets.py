@@ -15,6 +15,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from mpidl.train.observers.events import RunResult
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 
 SAMPLES = 60
 
@@ -61,11 +62,11 @@ def test_losses_that_cannot_leave_out_labels_are_refused(
     tmp_path: Path, context: Any, name: str
 ) -> None:
     folder = write(tmp_path / "a", context, 2)
-    with pytest.raises(MpidlError, match="lacks values, which this loss cannot leave out"):
+    with raises(MpidlError, match="'y'", setting="loss.name"):
         train(tmp_path, context, folder, folder, loss={"name": name}, task={"name": "regression"})
 
 
 def test_several_labels_of_0_and_1_need_all_values(tmp_path: Path, context: Any) -> None:
     folder = write(tmp_path / "a", context, 2)
-    with pytest.raises(MpidlError, match="'y' lacks values, which the task 'multilabel' needs"):
+    with raises(MpidlError, match="'multilabel'", column="y"):
         train(tmp_path, context, folder, folder, task={"name": "multilabel"})

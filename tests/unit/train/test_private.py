@@ -14,6 +14,7 @@ from mpidl.comm.context import init
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 from tests.unit.train.feed.test_teacher import MLP, samples, write
 
 PRIVATE: dict[str, Any] = {"privacy": {"clip": 1.0, "noise": 1.0}}
@@ -48,7 +49,7 @@ def test_going_back_spends_more_than_is_counted(
     newest, *_, first = ckpt.list_checkpoints(tmp_path / "run" / "checkpoints")
     assert train(tmp_path / "run", data, newest, **sections) == []
     said = train(tmp_path / "run", data, first, **sections)
-    assert len(said) == notes and all("delete the *.superseded" in text for text in said)
+    assert len(said) == notes and all("*.superseded" in text for text in said)
 
 
 def test_a_teacher_tells_nothing_of_the_same_samples(
@@ -63,11 +64,11 @@ def test_a_teacher_tells_nothing_of_the_same_samples(
         train(tmp_path / f"{name}-teacher", source, **sections)
         taught = PRIVATE | {"task": {"distill": {"run": str(tmp_path / f"{name}-teacher")}}}
         if name == "open":
-            with pytest.raises(ConfigError, match="without differential privacy"):
+            with raises(ConfigError, match="differential privacy", setting="task.distill.run"):
                 train(tmp_path / name, data, **taught)
         else:
             (said,) = train(tmp_path / name, data, **taught)
-            assert "does not cover what the teacher has learned" in said
+            assert "epsilon" in said and "teacher" in said
 
 
 def test_weights_may_know_other_samples(tmp_path: Path, data: str) -> None:
@@ -77,7 +78,7 @@ def test_weights_may_know_other_samples(tmp_path: Path, data: str) -> None:
     for sections, notes in (({}, 0), (PRIVATE, 1)):
         model: dict[str, Any] = {"model": MLP | {"weights": weights}}
         said = train(tmp_path / f"run{notes}", data, **sections, **model)
-        assert len(said) == notes and all("the model of model.weights" in text for text in said)
+        assert len(said) == notes and all("model.weights" in text for text in said)
 
 
 def test_steps_of_a_series_are_in_many_samples(tmp_path: Path) -> None:
@@ -86,5 +87,5 @@ def test_steps_of_a_series_are_in_many_samples(tmp_path: Path) -> None:
     folder = str(tmp_path / "data")
     assert main(["shard", str(tmp_path / "a.csv"), "--frames", "4", "--out", folder]) == 0
     (said,) = train(tmp_path / "run", folder, **PRIVATE)
-    assert "a step of the series may be in many samples" in said
+    assert "epsilon" in said and "series" in said
     assert train(tmp_path / "open", folder) == []

@@ -22,6 +22,7 @@ from mpidl.security.signing.envelope import IN_TOTO
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import TrustedSigners
 from mpidl.train.provenance import describe_checkpoint, open_bundle, seal
+from tests.raising import raises
 from tests.unit.security.certified import EXAMPLES, new_ec
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
@@ -73,8 +74,9 @@ def test_what_is_in_a_bundle(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_without_an_origin(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="does not say what it was made from"):
-        describe_checkpoint(save(tmp_path))
+    path = save(tmp_path)
+    with raises(CheckpointError, match="resume", file=path):
+        describe_checkpoint(path)
 
 
 def test_every_flipped_bit_is_refused(tmp_path: Path) -> None:
@@ -110,7 +112,7 @@ def test_signed_payloads_of_another_form(payload: bytes) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "b.json"
         path.write_bytes(SIGNER.sign(payload, IN_TOTO).encode())
-        with pytest.raises(SecurityError, match="is no provenance"):
+        with pytest.raises(SecurityError, match="provenance"):
             open_bundle(path, TRUSTED)
 
 

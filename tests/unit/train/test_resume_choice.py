@@ -18,6 +18,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
+from tests.raising import raises
 from tests.unit.checkpoint.test_checkpoint import meta, read_own, save
 
 LOCKER = """
@@ -95,7 +96,7 @@ def test_what_cannot_be_read_now_is_never_passed_over(
         return real(path, *args, **options)
 
     monkeypatch.setattr(hdf5.h5py, "File", failing)
-    with pytest.raises(CheckpointError, match="cannot be read now") as caught:
+    with pytest.raises(CheckpointError, match="read now") as caught:
         ckpt.load_latest(two, print)
     assert not isinstance(caught.value, ckpt.DamagedCheckpoint)
     assert "step-00000940.h5" in str(caught.value) and "--resume-from" in caught.value.remedy
@@ -108,7 +109,7 @@ def test_errors_in_the_middle_of_reading_are_told_apart_too(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(hdf5, "trusted_dataset", failing)
-    with pytest.raises(CheckpointError, match="cannot be read now"):
+    with pytest.raises(CheckpointError, match="read now"):
         ckpt.load_latest(two, print)
 
 
@@ -187,7 +188,7 @@ def test_run_state_comes_back(tmp_path: Path, context: Any) -> None:
 
 
 def test_a_missing_file_is_not_damaged(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="no such file"):
+    with raises(CheckpointError, match="such file", file=tmp_path / "step-00000001.h5"):
         ckpt.read_checkpoint(tmp_path / "step-00000001.h5")
 
 

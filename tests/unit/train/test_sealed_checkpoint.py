@@ -77,7 +77,7 @@ def test_a_damaged_one_is_passed_over_and_a_foreign_one_is_not(
 
     monkeypatch.setenv("MPIDL_KEYS", str(keys / "bob"))
     sealing_keys.forget()
-    with pytest.raises(SecurityError, match="sealed for alice"):
+    with pytest.raises(SecurityError, match="sealed.*alice"):
         ckpt.load_latest(tmp_path, warnings.append)
 
 
@@ -86,10 +86,10 @@ def test_nothing_is_left_of_one_that_could_not_be_written(
 ) -> None:
     save(tmp_path, 1, context, "alice")
     monkeypatch.setattr("mpidl.checkpoint.file.sealed.compute_digest", lambda array: 1 / 0)
-    with pytest.raises(CheckpointError, match="could not be written"):
+    with pytest.raises(CheckpointError, match="ZeroDivisionError"):
         save(tmp_path, 2, context, "alice")
     monkeypatch.undo()
-    with pytest.raises(CheckpointError, match="could not be written"):
+    with pytest.raises(CheckpointError, match="'nobody'"):
         save(tmp_path, 2, context, "nobody")
     assert [path.name for path in tmp_path.iterdir() if path.is_file()] == [
         *(["best.h5"] if (tmp_path / "best.h5").exists() else []),

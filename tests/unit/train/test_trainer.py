@@ -20,6 +20,7 @@ from mpidl.errors import MpidlError
 from mpidl.task import Evaluation
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 
 SAMPLES, BATCH = 50, 12  # five steps an epoch, the last one smaller
 
@@ -121,7 +122,7 @@ def test_wrong_weights_leave_the_earlier_run(folder: Path, context: Any) -> None
         "train": {"epochs": 1, "global_batch": BATCH, "output": str(folder / "run")},
     }
     trainer = Trainer(build_config(tree, "test"), context, observers=[])
-    with pytest.raises(MpidlError, match="cannot be read"):
+    with raises(MpidlError, file=folder / "nothing.safetensors"):
         trainer.prepare(overwrite=True)
     assert sorted((folder / "run").rglob("*")) == before
 

@@ -16,6 +16,7 @@ from mpidl.errors import ConfigError
 from mpidl.sync import StepScalars
 from mpidl.train.feed import shares
 from mpidl.train.feed.shares import borders
+from tests.raising import raises
 
 SPEEDS = st.lists(st.floats(0.01, 100), min_size=1, max_size=8)
 
@@ -76,7 +77,7 @@ def test_what_a_gpu_computes_is_no_waiting(overlap: str, monkeypatch: pytest.Mon
 def test_strategies_that_average_replicas_refuse_shares() -> None:
     tree = {"data": {"train": "x"}, "train": {"shares": "measured"}}
     build_config(tree, "run.toml")
-    with pytest.raises(ConfigError, match="'local_sgd' does not do"):
+    with raises(ConfigError, match="'local_sgd'", setting="train.shares"):
         build_config(tree | {"sync": {"strategy": "local_sgd"}}, "run.toml")
     with pytest.raises(ConfigError, match="above 0"):
         build_config({"data": {"train": "x"}, "train": {"shares": [1.0, 0.0]}}, "run.toml")

@@ -20,6 +20,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.task.distill import DistilledLoss
 from mpidl.train.feed.teacher import TaughtForward
 from mpidl.train.trainer import Trainer
+from tests.raising import raises
 
 COUNT = 24
 MLP = {"name": "mlp", "hidden": [8]}
@@ -132,14 +133,14 @@ def test_a_teacher_that_is_refused(tmp_path: Path, rng: np.random.Generator) -> 
     x = rng.standard_normal((COUNT, 4, 16)).astype(np.float32)
     data = write(tmp_path / "waves", {"u": x})
     task = {"name": "rollout", "dimensions": 1, "distill": {"run": str(tmp_path / "none")}}
-    with pytest.raises(ConfigError, match="'rollout' are not compared with those of a teacher"):
+    with pytest.raises(ConfigError, match="'rollout'.*teacher"):
         trainer(tmp_path / "run", data, model={"name": "fno", "size": "tiny"}, task=task)
     arrays, _ = samples("classification", rng)
     labels = write(tmp_path / "labels", arrays, "abcdef")
     teacher = trained(tmp_path / "teacher", labels)
     other = write(tmp_path / "other", {"x": arrays["x"][:, :5], "label": arrays["label"]})
-    with pytest.raises(MpidlError, match="trained for inputs"):
+    with raises(MpidlError, match="inputs", setting="task.distill.run"):
         trainer(tmp_path / "run", other, task={"distill": {"run": teacher}})
     turned = write(tmp_path / "turned", arrays, "bacdef")
-    with pytest.raises(MpidlError, match="the columns of its 'x' have other names"):
+    with raises(MpidlError, match="columns.*'x'", setting="task.distill.run"):
         trainer(tmp_path / "run", turned, task={"distill": {"run": teacher}})

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.config import Config, build_config
-from mpidl.errors import ConfigError, SecurityError
+from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.security.audit.folder import read_logs
 from mpidl.security.audit.record import Record
 from mpidl.security.signing.files import verify
@@ -105,7 +105,7 @@ def test_ends_of_runs(config: Config, tmp_path: Path) -> None:
     assert failed.details["error"] == "a bug"
     train(config, Stopping(), overwrite=True)
     assert records(tmp_path)[-1].action == "train.stopped"
-    with pytest.raises(ConfigError, match="holds the checkpoints of an earlier run"):
+    with pytest.raises(ConfigError, match="--overwrite"):
         train(config)
     failed = records(tmp_path)[-1]
     assert failed.action == "train.failed" and "earlier run" in str(failed.details["error"])
@@ -123,7 +123,7 @@ def test_ranks_that_do_not_count_any_more(config: Config, tmp_path: Path) -> Non
 
 def test_denied(config: Config, tmp_path: Path) -> None:
     strict = replace(config.security, require_signatures=True, trusted=(str(tmp_path / "k.pub"),))
-    with pytest.raises(SecurityError, match="is not signed"):
+    with pytest.raises(SecurityError, match="not signed"):
         train(replace(config, security=strict))
     denied = records(tmp_path)[-1]
     assert (denied.action, denied.decision) == ("train.failed", "denied")
@@ -131,6 +131,6 @@ def test_denied(config: Config, tmp_path: Path) -> None:
 
 def test_a_log_that_cannot_be_written(config: Config, tmp_path: Path) -> None:
     (tmp_path / "audit").write_text("in its place")
-    with pytest.raises(Exception, match="audit log cannot be written"):
+    with pytest.raises(MpidlError, match="audit log"):
         train(config)
     assert not (tmp_path / "run").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -77,7 +78,8 @@ def test_a_regression_has_no_accuracy(tmp_path: Path) -> None:
     observer.step_finished(record(1, accuracy=None))
     observer.evaluated(EvaluationRecord(1, 1, 3, Evaluation(0.2, 5), TOTALS))
     observer.close()
-    assert all("accuracy" not in one for one in read_metrics(tmp_path / "metrics.jsonl"))
+    records = read_metrics(tmp_path / "metrics.jsonl")
+    assert records and all("accuracy" not in record for record in records)
 
 
 def test_a_resumed_run_says_so_and_replaces_later_steps(tmp_path: Path) -> None:
@@ -102,14 +104,14 @@ def test_progress_says_what_happens(capfd: pytest.CaptureFixture[str]) -> None:
     observer.stopping(2)
     observer.close()
     said = capfd.readouterr().err
-    assert "epoch 1/3: test accuracy 90.00 %, loss 0.2000" in said
-    assert "epoch 2/3: test loss 0.2000" in said and "asked to stop by a signal" in said
+    assert re.search(r"1/3.*accuracy 90\.00 %.*loss 0\.2000", said)
+    assert re.search(r"2/3: test loss 0\.2000", said) and re.search("signal.*step 2", said)
 
 
 def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None:
     said: list[str] = []
     CurvesObserver(tmp_path, "a run", said.append).run_finished(result())
-    assert len(said) == 1 and "could not be drawn" in said[0]
+    assert len(said) == 1 and "curves" in said[0]
 
 
 @pytest.mark.parametrize("accuracy", [0.5, None])

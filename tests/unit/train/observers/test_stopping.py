@@ -34,15 +34,13 @@ def test_a_signal_tells_what_is_saved_and_how_to_go_on(
         stop.close()
         hint.close()
     text = shown.read_text()
-    assert stop.stop_requested and text.count("has the state of step 40") == 1
-    assert "mpirun -n 2 mpidl train 'my run.toml' --auto-resume\n" in text
+    assert stop.stop_requested and text.count("step 40") == 1
+    assert "mpirun -n 2 mpidl train 'my run.toml' --auto-resume\n" in text  # exact: a command
     assert f"kill -USR1 {os.getppid()}" in text
 
 
-def test_a_parent_that_is_no_launcher_is_left_alone(tmp_path: Path) -> None:
-    hint = ResumeHint(tmp_path, 1)
-    hint.tell()
-    hint.close()
+def test_a_parent_that_is_no_launcher_is_left_alone() -> None:
+    assert stopping._open_errors(os.getpid()) is None
 
 
 def test_the_command_of_a_script_is_kept() -> None:

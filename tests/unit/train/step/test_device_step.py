@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.errors import NumericsError
+from mpidl.errors import MpidlError, NumericsError
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import OPTIMIZERS
@@ -62,7 +62,7 @@ def batch(step: TrainingStep, number: int, count: int = 4, break_off: bool = Fal
             if getattr(step.loss, "lacks_labels", False):
                 y[y > 5] = -1
             if break_off:
-                raise OSError("the disk is gone")
+                raise OSError("disk failure")
             held = []
             for name, array in (("x", x), ("y", y)):  # in the same memory each time, as `Inputs`
                 held.append(SPACES.of(model).get(name, array.shape, array.dtype))
@@ -164,7 +164,7 @@ def test_a_loss_that_is_not_finite_changes_nothing(gpu_ops: Any, context: Any) -
     x[...] = np.nan
     given = iter([StepBatch([(x, y)], 4, 4), good])
     taken = [step.take(given, 0.1, step=number) for number in (1, 2)]
-    with pytest.raises(NumericsError, match="not finite at step 2"):
+    with pytest.raises(NumericsError, match="step 2"):
         taken[0]()
     with pytest.raises(NumericsError, match="at step 2"):
         taken[1]()  # queued before anybody knew
@@ -180,7 +180,7 @@ def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, conte
     step = make(DeviceStep, gpu_ops, context, micro_batches=2)
     values = gpu_ops.to_host(step.model.parameters.values).copy()
     taken = step.take(iter([batch(step, 0, break_off=True)]), 0.1)
-    with pytest.raises(Exception, match="the disk is gone"):
+    with pytest.raises(MpidlError, match="disk failure"):
         taken()
     np.testing.assert_array_equal(gpu_ops.to_host(step.model.parameters.values), values)
 

@@ -103,7 +103,7 @@ def test_a_loss_that_is_not_finite_names_the_parameter(context: Any, strategy: A
     step = make(model, context, strategy)
     step.run(batches(), 0.1)
     model.parameters.value("dense2.bias")[0] = np.nan
-    with pytest.raises(NumericsError, match=r"at step 2; parameter dense2\.bias is not finite"):
+    with pytest.raises(NumericsError, match=r"step 2.*dense2\.bias"):
         for number in range(1, 10):  # local SGD says so where the ranks meet
             step.run(batches(), 0.1, step=number)
 
@@ -115,14 +115,14 @@ def test_an_error_in_making_a_batch_is_one_of_the_step(context: Any) -> None:
         def micro_batches() -> Iterator[Any]:
             x, y = samples(0)
             yield x[:6], y[:6]
-            raise DataError("a bad sample")
+            raise DataError("bad sample")
 
         yield StepBatch(micro_batches(), SAMPLES, SAMPLES)
 
     model, other = build(), build()
     step, wanted = (make(one, context, micro_batches=2) for one in (model, other))
     before = model.parameters.values.copy()
-    with pytest.raises(DataError, match="a bad sample") as caught:
+    with pytest.raises(DataError, match="bad sample") as caught:
         step.run(failing(), 0.1)
     assert caught.value.agreed
     np.testing.assert_array_equal(model.parameters.values, before)

@@ -27,11 +27,11 @@ def test_a_full_gpu_names_the_batch_that_fits(
         raise MemoryError("Out of memory allocating 512 bytes")
 
     monkeypatch.setattr(step.model, "forward", refuse)
-    with pytest.raises(BackendError, match="about 1000 samples at once fit") as caught:
+    with pytest.raises(BackendError, match="1000 samples") as caught:
         train(step, 1)
     assert "train.micro_batches" in caught.value.remedy
     monkeypatch.setattr(gpu_ops, "memory", 64)
-    with pytest.raises(BackendError, match="does not fit"):
+    with pytest.raises(BackendError, match="'zero'"):
         train(step, 1)
 
 

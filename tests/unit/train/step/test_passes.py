@@ -149,7 +149,7 @@ def test_a_pass_in_flight_is_not_overwritten_unnoticed_by_a_graph(gpu_ops: Any) 
     y, backward = model.forward(other, train=True)
     passes.run(x, labels, 4, None)
     np.testing.assert_array_equal(gpu_ops.to_host(model.parameters.gradients), wanted)
-    with pytest.raises(BackendError, match="another forward pass"):
+    with pytest.raises(BackendError, match="forward pass"):
         backward(y * 0 + 1)
 
 
@@ -252,5 +252,5 @@ def test_a_recorded_pass_still_refuses_a_label_without_a_class() -> None:
     for _ in range(3):
         passes.run(x, labels, 2, None)
     labels[1] = 3
-    with pytest.raises(BackendError, match="label 3 does not exist"):
+    with pytest.raises(BackendError, match="label 3"):
         passes.run(x, labels, 2, None)

@@ -1,0 +1,98 @@
+"""Errors and notes of the Python API name arguments, whatever the wording around them."""
+
+import ast
+import re
+
+import numpy as np
+import pytest
+
+import mpidl
+from mpidl.api.rendering import ARGUMENTS, PHRASES, python_errors, python_name, render_note
+from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.messages import Message, Option, Phrase, Setting
+from tests.paths import ROOT
+from tests.raising import raises
+
+X = np.random.default_rng(0).normal(size=(40, 3))
+FLAG = re.compile(r"--[a-z]")
+
+
+def test_a_message_has_both_forms() -> None:
+    text = "a " + Message(Option("--missing", "mean"), " b ", Setting("train.epochs")) + " c"
+    assert text == "a --missing mean b train.epochs c"
+    assert render_note(text) == 'a missing="mean" b epochs c'
+
+
+def test_plain_text_is_never_rewritten() -> None:
+    """A column or a file can have the name of an option."""
+    assert render_note("'--label' train.epochs") == "'--label' train.epochs"
+
+
+def test_a_reference_without_an_argument_keeps_its_name() -> None:
+    assert python_name(Setting("optim.lr")) == "optim.lr"
+    assert python_name(Option("--split", "0.5")) == "--split 0.5"
+
+
+def test_a_note_for_commands_is_suppressed() -> None:
+    assert render_note("note: " + Message(Phrase("tensorboard_note", "anything"))) == ""
+
+
+@pytest.mark.parametrize(("single_rank", "prefix"), [(True, ""), (False, "rank 0, ")])
+def test_rendering_keeps_the_fields(single_rank: bool, prefix: str) -> None:
+    fields = {"setting": "train.global_batch", "file": "a.csv", "column": "age"}
+    error = DataError("wrong", remedy=Message(Option("--label", "age")), **fields).with_rank(0)
+    expected = raises(DataError, where=f"{prefix}batch_size", remedy='y="age"', **fields)
+    with expected, python_errors(single_rank=single_rank):
+        raise error
+
+
+def test_every_reference_in_the_source_has_a_python_form() -> None:
+    names = {"Option": set(), "Setting": set(), "Phrase": set()}
+    for path in (ROOT / "mpidl").rglob("*.py"):
+        source = path.read_text()
+        if "from mpidl.messages import" not in source or path.name == "rendering.py":
+            continue
+        for node in ast.walk(ast.parse(source)):
+            kind = getattr(getattr(node, "func", None), "id", "")
+            if kind in names and isinstance(node.args[0], ast.Constant):
+                names[kind].add(node.args[0].value)
+    assert names["Phrase"] == set(PHRASES)
+    assert names["Option"] | names["Setting"] <= {reference.name for reference in ARGUMENTS}
+
+
+@pytest.mark.parametrize(
+    ("table", "label", "argument"),
+    [
+        ("a,kind\n" + "1.5,oak\n,elm\n" * 9, "kind", 'missing="mean"'),
+        ("a,kind\n" + "1.5,oak\n2.5,elm\n" * 9, "knid", "y"),
+    ],
+    ids=["missing value", "unknown label"],
+)
+def test_errors_of_an_importer_name_arguments(tmp_path, table, label, argument) -> None:
+    (tmp_path / "a.csv").write_text(table)
+    with pytest.raises(DataError) as caught:
+        mpidl.fit(tmp_path / "a.csv", label, output=tmp_path / "run", verbose=False)
+    assert argument in caught.value.remedy.replace(",", " ").split()
+    assert not FLAG.search(str(caught.value)) and "rank" not in caught.value.where
+
+
+@pytest.mark.parametrize(
+    ("argument", "value", "setting"),
+    [("epochs", -1, "train.epochs"), ("batch_size", -1, "train.global_batch")],
+)
+def test_errors_in_settings_name_arguments(tmp_path, argument, value, setting) -> None:
+    with raises(ConfigError, setting=setting, match=argument) as caught:
+        mpidl.fit(X, X[:, 0] > 0, output=tmp_path / "run", verbose=False, **{argument: value})
+    assert setting not in str(caught.value)
+
+
+def test_a_remedy_of_the_sampler_names_the_argument(tmp_path) -> None:
+    with pytest.raises(MpidlError) as caught:
+        mpidl.fit(X, X[:, 0] > 0, batch_size=64, output=tmp_path / "run", verbose=False)
+    assert "batch_size" in caught.value.remedy and "global_batch" not in str(caught.value)
+
+
+def test_notes_of_fit_name_no_options(tmp_path, capsys) -> None:
+    mpidl.fit(X, X.sum(axis=1), epochs=1, output=tmp_path / "run")
+    notes = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note")]
+    assert notes and not re.search("--[a-z]|'label'.*regression", "\n".join(notes))
