@@ -54,7 +54,8 @@ class MpidlError(Exception):
         remedy: What the user can do about the problem.
         agreed: Every rank raises this error, so that rank 0 alone needs to print it.
         setting: Dotted name of the setting concerned, such as "train.epochs".
-        file: Path of the file or directory concerned; stored as a string.
+        file: Path of the file or directory concerned; stored as a string. Several inputs are
+            joined by ", "; data in memory has the name of its argument, such as "x".
         column: Name of the column or dataset field concerned.
         option: Command-line option concerned, such as "--split".
 

@@ -79,9 +79,19 @@ class Place:
 
     def error(self, what: str, key: str, *, remedy: str) -> ConfigError:
         """An error about the setting `key`."""
-        return ConfigError(
-            what, where=self.origin(self.name(key)), setting=self.name(key), remedy=remedy
-        )
+        return _setting_error(what, self.name(key), self.origin(self.name(key)), remedy)
+
+
+def _setting_error(what: str, name: str, origin: str, remedy: str) -> ConfigError:
+    """Return an error about a setting, or about the option that provided the value.
+
+    Args:
+        name: Dotted name of the setting, or an option of a command.
+        origin: A file, "--set NAME=VALUE", or the option that an importer's setting came from.
+    """
+    option = next((text for text in (name, origin) if text[:2] == "--" and " " not in text), "")
+    setting = "" if option else name
+    return ConfigError(what, where=origin, setting=setting, option=option, remedy=remedy)
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -257,16 +267,9 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     words = [choice for choice in names if isinstance(choice, str)]
     if words and isinstance(value, str):
         remedy = nearest(value, words)
-    is_option, expected = name.startswith("--"), describe(kind) if finite else "finite"
-    raise ConfigError(
-        Message(
-            Option(name) if is_option else Setting(name), f" is {value!r}, but must be {expected}"
-        ),
-        where=where,
-        setting="" if is_option else name,
-        option=name if is_option else "",
-        remedy=remedy,
-    )
+    subject = Option(name) if name.startswith("--") else Setting(name)
+    what = Message(subject, f" is {value!r}, but must be {describe(kind) if finite else 'finite'}")
+    raise _setting_error(what, name, where, remedy)
 
 
 def _numbers(value: Any) -> Iterator[float]:

@@ -103,7 +103,7 @@ def test_saved_runs_go_on_in_folders_of_their_own(folder: Path) -> None:
 
 def test_more_epochs_are_those_of_a_longer_run() -> None:
     run = mpidl.fit(X, NAMES, **FAST, optim={"schedule": "constant", "warmup_epochs": 0})
-    with raises(ConfigError, match="complete.* 2", file=run.path):
+    with raises(ConfigError, match=r"complete.* 2", file=run.path):
         run.fit(verbose=False)
     run.fit(epochs=1, verbose=False)
     whole = mpidl.fit(
@@ -176,7 +176,7 @@ def test_classes_of_a_notebook_are_kept_as_files(folder: Path) -> None:
     assert run.settings["model"]["name"] == f"runs/code/{file.name}:Net"
     assert "table" not in file.read_text() and "WIDTH = 8" in file.read_text()
     assert mpidl.load(run.path).fit(epochs=1, verbose=False).metrics["epoch"] == [1, 2, 3]
-    with pytest.raises(ConfigError, match="'table'.*constant"):
+    with pytest.raises(ConfigError, match=r"'table'.*constant"):
         mpidl.fit(X, NAMES, **FAST, model=names["Uses"])
     linecache.cache["<ipython-input-1>"][2][4] = "WIDTH = 9\n"  # not what the class is made of
     linecache.cache["<ipython-input-1>"][2][14] = "        self.width = 2 * width\n"

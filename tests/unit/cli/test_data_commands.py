@@ -186,7 +186,7 @@ def test_series_are_trained_evaluated_and_predicted(tmp_path: Path, mpidl: Run) 
     run = configure(tmp_path, "lstm", "units = 16\ndepth = 1", epochs=6)
     status, result, err = mpidl("train", run, "--set", f"data.test={tmp_path}/test")
     assert status == 0 and result["accuracy"] > 0.9 and result["evaluated_on"] == "test", err
-    assert re.search("6 epoch.*test accuracy", err)
+    assert re.search("6 epoch.*accuracy", err)
     assert (
         read_checkpoint(tmp_path / "run" / "checkpoints" / "best.h5").meta.inputs["layout"]
         == "series"

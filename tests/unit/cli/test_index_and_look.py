@@ -131,9 +131,7 @@ def test_look_shows_each_column_of_a_table(
     assert main(["look", str(tmp_path / "a.csv"), "--label", "kind"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert "    depth     min 1, mean 1, std 0, max 1; 1 NaN" in lines  # exact: table row
-    assert (
-        "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines
-    )  # exact: table row
+    assert "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines  # exact: table
 
 
 def test_look_needs_something_to_look_at(tmp_path: Path, mpidl: Run) -> None:

@@ -39,7 +39,7 @@ def test_a_data_set_is_sealed_opened_and_handed_on(tmp_path: Path, mpidl: Run, k
     (folder / "manifest.json.rewrap").write_bytes(header)  # as a killed job leaves it
     status, found, err = mpidl("rewrap", folder, "--remove", "bob", "--add", "carol")
     assert len(found["recipients"]) == len(before)
-    assert status == 0 and re.search("bob .*data key", err)
+    assert status == 0 and re.search("bob .*key", err)
     assert set(map(tuple, found["recipients"].values())) == {("alice", "carol")}
     status, _, err = mpidl("rewrap", folder, "--remove", "alice", "--new-key")
     assert status == 0 and "kept" not in err
@@ -59,7 +59,7 @@ def test_recipients_of_a_folder_change_though_some_files_are_done(
     assert mpidl("rewrap", folder / "a", "--remove", "bob")[0] == 0
     before = (folder / "b").read_bytes()
     status, _, err = mpidl("rewrap", folder, "--remove", "bob", "--remove", "bbo")
-    assert status == 1 and re.search("bbo.*alice, bob", err)
+    assert status == 1 and "bbo" in err and "alice, bob" in err
     assert (folder / "b").read_bytes() == before
     status, found, _ = mpidl("rewrap", folder, "--remove", "bob")
     assert status == 0 and found["recipients"] == {

@@ -61,7 +61,7 @@ def test_an_epoch_is_no_thousand_times_the_data() -> None:
         def __len__(self) -> int:
             return 1000
 
-    with pytest.raises(ConfigError, match="epoch_samples.*1,000,000,000,000.*1,000"):
+    with pytest.raises(ConfigError, match=r"epoch_samples.*1,000,000,000,000.*1,000"):
         Draw(epoch_samples=10**12).strata(Samples())  # type: ignore[arg-type]
 
 

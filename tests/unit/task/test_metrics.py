@@ -140,7 +140,7 @@ def test_masks_hold_only_classes_and_what_is_ignored() -> None:
     spec = InputSpec("segmentation", X, TargetSpec((FieldSpec("y", (4,)),), 3))
     task = Segmentation(Segmentation.Options(ignore=255, classes=3), spec)
     assert task.targets({"y": np.array([[0, 1, 2, 255]])}).tolist() == [[0, 1, 2, -1]]
-    with pytest.raises(DataError, match=" 7.* 3 classes"):
+    with pytest.raises(DataError, match=r" 7.* 3 classes"):
         task.targets({"y": np.array([[0, 7, 2, 255]])})
     absent = {*range(3, 255)}
     for numbers, good in ((absent, True), (absent - {7}, False)):

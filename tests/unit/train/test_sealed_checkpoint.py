@@ -77,7 +77,7 @@ def test_a_damaged_one_is_passed_over_and_a_foreign_one_is_not(
 
     monkeypatch.setenv("MPIDL_KEYS", str(keys / "bob"))
     sealing_keys.forget()
-    with pytest.raises(SecurityError, match="sealed.*alice"):
+    with pytest.raises(SecurityError, match=r"sealed.*alice"):
         ckpt.load_latest(tmp_path, warnings.append)
 
 

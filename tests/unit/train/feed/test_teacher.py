@@ -133,7 +133,7 @@ def test_a_teacher_that_is_refused(tmp_path: Path, rng: np.random.Generator) -> 
     x = rng.standard_normal((COUNT, 4, 16)).astype(np.float32)
     data = write(tmp_path / "waves", {"u": x})
     task = {"name": "rollout", "dimensions": 1, "distill": {"run": str(tmp_path / "none")}}
-    with pytest.raises(ConfigError, match="'rollout'.*teacher"):
+    with pytest.raises(ConfigError, match=r"'rollout'.*teacher"):
         trainer(tmp_path / "run", data, model={"name": "fno", "size": "tiny"}, task=task)
     arrays, _ = samples("classification", rng)
     labels = write(tmp_path / "labels", arrays, "abcdef")
@@ -142,5 +142,5 @@ def test_a_teacher_that_is_refused(tmp_path: Path, rng: np.random.Generator) -> 
     with raises(MpidlError, match="inputs", setting="task.distill.run"):
         trainer(tmp_path / "run", other, task={"distill": {"run": teacher}})
     turned = write(tmp_path / "turned", arrays, "bacdef")
-    with raises(MpidlError, match="columns.*'x'", setting="task.distill.run"):
+    with raises(MpidlError, match=r"columns.*'x'", setting="task.distill.run"):
         trainer(tmp_path / "run", turned, task={"distill": {"run": teacher}})
