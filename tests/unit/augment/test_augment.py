@@ -12,6 +12,7 @@ from mpidl.augment import AugmentConfig, Pipeline, Samples
 from mpidl.backend.contract.augment import Drawn
 from mpidl.errors import ConfigError
 from mpidl.options import Place
+from tests.raising import raises
 
 IMAGES = Samples((9, 7, 3), "image", "classes", (), 0.5, -0.25)
 FIELDS = Samples((8, 8, 3), "image", "values", (8, 8, 2))
@@ -132,22 +133,22 @@ def test_colors_change_by_their_factors(ops: Any, rng: np.random.Generator) -> N
 @pytest.mark.parametrize(
     ("samples", "options", "words"),
     [
-        (IMAGES, {"patch": {"size": [4, 8]}}, r"give 2 number\(s\) up to \[9, 7\]"),
-        (FIELDS, {"patch": {"size": [4]}}, "takes parts of"),
+        (IMAGES, {"patch": {"size": [4, 8]}}, r"2 number.*\[9, 7\]"),
+        (FIELDS, {"patch": {"size": [4]}}, r"\[4\].*\(8, 8, 3\)"),
         (FIELDS, {"patch": {"size": [4, 3]}, "rotate": {}}, "not square"),
-        (Samples((9, 3), "series", "classes", ()), {"crop": {}}, "augment.crop needs images"),
-        (Samples((9,), "image", "classes", ()), {"flip": {}}, "augment.flip needs images"),
-        (IMAGES, {"crop": {"padding": 7}}, "pads by 7 pixels"),
+        (Samples((9, 3), "series", "classes", ()), {"crop": {}}, "images"),
+        (Samples((9,), "image", "classes", ()), {"flip": {}}, "images"),
+        (IMAGES, {"crop": {"padding": 7}}, "7 pixels"),
         (IMAGES, {"rotate": {}}, "not square"),
         (Samples((9, 7, 1), "image", "classes", ()), {"jitter": {"saturation": 0.1}}, "1 channel"),
-        (IMAGES, {"roll": {"axes": [2]}}, "fields have 2"),
-        (FIELDS, {"crop": {}}, "no value beyond the edge"),
-        (FIELDS, {"rotate": {"vectors": [[0, 3]]}}, "there are 3 channels"),
+        (IMAGES, {"roll": {"axes": [2]}}, r"\[2\].* 2 "),
+        (FIELDS, {"crop": {}}, r"augment\.crop\.mode"),
+        (FIELDS, {"rotate": {"vectors": [[0, 3]]}}, "3 channels"),
         (Samples((8, 8, 3), "image", "values", (4, 4)), {"flip": {}}, "other axes"),
     ],
 )
 def test_what_does_not_fit_is_refused(samples: Samples, options: Any, words: str) -> None:
-    with pytest.raises(ConfigError, match=words) as caught:
+    with raises(ConfigError, match=words, setting=f"augment.{[*options][-1]}") as caught:
         Pipeline(AugmentConfig.read(options, Place()).entries, samples, None)  # type: ignore[arg-type]
     assert caught.value.remedy
 

@@ -16,6 +16,7 @@ from mpidl.data import LaneSampler
 from mpidl.data.order.sampler import sample_numbers
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import Place
+from tests.raising import raises
 
 IMAGES = Samples((9, 7, 3), "image", "classes", (), classes=4)
 MASKS = Samples((9, 7, 3), "image", "classes", (9, 7), classes=4)
@@ -76,9 +77,9 @@ def test_fields_get_the_box_of_their_inputs(ops: Any) -> None:
 @pytest.mark.parametrize(
     ("samples", "options", "words"),
     [
-        (MASKS, {"mixup": {}}, "classes of the shape"),
-        (Samples((9, 3), "series", "values", (2,)), {"cutmix": {}}, "augment.cutmix needs images"),
-        (IMAGES, {"mixup": {}, "cutmix": {}}, "both mix"),
+        (MASKS, {"mixup": {}}, r"classes.*\(9, 7\)"),
+        (Samples((9, 3), "series", "values", (2,)), {"cutmix": {}}, r"augment\.cutmix.*images"),
+        (IMAGES, {"mixup": {}, "cutmix": {}}, "mixup.*cutmix"),
         (IMAGES, {"mixup": {"alpha": 0}}, "above 0"),
     ],
 )
@@ -129,5 +130,5 @@ def test_partners_are_the_next_of_their_lanes(
 
 
 def test_one_step_in_memory_has_no_partners() -> None:
-    with pytest.raises(DataError, match="of one step"):
+    with raises(DataError, setting="data.window_bytes"):
         LaneSampler(40, 4, window=1, pairs=True)

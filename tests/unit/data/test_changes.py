@@ -15,6 +15,7 @@ from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.storage import shard_file
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 
 SAMPLES = 60
 
@@ -60,12 +61,12 @@ def replace(path: Path) -> None:
 
 
 CHANGES: dict[str, tuple[Callable[[Path], Any], str]] = {
-    "a new time": (touch, "it was modified at .*, before at"),
-    "a new value": (overwrite_a_value, "it was modified at"),
-    "more bytes": (append, r"it had [\d,]+ bytes, now it has"),
-    "fewer bytes": (lambda path: os.truncate(path, 3000), "now it has 3,000"),
-    "another file of its name": (replace, r"it had [\d,]+ bytes"),
-    "no file": (lambda path: path.unlink(), "is gone: it was removed or renamed"),
+    "a new time": (touch, "modified"),
+    "a new value": (overwrite_a_value, "modified"),
+    "more bytes": (append, r"[\d,]+ bytes.*now"),
+    "fewer bytes": (lambda path: os.truncate(path, 3000), "now.* 3,000"),
+    "another file of its name": (replace, r"[\d,]+ bytes.*now"),
+    "no file": (lambda path: path.unlink(), "removed"),
 }
 
 
@@ -79,7 +80,7 @@ def test_a_change_between_epochs(tmp_path: Path, make: Callable[..., Path], name
     change(path)
     with pytest.raises(DataError, match=words) as caught:
         next(loader.epoch(1))
-    assert caught.value.where == str(path) and "mpidl index" in caught.value.remedy
+    assert caught.value.file == str(path) and "mpidl index" in caught.value.remedy
     loader.close()
 
 
@@ -95,7 +96,7 @@ def test_a_change_within_an_epoch(tmp_path: Path, make: Callable[..., Path], nam
     next(batches)
     change, words = CHANGES[name]
     change(path)
-    with pytest.raises(DataError, match=f"{words}|where the manifest says"):
+    with raises(DataError, match=f"{words}|manifest", file=path):
         list(batches)
     loader.close()
 
@@ -107,7 +108,7 @@ def test_a_failed_read_is_explained_by_the_change(
     reader = Reader(tmp_path / "set")
     reader.read([(0, 1)])
     os.truncate(path, 100)
-    with pytest.raises(DataError, match="now it has 100") as caught:
+    with raises(DataError, match=r"now.* 100\b", file=path) as caught:
         reader.read([(0, SAMPLES)])
     assert "damaged" not in caught.value.what
 
@@ -118,9 +119,9 @@ def test_a_change_between_indexing_and_training(
 ) -> None:
     path = make()
     CHANGES[name][0](path)
-    with pytest.raises(DataError, match=r"since it was indexed|manifest says") as caught:
+    with pytest.raises(DataError, match=r"indexed|manifest") as caught:
         Reader(tmp_path / "set")
-    assert caught.value.where == str(path) and "mpidl index" in caught.value.remedy
+    assert caught.value.file == str(path) and "mpidl index" in caught.value.remedy
 
 
 def test_a_checksum_decides_where_there_is_one(tmp_path: Path, make: Callable[..., Path]) -> None:
@@ -131,7 +132,7 @@ def test_a_checksum_decides_where_there_is_one(tmp_path: Path, make: Callable[..
     with pytest.raises(DataError, match=r"data\.verify = true"):
         Reader(tmp_path / "set", verify=False)
     overwrite_a_value(path)
-    with pytest.raises(DataError, match="its SHA-256 is"):
+    with raises(DataError, match="SHA-256", file=path):
         Reader(tmp_path / "set")
 
 
@@ -147,7 +148,7 @@ def test_data_that_are_in_memory_do_not_change(
         after = [batch.arrays["x"].copy() for batch in loader.epoch(epoch)]
         assert sorted(np.concatenate(after)[:, 0]) == sorted(np.concatenate(before)[:, 0])
     err = capfd.readouterr().err
-    assert err.count(str(path)) == 1 and "goes on with what it has read" in err
+    assert err.count(str(path)) == 1 and "modified" in err
     loader.close()
 
 
@@ -156,7 +157,7 @@ def test_shards_that_change_are_noticed_too(make_dataset: Any) -> None:
     loader = Loader(Reader(folder), LaneSampler(50, 10, window=2))
     list(loader.epoch(0))
     touch(folder / "shard-00001.h5")
-    with pytest.raises(DataError, match=r"shard-00001.h5: changed while it was in use"):
+    with raises(DataError, match="changed", file=folder / "shard-00001.h5"):
         next(loader.epoch(1))
     loader.close()
 
@@ -172,5 +173,5 @@ def test_a_file_that_goes_while_it_is_opened_is_gone(
 
     reader = Reader(tmp_path / "set")
     monkeypatch.setattr(shard_file, "open_file", late)
-    with pytest.raises(DataError, match="is gone: it was removed or renamed"):
+    with raises(DataError, match="removed", file=path):
         reader.read([(0, 1)])

@@ -23,6 +23,7 @@ from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.security.sealing.reader import content_sha256
+from tests.raising import raises
 
 FIXTURES = [HealthCheck.function_scoped_fixture]
 
@@ -157,15 +158,15 @@ DAMAGE: dict[str, tuple[Callable[[Path], Any], str]] = {
     ),
     "a missing manifest": (
         lambda folder: (folder / "manifest.json").unlink(),
-        "manifest.json.*cannot read",
+        "manifest.json.*No such",
     ),
     "a manifest that is not JSON": (
         lambda folder: (folder / "manifest.json").write_text("{"),
         "manifest.json",
     ),
-    "another format": (edit_manifest(lambda tree: tree.update(format="x")), "not a manifest"),
+    "another format": (edit_manifest(lambda tree: tree.update(format="x")), r"manifest\b.*mpidl"),
     "a later version": (edit_manifest(lambda tree: tree.update(version=99)), "version 99"),
-    "a wrong total": (edit_manifest(lambda tree: tree.update(samples=51)), "claims 51 samples"),
+    "a wrong total": (edit_manifest(lambda tree: tree.update(samples=51)), "51 samples"),
     "a wrong count": (
         edit_manifest(
             lambda tree: (
@@ -185,11 +186,11 @@ DAMAGE: dict[str, tuple[Callable[[Path], Any], str]] = {
     ),
     "a shard twice": (
         edit_manifest(lambda tree: tree["shards"][1].update(tree["shards"][0], samples=17)),
-        "names a shard file twice",
+        "twice",
     ),
     "a path out of the folder": (
         edit_manifest(lambda tree: tree["shards"][0].update(file="../a.h5")),
-        "plain file name",
+        r"'\.\./a\.h5'",
     ),
     "a field that is not there": (
         edit_manifest(lambda tree: tree["fields"].update(z=tree["fields"]["x"])),
@@ -209,7 +210,7 @@ def test_damage_is_found_when_opening(make_dataset: Any, name: str) -> None:
     damage(folder)
     with pytest.raises(DataError, match=words) as caught:
         Reader(folder)
-    assert caught.value.remedy and str(folder) in caught.value.where
+    assert caught.value.remedy and str(folder) in caught.value.file
 
 
 def forge(folder: Path, name: str, value: float) -> None:
@@ -226,7 +227,7 @@ def test_bad_values_name_file_and_sample(make_dataset: Any, name: str, value: fl
     folder, _ = make_dataset(50, 3)
     forge(folder, name, value)
     loader = Loader(Reader(folder), LaneSampler(50, 10))
-    with pytest.raises(DataError, match=r"shard-00001.h5: sample 5 has"):
+    with raises(DataError, match="sample 5 ", file=folder / "shard-00001.h5", column=name):
         next(loader.epoch(0))
 
 
@@ -301,7 +302,7 @@ def test_an_epoch_ends_after_its_loader_was_closed(make_dataset: Any) -> None:
 
 def test_an_existing_folder_is_not_overwritten(make_dataset: Any) -> None:
     make_dataset(10, 2)
-    with pytest.raises(DataError, match="exists already"):
+    with raises(DataError, option="--out"):
         make_dataset(10, 2)
     make_dataset(12, 2, overwrite=True)
 
@@ -323,7 +324,7 @@ def test_nan_in_the_source_is_refused(tmp_path: Path, context: Any) -> None:
     x = np.zeros((9, 2), np.float32)
     x[7, 1] = np.nan
     source = Source(9, lambda low, high: {"x": x[low:high]})
-    with pytest.raises(DataError, match="sample 7 of the source"):
+    with raises(DataError, match="sample 7 ", column="x"):
         write_dataset(source, tmp_path / "set", WriteOptions(2), context, lambda count: None)
 
 
@@ -331,6 +332,6 @@ def test_a_data_set_beyond_the_free_disk_is_refused(tmp_path: Path, context: Con
     """Before the first byte, and without leaving anything."""
     sample = np.broadcast_to(np.float32(0), (1, 1 << 20, 1 << 10))
     source = Source(1 << 20, lambda start, stop: {"x": sample[: stop - start]})
-    with pytest.raises(DataError, match="GB are free"):
+    with pytest.raises(DataError, match=r"GB.*free"):
         write_dataset(source, tmp_path / "set", WriteOptions(4), context, lambda count: None)
     assert not any(tmp_path.iterdir())

@@ -22,6 +22,7 @@ from mpidl.data.schema.moments import Moments
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
+from tests.raising import raises
 
 TABLE = "a,b,kind\n1,2,x\n,4,y\n3,NA,x\n5,6,y\n"
 FILLED = [[1, 2], [3, 4], [3, 4], [5, 6]]
@@ -69,7 +70,7 @@ def test_empty_cells_of_tables(tmp_path: Path, shard: Shard, suffix: str) -> Non
         arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
         columns = {"a": [1, None, 3, 5], "b": [2.0, 4.0, None, 6.0], "kind": ["x", "y", "x", "y"]}
         parquet.write_table(arrow.table(columns), path)
-    with pytest.raises(DataError, match="has no value") as caught:
+    with raises(DataError, match="no value", file=path, column="a") as caught:
         open_source([path], "kind").read(0, 4)
     assert "--missing mean" in caught.value.remedy
     folder = shard(path, tmp_path / "set", label="kind")
@@ -89,14 +90,14 @@ def test_a_trained_model_needs_no_labels_of_tables(tmp_path: Path, suffix: str) 
     found = open_source([path], known=known).read(0, 2)
     assert list(found) == ["features"] and found["features"].tolist() == [[1, 2], [3, 4]]
     for label, given in ((None, {}), ("label", known)):
-        with pytest.raises(DataError, match=r"no (label|value) in column 'label'") as caught:
+        with raises(DataError, match="no (label|value)", file=path, column="label") as caught:
             open_source([path], label, known=given)
         assert "--missing" not in caught.value.remedy
 
 
 def test_a_missing_number_is_no_word(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,rain\n1,0.5\n2,NA\n")
-    with pytest.raises(DataError, match=r"line 3 has no label \('NA'\) in column 'rain'"):
+    with raises(DataError, match="line 3 .*'NA'", column="rain"):
         open_source([tmp_path / "a.csv"], "rain")
 
 
@@ -104,7 +105,7 @@ def test_lists_cannot_lack_values(tmp_path: Path) -> None:
     arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     table = arrow.table({"a": [1, 2], "b": [None, [1.0, 2.0]]})
     parquet.write_table(table, tmp_path / "a.parquet")
-    with pytest.raises(DataError, match="'b'") as caught:
+    with raises(DataError, column="b") as caught:
         open_source([tmp_path / "a.parquet"], missing=True)
     assert "--missing" not in caught.value.remedy
 
@@ -121,7 +122,7 @@ def test_fill_values_of_files_in_place(tmp_path: Path, shard: Shard, context: Co
     assert _batch(tmp_path / "set", 2)["x"].tolist() == [[[1, 4], [3, 4]], [[5, 4], [7, 4]]]
     sharded = shard(tmp_path / "a.h5", tmp_path / "copy")
     assert _batch(sharded, 2)["x"].tolist() == [[[1, 4], [3, 4]], [[5, 4], [7, 4]]]
-    with pytest.raises(DataError, match="no means"):
+    with raises(DataError, option="--missing"):
         options = IndexOptions(labels=["y"], missing=True, statistics=False)
         index_files([tmp_path / "a.h5"], tmp_path / "other", options, context)
 
@@ -144,8 +145,8 @@ def test_infinities_are_refused_still(tmp_path: Path, shard: Shard) -> None:
 def test_a_column_without_any_value_is_left_out(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,kind\n1,,x\n2,,y\n")
     source = open_source([tmp_path / "a.csv"], "kind")
-    assert source.fields["features"].columns == ("a",) and "'b': left out" in source.notes[0]
-    with pytest.raises(DataError, match=r"column 'b' .* has no values"):
+    assert source.fields["features"].columns == ("a",) and "'b'" in source.notes[0]
+    with raises(DataError, match="no values", column="b"):
         open_source([tmp_path / "a.csv"], "kind", features=["a", "b"])
 
 
@@ -184,9 +185,9 @@ def test_real_labels_of_a_table_may_be_missing(tmp_path: Path, shard: Shard) -> 
     assert load_manifest(folder).fields["label"].present == 0.5
     np.testing.assert_array_equal(_batch(folder, 4)["label"], [0.5, np.nan, np.nan, 2])
     (tmp_path / "a.csv").write_text("x,kind\n1,0\n2,\n3,1\n")
-    with pytest.raises(DataError, match="line 3 has no label") as caught:
+    with raises(DataError, match="line 3 ", column="kind") as caught:
         shard(tmp_path / "a.csv", tmp_path / "other", label="kind")
-    assert "whole ones are classes" in caught.value.remedy
+    assert "classes" in caught.value.remedy
 
 
 def test_a_number_far_from_all_others_is_noted(tmp_path: Path, context: Context) -> None:

@@ -22,6 +22,7 @@ from mpidl.data.sources.source import Source
 from mpidl.data.storage.mixture import Mixture, pool
 from mpidl.data.storage.native import keys, read_rows, shuffle_rows
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 @st.composite
@@ -137,7 +138,7 @@ def test_permutations_are_uniform() -> None:
 
 
 def test_rows_must_fit(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="do not fit"):
+    with pytest.raises(ValueError, match="fit"):
         read_rows(0, np.array([[0, 9]]), np.array([0]), np.empty((9, 1), np.uint8), chunk_rows=8)
 
 
@@ -205,10 +206,10 @@ def test_the_loader_of_a_mixture(
 def test_fields_must_agree(tmp_path: Path, context: Any, sets: list[str]) -> None:
     short = write(tmp_path / "short", context, 0, np.arange(8, dtype=np.int16) % 3)
     more = write(tmp_path / "more", context, 0, np.arange(9) % 3, z=np.zeros((9, 2), np.float32))
-    for other, words in ((short, "'label' has dtype int16"), (more, "no field 'z'")):
-        with pytest.raises(DataError, match=words) as caught:
+    for other, column, words in ((short, "label", "int16"), (more, "z", "no field")):
+        with raises(DataError, match=words, column=column) as caught:
             open_training([sets[0], other], context=context, driver="posix", verify=False)
-        assert "manifest.json" in caught.value.where and caught.value.remedy
+        assert "manifest.json" in caught.value.file and caught.value.remedy
 
 
 def test_a_part_may_lack_the_highest_classes(tmp_path: Path, context: Any, sets: list[str]) -> None:
@@ -223,7 +224,7 @@ def test_a_class_without_samples(tmp_path: Path, context: Any) -> None:
     folder = write(tmp_path / "c", context, 0, np.array([0, 2, 0, 2, 2]))
     with (
         Reader(folder) as reader,
-        pytest.raises(DataError, match="class 1 of 'label' has no sample"),
+        raises(DataError, match="class 1 .*'label'", setting="data.balance"),
     ):
         Draw(balance="classes", label="label").strata(reader)
 

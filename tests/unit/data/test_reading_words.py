@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from mpidl.data.reading.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan, Se
 from mpidl.data.reading.plan_file import describe_plan, load_plan, write_plan
 from mpidl.data.reading.words import read_words, write_option
 from mpidl.errors import ConfigError
+from tests.raising import raises
 
 WHOLE = ReadingPlan(
     columns={
@@ -80,10 +82,8 @@ def test_people_see_what_becomes_of_columns_and_arrays() -> None:
     lines = describe_plan(WHOLE)
     assert lines[0].split() == ["a", "b", "number", "[m/s]", "feature", "all", "numbers"]
     assert lines[1].split()[:3] == ["kind=of", "word", "label"]
-    assert "(time, channel, y, x)" in lines[2]
-    assert (
-        lines[3] == "series: in the order of date; a series for each station (it is sorted by it)"
-    )
+    assert "(time, channel, y, x)" in lines[2]  # exact: the axis names of the plan
+    assert re.search("^series.*date.*station", lines[3]) and WHOLE.series.why in lines[3]
 
 
 @pytest.mark.parametrize(
@@ -92,13 +92,13 @@ def test_people_see_what_becomes_of_columns_and_arrays() -> None:
         ({"read": ["gdp=nummber"]}, "--read", "number"),
         ({"read": ["gdp"]}, "--read", "NAME=WORD"),
         ({"read": ["'gdp=number"]}, "--read", "quotes"),
-        ({"axes": ["time,hight"]}, "--axes", "choose from"),
+        ({"axes": ["time,hight"]}, "--axes", "'hight'"),
     ],
 )
 def test_unknown_words_are_refused(words: dict[str, list[str]], where: str, remedy: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with raises(ConfigError, option=where) as caught:
         read_words(**words)
-    assert where in str(caught.value) and remedy in str(caught.value)
+    assert remedy in caught.value.remedy
 
 
 def test_a_wrong_plan_names_its_key(tmp_path: Path) -> None:

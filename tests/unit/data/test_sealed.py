@@ -23,6 +23,7 @@ from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
 from mpidl.security.sealing.reader import NotAuthentic, SealedFile, is_sealed
+from tests.raising import raises
 from tests.unit.security.sealing.conftest import keys as keys
 from tests.unit.security.sealing.identities import make_identity
 
@@ -101,7 +102,7 @@ def test_damage_is_noticed_where_it_is_read(make_dataset: Any, keys: Path) -> No
         path.write_bytes(raw)
         with pytest.raises(DataError) as caught, Reader(folder, verify=False) as reader:
             reader.read([(0, 6000)])
-        assert "is not authentic" in str(caught.value) and str(path) in str(caught.value)
+        assert "authentic" in caught.value.what and caught.value.file == str(path)
 
 
 def test_a_shard_of_another_data_set_is_refused(make_dataset: Any, keys: Path) -> None:
@@ -125,12 +126,12 @@ def test_files_in_place_may_be_sealed(tmp_path: Path, context: Any, keys: Path) 
 
 
 def test_a_shared_file_is_not_sealed_while_it_is_written(make_dataset: Any, keys: Path) -> None:
-    with pytest.raises(DataError, match="cannot be sealed"):
+    with raises(DataError, match="seal", option="--shared"):
         make_dataset(50, shared=True, seal_for=("alice",))
 
 
 def test_unknown_recipients_are_refused_before_any_work(make_dataset: Any, keys: Path) -> None:
-    with pytest.raises(MpidlError, match="no sealing-certificate of 'nobody'"):
+    with pytest.raises(MpidlError, match=r"certificate.*'nobody'"):
         make_dataset(50, seal_for=("nobody",))
 
 
@@ -189,7 +190,7 @@ def test_rows_go_to_their_places(
     out = np.empty(wanted.shape, np.uint8)
     rows.read_rows(ranges, offsets, out, chunk_rows=chunk)
     np.testing.assert_array_equal(out, wanted)
-    with pytest.raises(ValueError, match="do not fit"):
+    with pytest.raises(ValueError, match="fit"):
         rows.read_rows(ranges, offsets, np.empty((len(out) + 1, 1), np.uint8), chunk_rows=chunk)
 
 

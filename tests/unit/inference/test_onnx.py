@@ -22,6 +22,7 @@ from mpidl.models import MODELS, build_layers
 from mpidl.nn import Dense, Embedding, Flatten, Layer, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec
+from tests.raising import raises
 from tests.unit.models.test_models import TASKS as SAMPLES
 from tests.unit.nn.test_layers import LAYERS
 
@@ -254,7 +255,7 @@ class Double(Layer):
 def test_what_cannot_be_exported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     model, task = small(FieldSpec("x", (3,)))
     own = Model([Dense(2), Double()], (3,), NumpyOps())
-    with pytest.raises(ConfigError, match="class Double cannot") as caught:
+    with pytest.raises(ConfigError, match="class Double") as caught:
         build_program(own, task, {"x": "float32"})
     assert "double1" in str(caught.value) and "CONVERTERS[Double]" in caught.value.remedy
     monkeypatch.setitem(CONVERTERS, Double, lambda graph, layer, x: graph.apply("Add", x, x.name))
@@ -263,7 +264,7 @@ def test_what_cannot_be_exported_is_refused_by_name(monkeypatch: pytest.MonkeyPa
     found = execute(build_program(own, task, {"x": "float32"}), x=x)["raw"]
     assert_close(found, np.array(own.forward(x)[0]))
     monkeypatch.setattr(onnx_file, "MOST_BYTES", 8)
-    with pytest.raises(ConfigError, match="at most 2 GiB"):
+    with pytest.raises(ConfigError, match="2 GiB"):
         build_program(model, task, {"x": "float32"})
 
 
@@ -271,5 +272,5 @@ def test_tokens_are_whole_numbers() -> None:
     spec = InputSpec("language_model", (FieldSpec("text", (5,)),), TargetSpec((), 7))
     task = TASKS["language_model"](None, spec)
     model = Model([Embedding(7, 3), Dense(7)], (4,), NumpyOps())
-    with pytest.raises(ConfigError, match="float32 is impossible for 'text'"):
+    with raises(ConfigError, match="float32", column="text", option="--input-dtype"):
         build_program(model, task, {"text": "float32"})

@@ -16,6 +16,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.nn import Dense, Model, ReLU
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec
+from tests.raising import raises
 
 
 def predictor(spec: InputSpec, layers: list[Any], shape: tuple[int, ...]) -> Any:
@@ -66,26 +67,26 @@ def test_classes(rng: np.random.Generator) -> None:
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        ("probabilities", "there is no such output"),
-        ("value", "is no output of the task 'classification'"),
-        ("top_k", "takes a number of classes"),
-        ("top_k:0", "from 1 to 4"),
-        ("top_k:99999999999999", "from 1 to 4"),
-        ("top_k:02", "from 1 to 4"),
-        ("top_k:٢", "from 1 to 4"),
-        ("embedding:conv1", "the layers are dense1, relu1, dense2"),
-        ("log_likelihood", "needs a language model"),
-        ("raw:3", "takes no argument after a colon"),
+        ("probabilities", "'probability'"),
+        ("value", "'classification'"),
+        ("top_k", "top_k:5"),
+        ("top_k:0", "1 to 4"),
+        ("top_k:99999999999999", "1 to 4"),
+        ("top_k:02", "1 to 4"),
+        ("top_k:٢", "1 to 4"),
+        ("embedding:conv1", "dense1, relu1, dense2"),
+        ("log_likelihood", "language model"),
+        ("raw:3", "'3'"),
     ],
 )
 def test_what_there_is_not_is_refused(wanted: str, words: str) -> None:
-    with pytest.raises(ConfigError, match="output") as caught:
+    with raises(ConfigError, option="--output") as caught:
         choose_outputs([wanted], classifier())
     assert words in str(caught.value)
 
 
 def test_arrays_of_the_same_name_are_refused() -> None:
-    with pytest.raises(ConfigError, match="is given twice"):
+    with raises(ConfigError, match="twice", option="--output"):
         choose_outputs(["top_k:2", "top_k:3"], classifier())
 
 

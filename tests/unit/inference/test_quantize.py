@@ -21,6 +21,7 @@ from mpidl.inference.quantization.quantized import load, matrices, prune, quanti
 from mpidl.models import build_layers
 from mpidl.nn import BatchNorm, Conv2D, Dense, Flatten, MaxPool2D, Model, Residual
 from mpidl.optim import RunState
+from tests.raising import raises
 
 MODES = ("none", "weight_only", "dynamic")
 META = ckpt.Meta(ckpt.VERSION, 3, 0, 3, {}, {}, {}, {}, None)
@@ -216,20 +217,20 @@ def test_what_does_not_fit_is_refused() -> None:
         ({}, msgspec.structs.replace(about, storage="bfloat16")),
     ]
     for changes, other in spoiled:
-        with pytest.raises(CheckpointError, match="does not fit"):
+        with raises(CheckpointError, match="fit", file="x.h5"):
             load(saved(buffers | changes, other), gpt())
     short = {name: array for name, array in buffers.items() if name != "scales"}
-    with pytest.raises(CheckpointError, match="does not fit"):
+    with raises(CheckpointError, match="fit", file="x.h5"):
         load(saved(short, about), gpt())
     model.parameters.value(
         "dense1.bias"
         if "dense1.bias" in model.parameters.slots
         else next(iter(model.parameters.slots))
     )[...] = 1e6
-    with pytest.raises(CheckpointError, match="not finite as float16"):
+    with raises(CheckpointError, match="finite.*float16", option="--storage"):
         quantize_buffers(model, about_for(model, "none", "float16"))
     model.parameters.value(about.names[0])[1, 2] = np.nan
-    with pytest.raises(CheckpointError, match=f"{about.names[0]} is not finite"):
+    with pytest.raises(CheckpointError, match=f"{about.names[0]} .*finite"):
         quantize_buffers(model, about)
 
 

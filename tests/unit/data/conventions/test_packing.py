@@ -19,6 +19,7 @@ from mpidl.data.reading.words import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
+from tests.raising import raises
 
 NAN = np.nan
 UNWRITTEN = 9.969209968386869e36  # what the NetCDF library writes where nobody has written
@@ -122,7 +123,7 @@ def test_a_user_names_missing_values(tmp_path: Path) -> None:
     assert np.isnan(found["u"]).tolist() == [False, True, False] and found["v"][1] == -999
     found = open_source([tmp_path / "a.nc"], plan=read_words(missing=["-999", "5"])).read(0, 3)
     assert np.isnan(found["v"]).tolist() == [False, True, True]
-    with pytest.raises(ConfigError, match="'n/a' is not a number"):
+    with raises(ConfigError, match="'n/a'", option="--missing-value"):
         open_source([tmp_path / "a.nc"], plan=read_words(missing=["u=n/a"]))
 
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 @dataclass
@@ -73,7 +74,7 @@ def test_a_file_without_header_keeps_its_first_line(table: Any) -> None:
         "column2",
         "column3",
     )
-    assert any("not a header" in note and "column1 to column3" in note for note in found.notes)
+    assert any("header" in note and "column1" in note and "column3" in note for note in found.notes)
     found = table("5.1,3.5,setosa\n4.9,3.0,virginica\n", label="column3")
     assert found.class_names == ("setosa", "virginica") and len(found.features) == 2
 
@@ -99,7 +100,7 @@ def test_wavelengths_are_names_beside_a_label(table: Any, label: str | None) -> 
 def test_numbers_of_rows_are_no_feature(table: Any, name: str) -> None:
     text = f"{name},a,y\n0,1.5,0\n1,2.5,1\n"
     found = table(text)
-    assert found.columns == ("a",) and "tells rows apart" in found.notes[0]
+    assert found.columns == ("a",) and repr(name) in found.notes[0]
     named = table(text, features=[name, "a"], label="y")
     assert named.columns == (name, "a") and not named.notes
 
@@ -112,10 +113,10 @@ def test_marks_and_empty_lines(table: Any, text: str | bytes) -> None:
     )
 
 
-def test_gzip(table: Any) -> None:
+def test_gzip(table: Any, tmp_path: Path) -> None:
     assert table(gzip.compress(b"a;y\n1;0\n"), "a.csv.gz").columns == ("a",)
     assert table(gzip.compress(b"a;y\n1;0\n"), "A.CSV.GZ").columns == ("a",)
-    with pytest.raises(DataError, match=r"cannot be read|damaged"):
+    with raises(DataError, match="archive", file=tmp_path / "a.csv.gz"):
         table(gzip.compress(b"a;y\n1;0\n" * 100)[:-12], "a.csv.gz")
 
 
@@ -152,7 +153,7 @@ def test_classes_that_look_alike_are_noted(tmp_path: Path) -> None:
     for other, count in [("Red oak", 1), ("red_oak ", 1), ("red oak.", 1), ("red oaks", 0)]:
         path.write_text(f"a,kind\n1,red oak\n2,{other}\n3,C\n4,C++\n")
         notes = open_source([path], "kind").notes
-        assert sum("are two classes" in note for note in notes) == count, other
+        assert sum("'red oak'" in note and "classes" in note for note in notes) == count, other
 
 
 def test_candidates_for_the_label(table: Any) -> None:
@@ -161,67 +162,53 @@ def test_candidates_for_the_label(table: Any) -> None:
     assert table("a,b\n1.5,2.5\n").candidates == ("a", "b")
 
 
-WRONG: dict[str, tuple[str, dict[str, Any], list[str]]] = {
-    "a short line": (
-        "a,b,c\n1,2,3\n4,5\n6,7,8\n",
-        {},
-        ["line 3 has 2 column(s), most lines have 3", "comma"],
-    ),
-    "a long line": ("a;b\n1;2\n3;4\n3;4;5\n", {}, ["line 4 has 3 column(s)", "semicolon"]),
-    "a quoted line break before": (
-        'a,b\n"1",2\n"3\n",4\nx,5\n',
-        {},
-        ["line 5 has 'x' in column 'a'"],
-    ),
-    "a word": ("a,b\n1,2\n3,four\n", {}, ["line 3 has 'four' in column 'b'", "1 of 2 values"]),
-    "a gap": ("a,b\n1,2\n3,\n", {}, ["line 3 has no value in column 'b'"]),
-    "a label that is not there": ("a,b\n1,2\n", {"label": "c"}, ["no column 'c'", "a, b"]),
-    "a label twice": ("a,b,b\n1,2,3\n", {"label": "b"}, ["no column 'b'", "b (column 2)"]),
-    "two usual labels": ("y,a,label\n1,2,3\n", {}, ["'y', 'label'", "--label"]),
-    "a label that is empty": ("a,y\n1,2\n3,\n", {}, ["line 3 has no label", "'y'"]),
-    "numbers and words": (
-        "a,y\n1,0\n1,low\n",
-        {},
-        ["mixes numbers (line 2: '0') and words (line 3: 'low')"],
-    ),
-    "a huge label": ("a,y\n1,99999999999999999999\n", {}, ["too large"]),
-    "a label of many digits": (
-        "a,y\n1,1\n2," + "9" * 5000 + "\n",
-        {},
-        ["line 3 has the label", "not finite"],
-    ),
-    "a label beyond 64 bits": ("a,y\n1,0.0\n2,9.3e18\n", {}, ["too large"]),
-    "an infinite label": ("a,y\n1,0\n2,inf\n", {}, ["line 3 has the label 'inf'", "not finite"]),
-    "a label that is NaN": ("a,y\n1,0\n2,nan\n", {}, ["line 3 has no label"]),
-    "a number with underscores": ("a,b\n1,2\n3,1_000\n", {}, ["line 3 has '1_000' in column 'b'"]),
-    "a quote that never ends": ('a,y\n1,"x\n2,1\n3,0\n', {}, ["line 2 on", "quote"]),
-    "a quote that ends too early": ('a,y\n1,"x"y\n2,1\n', {}, ["line 2 on", "quote"]),
+# Text, options, the column concerned, and terms of the message
+WRONG: dict[str, tuple[str, dict[str, Any], str, list[str]]] = {
+    "a short line": ("a,b,c\n1,2,3\n4,5\n6,7,8\n", {}, "", ["line 3", "2 column", "comma"]),
+    "a long line": ("a;b\n1;2\n3;4\n3;4;5\n", {}, "", ["line 4", "3 column", "semicolon"]),
+    "a quoted line break before": ('a,b\n"1",2\n"3\n",4\nx,5\n', {}, "a", ["line 5", "'x'"]),
+    "a word": ("a,b\n1,2\n3,four\n", {}, "b", ["line 3", "'four'", "1 of 2"]),
+    "a gap": ("a,b\n1,2\n3,\n", {}, "b", ["line 3", "--missing mean"]),
+    "a label that is not there": ("a,b\n1,2\n", {"label": "c"}, "c", ["--label", "a, b"]),
+    "a label twice": ("a,b,b\n1,2,3\n", {"label": "b"}, "b", ["b (column 2)"]),
+    "two usual labels": ("y,a,label\n1,2,3\n", {}, "", ["'y', 'label'", "--label"]),
+    "a label that is empty": ("a,y\n1,2\n3,\n", {}, "y", ["line 3", "no label"]),
+    "numbers and words": ("a,y\n1,0\n1,low\n", {}, "y", ["line 2: '0'", "line 3: 'low'"]),
+    "a huge label": ("a,y\n1,99999999999999999999\n", {}, "y", ["too large"]),
+    "a label of many digits": ("a,y\n1,1\n2," + "9" * 5000 + "\n", {}, "y", ["line 3", "finite"]),
+    "a label beyond 64 bits": ("a,y\n1,0.0\n2,9.3e18\n", {}, "y", ["too large"]),
+    "an infinite label": ("a,y\n1,0\n2,inf\n", {}, "y", ["line 3", "'inf'", "finite"]),
+    "a label that is NaN": ("a,y\n1,0\n2,nan\n", {}, "y", ["line 3", "no label"]),
+    "a number with underscores": ("a,b\n1,2\n3,1_000\n", {}, "b", ["line 3", "'1_000'"]),
+    "a quote that never ends": ('a,y\n1,"x\n2,1\n3,0\n', {}, "", ["line 2", "quote"]),
+    "a quote that ends too early": ('a,y\n1,"x"y\n2,1\n', {}, "", ["line 2", "quote"]),
     "commas and points": (
         "a;b\n1.5;2\n2;1,234\n",
         {},
-        ["line 3 has '1,234' in column 'b'", "--read b=comma"],
+        "b",
+        ["line 3", "'1,234'", "--read b=comma"],
     ),
-    "a header only": ("a,b\n", {}, ["no samples"]),
-    "nothing": ("", {}, ["is empty"]),
-    "a label only": ("y\n1\n", {}, ["no other column"]),
+    "a header only": ("a,b\n", {}, "", ["no samples"]),
+    "nothing": ("", {}, "", ["empty"]),
+    "a label only": ("y\n1\n", {}, "", ["feature"]),
 }
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_is_wrong_is_named(table: Any, name: str) -> None:
-    text, options, words = WRONG[name]
-    with pytest.raises(DataError) as caught:
+def test_what_is_wrong_is_named(table: Any, tmp_path: Path, name: str) -> None:
+    text, options, column, terms = WRONG[name]
+    with raises(DataError, file=tmp_path / "a.csv", column=column) as caught:
         table(text, **options)
-    assert all(word in str(caught.value) for word in words), str(caught.value)
-    assert caught.value.where.endswith("a.csv") and caught.value.remedy
+    assert all(term in str(caught.value) for term in terms), str(caught.value)
+    assert caught.value.remedy
 
 
 @pytest.mark.parametrize(
     "content",
     [b"a,b\n\xff\xfe,2\n", b"a,b\n1,\0\n", b'a,b\n1,"' + b"x" * 200_000, b"PK\x03\x04\0\0\0\0"],
 )
-def test_what_is_no_text(table: Any, content: bytes) -> None:
-    with pytest.raises(DataError):
+def test_what_is_no_text(table: Any, tmp_path: Path, content: bytes) -> None:
+    with raises(DataError, file=tmp_path / "a.csv"):
         table(content)
 
 

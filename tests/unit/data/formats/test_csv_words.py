@@ -10,6 +10,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.data.tables.columns.kinds import MOST
 from mpidl.errors import DataError
+from tests.raising import raises
 
 TABLE = "soil,depth,kind\nclay,1,a\n sand,2,b\nclay,3,a\n"
 COLUMNS = ("soil=clay", "soil=sand", "depth")
@@ -41,7 +42,7 @@ def test_a_trained_model_finds_its_words_in_another_table(table: Path) -> None:
 
 def test_missing_words_are_missing_values(table: Path) -> None:
     table.write_text(TABLE.replace(" sand", "NA"))
-    with pytest.raises(DataError, match="line 3 has no value"):
+    with raises(DataError, match="line 3", file=table, column="soil"):
         open_source([table], "kind")
     found = open_source([table], "kind", missing=True).read(0, 3)["features"]
     assert np.isnan(found[1, 0]) and found[:, 0].tolist()[::2] == [1, 1]
@@ -52,8 +53,8 @@ def test_a_column_of_very_many_words_is_left_out(table: Path) -> None:
     table.write_text("\n".join(["who,size,kind", *rows]))
     source = open_source([table], "kind")
     assert source.fields["features"].columns == ("size",)
-    assert any("'who': left out" in note for note in source.notes)
-    with pytest.raises(DataError, match="is not a number"):
+    assert any("'who'" in note for note in source.notes)
+    with raises(DataError, match=str(MOST), column="who"):
         open_source([table], "kind", features=["who", "size"])
 
 

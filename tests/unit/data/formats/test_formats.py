@@ -19,6 +19,7 @@ from mpidl.data.reading.words import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import documented
+from tests.raising import raises
 
 
 def idx(array: np.ndarray, code: int) -> bytes:
@@ -132,12 +133,11 @@ def test_no_format_takes_the_files_of_another_one(name: str, example: Any) -> No
                 open_source(paths[:1], format=other)
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", [name for name in EXAMPLES if not IMPORTERS[name].SEVERAL_FILES])
 def test_each_format_says_how_many_files_it_takes(name: str, example: Any) -> None:
     paths, *_ = example
-    if not IMPORTERS[name].SEVERAL_FILES:
-        with pytest.raises(DataError, match=f"one input of the format {name}, got 2"):
-            open_source([*paths, *paths])
+    with raises(DataError, match=f"format {name}.*2", file=paths[0]):
+        open_source([*paths, *paths])
 
 
 @pytest.mark.parametrize("name", IMPORTERS)
@@ -154,27 +154,26 @@ def test_options_are_documented_and_refused_elsewhere(name: str, example: Any) -
     assert set(own) <= set(documented(IMPORTERS.options(name)))
     for other in IMPORTERS:
         for key in set(IMPORTERS.options(other).keys()) - set(own):
-            with pytest.raises(DataError, match=f"only .*{other}") as caught:
+            with raises(DataError, match=other, option=f"--{key}"):
                 open_source(example[0], **{key: True})
-            assert caught.value.where == f"--{key}"
 
 
 def test_a_format_can_be_chosen(tmp_path: Path) -> None:
     path = tmp_path / "table.of"
     path.write_text("a,label\n1,0\n2,1\n")
-    with pytest.raises(DataError, match="no known format") as caught:
+    with raises(DataError, file=path, option="--format") as caught:
         open_source([path])
     assert all(name in caught.value.remedy for name in IMPORTERS)
     assert open_source([path], format="csv").samples == 2
-    with pytest.raises(ConfigError, match="no such format") as wrong:
+    with pytest.raises(ConfigError, match="cvs") as wrong:
         open_source([path], format="cvs")
-    assert "did you mean 'csv'" in wrong.value.remedy
+    assert "'csv'" in wrong.value.remedy
 
 
 @pytest.mark.parametrize("value", ["yes", 3])
 def test_options_have_types(tmp_path: Path, value: Any) -> None:
     (tmp_path / "a.csv").write_text("a,label\n1,0\n")
-    with pytest.raises(ConfigError, match="true or false"):
+    with raises(ConfigError, match="true.*false", option="--header"):
         open_source([tmp_path / "a.csv"], header=value)
 
 
@@ -266,9 +265,9 @@ def test_deep_images_keep_their_values(tmp_path: Path, dtype: str) -> None:
     assert found.dtype == dtype and found.dtype.isnative
     np.testing.assert_array_equal(found, pixels.astype(dtype))
     image.fromarray(pixels.astype(np.uint8)).save(tmp_path / "scans/a/1.tif")
-    with pytest.raises(DataError, match=f"is uint8.*, the first image is {dtype}") as caught:
+    with raises(DataError, match=f"uint8.*{dtype}", file=tmp_path / "scans/a/1.tif") as caught:
         open_source([tmp_path / "scans"]).read(0, 2)
-    assert "number of bits" in caught.value.remedy
+    assert "bits" in caught.value.remedy
 
 
 def test_a_stack_is_not_one_image(tmp_path: Path) -> None:
@@ -276,7 +275,7 @@ def test_a_stack_is_not_one_image(tmp_path: Path) -> None:
     (tmp_path / "scans/a").mkdir(parents=True)
     frames = [image.fromarray(np.full((2, 2), value, np.uint8)) for value in range(5)]
     frames[0].save(tmp_path / "scans/a/0.tif", save_all=True, append_images=frames[1:])
-    with pytest.raises(DataError, match="holds 5 images"):
+    with raises(DataError, match="5 images", file=tmp_path / "scans/a/0.tif"):
         open_source([tmp_path / "scans"])
 
 
@@ -288,17 +287,16 @@ def test_wrong_sources(tmp_path: Path) -> None:
     np.savez(tmp_path / "uneven.npz", x=np.zeros(3), y=np.zeros(4))
     np.savez(tmp_path / "objects.npz", x=np.array([{}], object))
     for name, words in [
-        ("short.gz", "promises"),
-        ("junk", "not an IDX"),
+        ("short.gz", "11 bytes"),
+        ("junk", "magic number"),
         ("bad.csv", "line 3"),
-        ("empty", "no class folders"),
+        ("empty", "class folders"),
         ("uneven.npz", "different numbers"),
-        ("objects.npz", "cannot be read"),
-        ("nothing.npz", "does not exist"),
+        ("objects.npz", "Python objects"),
+        ("nothing.npz", "not exist"),
     ]:
-        with pytest.raises(DataError, match=words) as caught:
+        with raises(DataError, match=words, file=tmp_path / name):
             open_source([tmp_path / name])
-        assert name in caught.value.where
 
 
 def test_the_label_column_is_the_label_whatever_its_name(tmp_path: Path) -> None:
@@ -307,7 +305,7 @@ def test_the_label_column_is_the_label_whatever_its_name(tmp_path: Path) -> None
     assert open_source([path], label="species").label == "label"
     np.savez(tmp_path / "a.npz", x=np.zeros((3, 2), np.float32), category=np.arange(3))
     assert open_source([tmp_path / "a.npz"], label="category").label == "category"
-    with pytest.raises(DataError, match="no field 'kind', only category, x"):
+    with raises(DataError, match="category, x", column="kind", option="--label"):
         open_source([tmp_path / "a.npz"], label="kind")
 
 
@@ -330,7 +328,7 @@ def test_many_channels_first_or_steps(tmp_path: Path) -> None:
     """Twelve bands and twelve months look alike: the user says which they are."""
     x, path = np.arange(3 * 12 * 60 * 50.0).reshape(3, 12, 60, 50), tmp_path / "a.npz"
     np.savez(path, x=x, y=np.arange(3))
-    with pytest.raises(DataError, match=r"\(12, 60, 50\), as images with their channels") as caught:
+    with raises(DataError, match=r"\(12, 60, 50\)", file=path, column="x") as caught:
         open_source([path])
     for word in ("--channels-first", "--channels-last", "--axes x=sample,time,y,x"):
         assert word in caught.value.remedy
@@ -338,7 +336,7 @@ def test_many_channels_first_or_steps(tmp_path: Path) -> None:
         for said in ([axes], [f"x={axes}"]):
             source = open_source([path], plan=read_words(axes=said))
             assert source.read(0, 1)["x"].shape[1:] == shape and not source.notes
-    with pytest.raises(DataError, match="'x' has 4 axes, and 2 are named"):
+    with raises(DataError, match=r"\b4\b.*\b2\b", file=path, column="x", option="--axes"):
         open_source([path], plan=read_words(axes=["x=time,y"]))
     np.savez(path, x=x)  # without labels these are the steps of trajectories
     assert open_source([path]).read(0, 1)["x"].shape[1:] == (12, 60, 50)
@@ -354,7 +352,7 @@ def test_channels_last_are_taken_as_they_are(tmp_path: Path, shape: tuple[int, .
 
 def test_nothing_to_turn(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.zeros((2, 9)))
-    with pytest.raises(DataError, match=r"no images .* to transpose"):
+    with raises(DataError, file=tmp_path / "a.npz", option="--channels-first"):
         open_source([tmp_path / "a.npz"], channels="first")
 
 
@@ -373,7 +371,7 @@ def test_torn_files(tmp_path: Path) -> None:
         ("cut.gz", gzip.compress(b"\0\0\x08\x01\0\0\0\x05hello")[:-9]),
     ]:
         (tmp_path / name).write_bytes(content)
-        with pytest.raises(DataError, match="cannot be read"):
+        with raises(DataError, file=tmp_path / name):
             open_source([tmp_path / name])
 
 
@@ -401,13 +399,13 @@ def test_whole_numbers_can_be_amounts(tmp_path: Path, suffix: str) -> None:
 
 def test_words_are_no_amounts(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("a,kind\n1,cat\n2,dog\n")
-    with pytest.raises(DataError, match="'label' holds words"):
+    with raises(DataError, column="label", option="--real-labels"):
         open_source([tmp_path / "x.csv"], "kind", real_labels=True)
 
 
 def test_arrays_without_values_or_samples(tmp_path: Path) -> None:
     for name, array, message in (
-        ("wide", np.ones((6, 0)), "hold no values"),
+        ("wide", np.ones((6, 0)), r"\(0,\)"),
         ("single", np.array(3.0), "single number"),
     ):
         np.save(tmp_path / f"{name}.npy", array)

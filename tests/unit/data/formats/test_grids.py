@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.reading.words import read_words
 from mpidl.data.sources.examine import examine
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 def write_netcdf(path: Path, seed: int = 0, **changes: Any) -> np.ndarray:
@@ -61,8 +63,8 @@ def test_netcdf_files_are_joined_and_decoded(tmp_path: Path, context: Any) -> No
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"units": "degC"}, "attribute 'units' 'degC', but 'K'"),
-        ({"epsg": "EPSG:3857"}, "attribute 'epsg_code' of 'crs' 'EPSG:3857'"),
+        ({"units": "degC"}, "'units'.*'degC'.*'K'"),
+        ({"epsg": "EPSG:3857"}, "'epsg_code'.*'EPSG:3857'"),
         ({"lat": [10.0, 20.0, 31.0]}, "grid 'lat'"),
     ],
 )
@@ -71,27 +73,25 @@ def test_netcdf_files_that_disagree(tmp_path: Path, changes: dict[str, Any], wor
     write_netcdf(tmp_path / "b.nc", **changes)
     with pytest.raises(DataError, match=words) as caught:
         open_source([tmp_path / "a.nc", tmp_path / "b.nc"])
-    assert "b.nc" in caught.value.where and "a.nc" in caught.value.what
+    assert "b.nc" in caught.value.file and "a.nc" in caught.value.what
 
 
 def test_netcdf_that_cannot_be_used(tmp_path: Path, context: Any) -> None:
     path = tmp_path / "a.nc"
     write_netcdf(path, gap=True)
     source = open_source([path], variables="t")
-    with pytest.raises(DataError, match=r"'t' of sample 4 .* NaN"):
+    with raises(DataError, match="sample 4 .*NaN", column="t"):
         write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda count: None)
-    for options, words in (
-        ({"variables": "wind"}, "no variable 'wind'"),
-        ({"dim": "depth"}, "no dimension 'depth'"),
-        ({"variables": "crs", "dim": "time"}, "'crs' is"),
+    for options, fields in (
+        ({"variables": "wind"}, {"column": "wind"}),
+        ({"dim": "depth"}, {"option": "--dim", "match": "'depth'"}),
+        ({"variables": "crs", "dim": "time"}, {"column": "crs", "match": "'time'"}),
     ):
-        with pytest.raises(DataError, match=words) as caught:
+        with raises(DataError, file=path, **fields):
             open_source([path], **options)
-        assert "a.nc" in caught.value.where
     (tmp_path / "cut.nc").write_bytes(path.read_bytes()[:900])
-    with pytest.raises(DataError, match="is truncated") as torn:
+    with raises(DataError, match="truncated", file=tmp_path / "cut.nc"):
         open_source([tmp_path / "cut.nc"])
-    assert "cut.nc" in torn.value.where
 
 
 def write_zarr(path: Path) -> np.ndarray:
@@ -120,14 +120,14 @@ def test_zarr_that_cannot_be_used(tmp_path: Path) -> None:
     shutil.copytree(path, tmp_path / "lost.zarr")
     chunks = sorted(p for p in (path / "x" / "c").rglob("*") if p.is_file())
     (tmp_path / "lost.zarr" / chunks[0].relative_to(path)).unlink()
-    assert "1 of 3 chunks of 'x'" in open_source([tmp_path / "lost.zarr"]).notes[0]
+    assert re.search(r"1 of 3 .*'x'", open_source([tmp_path / "lost.zarr"]).notes[0])
     chunks[-1].write_bytes(chunks[-1].read_bytes()[:9])
-    with pytest.raises(DataError, match="cannot be read"):
+    with raises(DataError, file=path):
         open_source([path]).read(0, 10)
     (path / "zarr.json").write_text("{")
-    with pytest.raises(DataError, match="cannot be read"):
+    with raises(DataError, file=path):
         open_source([path])
-    with pytest.raises(DataError, match="is not a Zarr group"):
+    with raises(DataError, match="Zarr group", file=tmp_path):
         open_source([tmp_path], format="zarr")
 
 
@@ -178,7 +178,8 @@ def test_latitudes_are_no_samples(tmp_path: Path, first: tuple[str, ...]) -> Non
     held = write_maps(path, {"mask": first, "t": ("time", "lat", "lon")})
     source = open_source([path])
     np.testing.assert_array_equal(source.read(0, 6)["t"], held["t"])
-    assert source.notes == ("left out, without the dimension 'time' of the samples: mask",)
+    (note,) = source.notes
+    assert "'time'" in note and "mask" in note
     assert list(examine(path, []).variables) == ["t"]
 
 
@@ -189,7 +190,7 @@ def test_a_map_without_time_is_one_sample(tmp_path: Path) -> None:
     np.testing.assert_array_equal(source.read(0, 2)["height"], maps)
     assert "one sample" in source.notes[0] and "--dim" in source.notes[0]
     assert open_source(paths[:1], dim="lat").samples == 3, "said is said"
-    with pytest.raises(DataError, match="no axis of time or samples") as caught:
+    with raises(DataError, file=paths[0], column="height") as caught:
         examine(paths[0], [])
     assert "mpidl shard" in caught.value.remedy
     (tmp_path / "c.h5").write_bytes(paths[0].read_bytes())
@@ -200,11 +201,11 @@ def test_members_of_an_ensemble_are_trajectories(tmp_path: Path) -> None:
     held = write_maps(tmp_path / "a.nc", {"t": ("member", "time", "lat", "lon")})
     source = open_source([tmp_path / "a.nc"])
     np.testing.assert_array_equal(source.read(0, 2)["t"], held["t"])
-    assert "along 'member', and each holds all of 'time' (--dim time" in source.notes[0]
+    assert re.search("'member'.*--dim time", source.notes[0])
 
 
 def test_samples_along_an_unknown_dimension_are_noted(tmp_path: Path) -> None:
     write_maps(tmp_path / "a.nc", {"t": ("a", "b")})
-    assert "along 'a', as it is the first" in open_source([tmp_path / "a.nc"]).notes[0]
+    assert "'a'" in open_source([tmp_path / "a.nc"]).notes[0]
     assert not open_source([tmp_path / "a.nc"], dim="a").notes
     assert not open_source([tmp_path / "a.nc"], plan=read_words(axes=["sample,other"])).notes

@@ -14,6 +14,7 @@ from mpidl.data.reading.words import read_words
 from mpidl.data.sources.examine import examine
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 
 xarray = pytest.importorskip("xarray")
 pytestmark = [
@@ -84,7 +85,7 @@ def test_missing_values_are_refused_by_their_sample(
     dataset["T"][7, 1, 2] = np.nan
     path = save(tmp_path / f"a{suffix}", dataset, T=PACKINGS["int16"])
     source = open_source([path], features=["T"])
-    with pytest.raises(DataError, match="'T' of sample 7 of the source holds a NaN"):
+    with raises(DataError, match="sample 7 .*NaN", column="T"):
         write_dataset(source, tmp_path / "set", WriteOptions(3), context, lambda count: None)
 
 
@@ -101,14 +102,14 @@ def test_several_stores(tmp_path: Path, suffix: str) -> None:
         other = save(tmp_path / f"{next(iter(attributes))}{suffix}", weather(**attributes))
         with pytest.raises(DataError, match=f"attribute '{next(iter(attributes))}'") as caught:
             open_source([*paths, other], features=["T"])
-        assert caught.value.where == str(other)
+        assert caught.value.file == str(other)
 
 
 def test_links_out_of_a_file_are_not_followed(tmp_path: Path) -> None:
     path = save(tmp_path / "a.nc", weather())
     with h5py.File(path, "r+") as file:
         file["secret"] = h5py.ExternalLink("/etc/passwd", "/x")
-    with pytest.raises(DataError, match="'secret' is a link to elsewhere"):
+    with raises(DataError, match="'secret'.* link ", file=path):
         open_source([path])
 
 
@@ -118,11 +119,11 @@ def test_groups_without_names_of_dimensions(tmp_path: Path) -> None:
     for path in paths:
         zarr.open_group(path, mode="w").create_array("x", data=np.ones((4, 2)))
     assert open_source(paths[:1]).samples == 4
-    with pytest.raises(DataError, match="without names of their dimensions"):
+    with raises(DataError, match="dimensions", file=paths[1]):
         open_source(paths)
     group = zarr.open_group(tmp_path / "3.zarr", mode="w")
     group.create_array("x", shape=(1 << 40, 4), chunks=(1 << 40, 4), dtype="f4")
-    with pytest.raises(DataError, match=r"chunks of .* bytes"):
+    with raises(DataError, match=f"{16 << 40:,} bytes", column="x"):
         open_source([tmp_path / "3.zarr"])
 
 
@@ -135,7 +136,7 @@ def test_codecs_that_run_code_are_refused(tmp_path: Path, filters: Any) -> None:
     )
     (path / ".zmetadata").unlink()
     assert "pickle" in about.read_text()
-    with pytest.raises(DataError, match="cannot be read"):
+    with raises(DataError, file=path):
         open_source([path])
 
 
@@ -171,6 +172,6 @@ def test_zeros_of_format_2_are_values(tmp_path: Path) -> None:
     np.testing.assert_array_equal(found["x"], x)
     np.testing.assert_array_equal(found["label"], y)
     assert found["label"].dtype.kind == "i"
-    assert "zeros of label, x are values (--missing-value 0: they are missing)" in source.notes
+    assert any("label, x" in note and "--missing-value 0" in note for note in source.notes)
     said = open_source([tmp_path / "a.zarr"], plan=read_words(missing=["x=0"])).read(0, 6)
     np.testing.assert_array_equal(np.isnan(said["x"]), x == 0)

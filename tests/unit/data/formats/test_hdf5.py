@@ -15,6 +15,7 @@ from mpidl.errors import DataError
 from mpidl.inference.inputs.raw import RawSamples
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
+from tests.raising import raises
 
 X = np.random.default_rng(0).normal(size=(9, 4, 3)).astype(np.float32)
 
@@ -50,21 +51,21 @@ def test_fill_values_are_no_values(tmp_path: Path, context: Any, dtype: str) -> 
         file["x"][7, 1] = -9999
         file["x"].attrs["_FillValue"], file["label"].attrs["_FillValue"] = np.array([-9999, 2])
     source = open_source([tmp_path / "a.h5"])
-    with pytest.raises(DataError, match="'x' of sample 7 of the source holds -9999, which stands"):
+    with raises(DataError, match="sample 7 .*-9999.*_FillValue", column="x"):
         write_dataset(source, tmp_path / "set", WriteOptions(2), context, lambda count: None)
     spec = InputSpec("regression", (FieldSpec("x", (3,)),), TargetSpec((FieldSpec("y", ()),)))
     samples = RawSamples(source, Regression(Regression.Options(), spec), "a.h5")
     assert len(samples.read(0, 7)["x"]) == 7
-    with pytest.raises(DataError, match=r"sample 7 has 'x' = -9999.* must not be the fill value"):
+    with raises(DataError, match="sample 7 .*-9999.*fill", column="x"):
         samples.read(5, 9)
 
 
 def test_files_that_do_not_fit(tmp_path: Path) -> None:
     one, other = write(tmp_path / "a.h5"), write(tmp_path / "b.h5", units="degC")
-    with pytest.raises(DataError, match="units of 't' is 'degC' here, but 'K'"):
+    with raises(DataError, match="units.*'degC'.*'K'", file=other, column="t"):
         open_source([one, other], features=["t"])
     with pytest.raises(DataError, match=r"different lengths .*grid/lat \(4\)") as caught:
         open_source([one])
     assert "--feature" in caught.value.remedy
-    with pytest.raises(DataError, match="no dataset 'run/fields/u'"):
+    with raises(DataError, file=one, column="run/fields/u"):
         open_source([one], features=["run/fields/u"])

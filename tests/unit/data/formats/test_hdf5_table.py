@@ -6,21 +6,20 @@ import pickle
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.unit.cli.test_data_commands import Run, mpidl
 
 __all__ = ["mpidl"]  # a fixture
-RNG = np.random.default_rng(0)
 
 
 def records(path: Path, rows: int = 20, name: str = "jets") -> np.ndarray:
     """A dataset of records, as PyTables and h5py write structured arrays."""
     held = np.zeros(rows, [("px", "f4"), ("py", "f4"), ("kind", "S4"), ("signal", "i4")])
-    held["px"], held["py"] = RNG.normal(size=(2, rows))
+    held["px"], held["py"] = np.random.default_rng(rows).normal(size=(2, rows))
     held["kind"], held["signal"] = [b"a", b"bb"] * (rows // 2), np.arange(rows) % 2
     with h5py.File(path, "a") as file:
         file[name] = held
@@ -45,7 +44,7 @@ def test_records(tmp_path: Path, mpidl: Run) -> None:
 def test_several_tables(tmp_path: Path) -> None:
     records(tmp_path / "a.h5")
     wanted = records(tmp_path / "a.h5", 8, "run/leptons")
-    with pytest.raises(DataError, match="several tables: jets, run/leptons") as caught:
+    with raises(DataError, match="jets, run/leptons", option="--table") as caught:
         open_source([tmp_path / "a.h5"], "signal")
     assert "--table jets" in caught.value.remedy
     source = open_source([tmp_path / "a.h5"], "signal", features=["px"], table="run/leptons")
@@ -63,7 +62,7 @@ def test_arrays_beside_a_table_are_arrays(tmp_path: Path) -> None:
 
 def test_data_frames_of_pandas(tmp_path: Path) -> None:
     """Its two formats: records with blocks of columns, whose names are pickled, and arrays."""
-    values, counts = RNG.normal(size=(10, 2)), np.arange(10)
+    values, counts = np.random.default_rng(0).normal(size=(10, 2)), np.arange(10)
     with h5py.File(tmp_path / "table.h5", "w") as file:
         kinds = [("index", "i8"), ("values_block_0", "f8", (2,)), ("values_block_1", "i8", (1,))]
         held = np.zeros(10, kinds)

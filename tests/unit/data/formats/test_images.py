@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.split import read_classes
 from mpidl.errors import ConfigError, DataError, UnreadableError
+from tests.raising import raises
 
 
 @pytest.mark.parametrize(
@@ -55,7 +56,7 @@ def test_files_that_are_left_out_are_noted(tmp_path: Path) -> None:
     source = open_source([folder])
     assert source.samples == 1
     assert "1 file(s)" in source.notes[0] and ".HEIC" in source.notes[0]
-    assert "1 image(s) in no class folder" in source.notes[1] and "b.png" in source.notes[1]
+    assert "1 image(s)" in source.notes[1] and "b.png" in source.notes[1]
 
 
 @pytest.mark.parametrize("name", [".", "cat"])
@@ -77,7 +78,7 @@ def test_folders_that_cannot_be_read_are_named(
         monkeypatch.setattr(os, function, refuse(getattr(os, function)))
     with pytest.raises(UnreadableError) as caught:
         open_source([folder])
-    assert caught.value.where == str(folder / name)
+    assert caught.value.file == str(folder / name)
 
 
 def test_class_folders_of_one_name_in_two_encodings_are_one_class(tmp_path: Path) -> None:
@@ -87,7 +88,7 @@ def test_class_folders_of_one_name_in_two_encodings_are_one_class(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("names", "remedy"), [(("train", "test"), "each on its own"), (("images", "masks"), "--masks")]
+    ("names", "remedy"), [(("train", "test"), "shard"), (("images", "masks"), "--masks")]
 )
 def test_parts_and_masks_are_no_classes(
     tmp_path: Path, names: tuple[str, ...], remedy: str
@@ -110,14 +111,14 @@ def test_a_trained_model_needs_no_class_folders(tmp_path: Path) -> None:
     image.fromarray(np.full((2, 2), 7, np.uint8)).save(tmp_path / "new.png")
     source = open_source([tmp_path], known={"image": {}})
     assert list(source.read(0, 1)) == ["image"] and source.keys == ["new.png"]
-    with pytest.raises(DataError, match="holds no class folders") as caught:
+    with raises(DataError, match="class folders", file=tmp_path) as caught:
         open_source([tmp_path])
-    assert caught.value.remedy == "arrange it as folder/class/image.png"
+    assert "folder/class/image.png" in caught.value.remedy
     (tmp_path / "tables").mkdir()
     (tmp_path / "tables" / "a.csv").touch()
     with pytest.raises(DataError) as caught:
         open_source([tmp_path / "tables"])
-    assert f"name the files in it, as in {tmp_path}/tables/*.csv" in caught.value.remedy
+    assert f"{tmp_path}/tables/*.csv" in caught.value.remedy
 
 
 def _save(folder: Path, **images: NDArray[Any]) -> Path:
@@ -143,7 +144,7 @@ def test_photos_of_any_size_are_scaled_and_cut(tmp_path: Path) -> None:
     assert (images[0, :, 1:-1] == 200).all() and (images[1] == (10, 20, 30)).all()
     assert open_source([folder], size="8x12", colors="gray").read(0, 2)["image"].shape == (2, 8, 12)
     for size in ("0", "10x", "ten", "10x20x3", "99999"):
-        with pytest.raises(ConfigError, match="--size"):
+        with raises(ConfigError, option="--size"):
             open_source([folder], size=size)
 
 
@@ -207,7 +208,7 @@ def test_a_file_whose_second_page_is_damaged_is_named(tmp_path: Path) -> None:
     start = int.from_bytes(raw[4:8], "little")
     end = start + 2 + 12 * int.from_bytes(raw[start : start + 2], "little")  # of its tags
     path.write_bytes(raw[:end] + len(raw).to_bytes(4, "little") + raw[end + 4 :] + bytes(6))
-    with pytest.raises(DataError, match=r"a\.tif.* cannot be read as an image"):
+    with raises(DataError, match="image", file=path):
         open_source([tmp_path])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.parts import divide_names
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.unit.cli.test_data_commands import Run, mpidl
 
 __all__ = ["mpidl"]  # a fixture
@@ -78,15 +80,15 @@ def test_each_part_of_a_file_becomes_a_data_set(tmp_path: Path, suffix: str, mpi
             "y": "label",
         }
     status, _, err = mpidl("shard", path, "--out", tmp_path / "b", "--split", "0.5,0.5")
-    assert status == 1 and "divided already, into train, test" in err and "--part train" in err
+    assert status == 1 and "train, test" in err and "--part train" in err
     test = open_source([path], part="test")
     np.testing.assert_array_equal(test.read(0, 10)["x"], X[20:])
-    with pytest.raises(DataError, match="no part 'validation': train, test"):
+    with raises(DataError, match="'validation'.*train, test", file=path, option="--part"):
         open_source([path], part="val")
-    with pytest.raises(DataError, match="holds several data sets") as caught:
+    with raises(DataError, match="several", file=path, option="--part") as caught:
         open_source([path], known={"x": {}})  # a model does not take training data by chance
     assert "--part test" in caught.value.remedy
-    assert "this is train" in open_source([path]).notes[0]
+    assert re.search(r"train, test.*\btrain\b.*--part", open_source([path]).notes[0])
 
 
 def test_one_hot_labels_are_classes(tmp_path: Path) -> None:
@@ -98,10 +100,10 @@ def test_one_hot_labels_are_classes(tmp_path: Path) -> None:
     assert source.plan and source.plan.array("y").kind == "class"
     as_it_is = open_source([path], plan=read_words(["y=number"]))
     np.testing.assert_array_equal(as_it_is.read(0, 30)["y"], hot)
-    several = (RNG.random((30, 4)) < 0.5).astype(np.int64)
+    several = (np.random.default_rng(1).random((30, 4)) < 0.5).astype(np.int64)
     save(path, {"x": X, "y": several})
     np.testing.assert_array_equal(open_source([path]).read(0, 30)["y"], several)
-    with pytest.raises(DataError, match=r"sample \d+ does not have exactly one class in 'y'"):
+    with raises(DataError, match="one class", file=path, column="y"):
         open_source([path], plan=read_words(["y=class"])).read(0, 30)
 
 
@@ -140,17 +142,17 @@ def test_a_written_plan_reads_the_same_file(tmp_path: Path, labels: Any) -> None
 
 def test_words_without_an_effect_are_not_ignored(tmp_path: Path) -> None:
     path = save(tmp_path / "a.npz", {"x": X, "y": Y})
-    with pytest.raises(DataError, match="--axes names 5 axes, and arrays have"):
+    with raises(DataError, match="5 axes", file=path, option="--axes"):
         open_source([path], plan=read_words(axes=["sample,time,channel,y,x"]))
     source = open_source([path], plan=read_words(missing=["z=-999"]))
-    assert "no field is called 'z'" in source.notes[-1] and "x, y" in source.notes[-1]
+    assert "'z'" in source.notes[-1] and "x, y" in source.notes[-1]
 
 
 def test_a_late_sample_with_two_classes_is_not_lost(tmp_path: Path) -> None:
     labels = np.tile(np.eye(4, dtype=np.uint8), (3000, 1))
     labels[11_999] = 1
     path = save(tmp_path / "a.npz", {"x": np.zeros((12_000, 2)), "y": labels})
-    with pytest.raises(DataError, match="sample 11999 does not have exactly one class") as caught:
+    with raises(DataError, match="sample 11999", file=path, column="y") as caught:
         open_source([path]).read(11_000, 12_000)
     assert "--read y=number" in caught.value.remedy
 
@@ -162,7 +164,7 @@ def test_words_say_what_labels_are(tmp_path: Path) -> None:
     found = source.read(0, 30)
     assert set(found) == {"x", "z"} and found["z"].dtype.kind == "i" and source.label == "z"
     save(path, {"x": X, "y": X[:, 0]})
-    with pytest.raises(DataError, match=r"sample 0 has 'y' = .*, which is not a class"):
+    with raises(DataError, match="sample 0 ", file=path, column="y"):
         open_source([path], plan=read_words(["y=class"])).read(0, 2)
 
 
@@ -171,7 +173,7 @@ def test_bunches_of_scikit_learn(tmp_path: Path, name: str, context: Context) ->
     bunch = getattr(pytest.importorskip("sklearn.datasets"), name)()
     np.savez(tmp_path / "a.npz", **bunch)  # one of them is None, an object of Python
     source = open_source([tmp_path / "a.npz"])
-    assert any("Python objects: frame" in note for note in source.notes)
+    assert any("Python objects" in note and "frame" in note for note in source.notes)
     np.testing.assert_array_equal(source.read(0, 100)["data"], bunch.data[:100])
     assert source.fields["data"].columns == tuple(bunch.feature_names)
     manifest = write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda n: None)
@@ -179,7 +181,7 @@ def test_bunches_of_scikit_learn(tmp_path: Path, name: str, context: Context) ->
 
 
 def test_arrays_may_lie_in_any_order(tmp_path: Path) -> None:
-    x = RNG.normal(size=(8, 9, 3, 30))
+    x = np.random.default_rng(1).normal(size=(8, 9, 3, 30))
     for suffix in (".npz", ".h5"):
         path = save(tmp_path / f"a{suffix}", {"x": x, "y": Y})
         source = open_source([path], plan=read_words(axes=["x=y,x,channel,sample"]))
@@ -205,20 +207,21 @@ def matlab(path: Path, arrays: dict[str, NDArray[Any]], *, new: bool) -> Path:
 
 @pytest.mark.parametrize("new", [False, True])
 def test_matlab(tmp_path: Path, new: bool) -> None:
-    images = RNG.integers(0, 255, (8, 9, 3, 30), np.uint8)
+    rng = np.random.default_rng(1)
+    images = rng.integers(0, 255, (8, 9, 3, 30), np.uint8)
     classes = Y[:, None].astype(np.float64)  # MATLAB has float64 and two axes for everything
     path = matlab(tmp_path / "a.mat", {"X": images, "y": classes}, new=new)
     found = open_source([path]).read(2, 30)
     np.testing.assert_array_equal(found["X"], np.moveaxis(images, -1, 0)[2:])
     np.testing.assert_array_equal(found["y"], Y[2:])
     assert found["y"].dtype == np.int64
-    fields = {"a": RNG.normal(size=(7, 16, 16)), "u": RNG.normal(size=(7, 16, 16, 5))}
+    fields = {"a": rng.normal(size=(7, 16, 16)), "u": rng.normal(size=(7, 16, 16, 5))}
     matlab(path, fields | {"t": np.arange(5.0)[None]}, new=new)
     source = open_source([path])
     np.testing.assert_array_equal(source.read(0, 7)["u"], fields["u"])
-    assert "left out, as they have no value for each sample: t" in source.notes
-    matlab(path, {"frames": RNG.normal(size=(16, 16, 50))}, new=new)
-    with pytest.raises(DataError, match="first axis or the last one") as caught:
+    assert "t" not in source.fields and any(note.endswith(": t") for note in source.notes)
+    matlab(path, {"frames": rng.normal(size=(16, 16, 50))}, new=new)
+    with raises(DataError, file=path, option="--axes") as caught:
         open_source([path])
     assert "--axes frames=y,x,sample" in caught.value.remedy
     assert open_source([path], plan=read_words(axes=["y,x,sample"])).samples == 50

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 pillow = pytest.importorskip("PIL.Image")
 IMAGE = np.arange(60, dtype=np.uint8).reshape(6, 10)
@@ -93,7 +94,7 @@ def test_masks_of_photos_that_are_turned_need_to_be_turned(tmp_path: Path) -> No
     _save(tmp_path / "masks" / "a.png", IMAGE % 3)
     (tmp_path / "images").mkdir()
     pillow.fromarray(IMAGE).save(tmp_path / "images" / "a.png", exif=exif)
-    with pytest.raises(DataError, match="pixels, its image") as caught:
+    with raises(DataError, match="pixels", file=tmp_path / "masks" / "a.png") as caught:
         open_source([tmp_path / "images"], masks=str(tmp_path / "masks"))
     assert "turn it" in caught.value.remedy
     _save(tmp_path / "masks" / "a.png", np.rot90(IMAGE % 3, -1))
@@ -104,20 +105,20 @@ def test_masks_of_photos_that_are_turned_need_to_be_turned(tmp_path: Path) -> No
 def test_what_is_no_mask_is_named(tmp_path: Path) -> None:
     folder = _folder(tmp_path, IMAGE[:, :5])
     images, masks = [folder / "images"], str(folder / "masks")
-    with pytest.raises(DataError, match="pixels, its image"):
+    with raises(DataError, match="pixels", file=folder / "masks" / "a_mask.png"):
         open_source(images, masks=masks)
     _save(folder / "masks" / "a_mask.png", np.stack([IMAGE, IMAGE, IMAGE + 1], axis=-1))
     with pytest.raises(DataError, match="colors"):
         open_source(images, masks=masks)
     (folder / "masks" / "a_mask.png").unlink()
-    with pytest.raises(DataError, match=r"no mask belongs to .*a\.png"):
+    with raises(DataError, match=r"no mask.*a\.png", file=masks):
         open_source(images, masks=masks)
     (folder / "masks" / "b_mask.png").unlink()
     for name in ("a", "b"):
         _save(folder / "masks" / f"{name}.jpg", IMAGE)
     with pytest.raises(DataError, match="JPEG"):
         open_source(images, masks=masks)
-    with pytest.raises(DataError, match="images and masks together"):
+    with raises(DataError, file=images[0], option="--masks"):
         open_source(images, masks=str(images[0]))
-    with pytest.raises(DataError, match="not a folder"):
+    with raises(DataError, file="nowhere", option="--masks"):
         open_source(images, masks="nowhere")

@@ -16,6 +16,7 @@ from mpidl.data import formats
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
+from tests.raising import raises
 
 arrow = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
@@ -91,7 +92,7 @@ def test_kinds_of_labels(tmp_path: Path) -> None:
     assert label("real").dtype == np.float32 and label("flag").tolist() == [1, 0, 1]
     assert label("price").tolist() == [1, 2, 3] and label("price").dtype == np.float32
     assert label("real", "price").tolist() == [[0.5, 1], [1.5, 2], [2.5, 3]]
-    with pytest.raises(DataError, match="'categories' holds words"):
+    with raises(DataError, column="categories", option="--label"):
         label("real", "categories")
 
 
@@ -106,7 +107,7 @@ def test_words_as_other_programs_write_them(tmp_path: Path, kind: str) -> None:
 
 def test_labels_do_not_wrap_around(tmp_path: Path) -> None:
     table = arrow.table({"a": [1.5, 2], "y": arrow.array([0, 1 << 63], arrow.uint64())})
-    with pytest.raises(DataError, match="'y' holds numbers too large for a class"):
+    with raises(DataError, match="too large", column="y"):
         open_source([write(tmp_path / "1.parquet", table)])
 
 
@@ -136,46 +137,49 @@ def test_a_table_without_label_says_what_could_be_one(tmp_path: Path) -> None:
     assert open_source([write(tmp_path / "a.parquet", table)]).candidates == ("kind",)
 
 
-WRONG: dict[str, tuple[Any, Roles, str]] = {
-    "a gap": ({"x": [1.0, None, 2.0], "y": [0, 1, 0]}, Roles(), "row 1 has no value in column 'x'"),
-    "a gap in the label": ({"x": [1.0, 2.0], "y": ["a", None]}, Roles(), "row 1 .* 'y'"),
-    "ragged lists": ({"x": [[1], [1, 2]], "y": [0, 1]}, Roles(), "lists of 1 to 2 elements"),
-    "a gap in a list": ({"x": [[1, None], [1, 2]], "y": [0, 1]}, Roles(), "has a gap"),
-    "structs": ({"x": [{"a": 1}], "y": [0]}, Roles(), "'x' holds struct"),
-    "bytes": ({"x": [b"a"], "y": [0]}, Roles(), "'x' holds binary"),
-    "no such column": ({"x": [1], "y": [0]}, Roles(labels=("z",)), "no column 'z'"),
-    "no such feature": ({"x": [1], "y": [0]}, Roles(features=("z",)), "--feature"),
+# Columns, roles, the column concerned, and a term of the message
+WRONG: dict[str, tuple[Any, Roles, str, str]] = {
+    "a gap": ({"x": [1.0, None, 2.0], "y": [0, 1, 0]}, Roles(), "x", "row 1"),
+    "a gap in the label": ({"x": [1.0, 2.0], "y": ["a", None]}, Roles(), "y", "row 1"),
+    "ragged lists": ({"x": [[1], [1, 2]], "y": [0, 1]}, Roles(), "x", "1 to 2"),
+    "a gap in a list": ({"x": [[1, None], [1, 2]], "y": [0, 1]}, Roles(), "x", "NaN"),
+    "structs": ({"x": [{"a": 1}], "y": [0]}, Roles(), "x", "struct<"),
+    "bytes": ({"x": [b"a"], "y": [0]}, Roles(), "x", "binary"),
+    "no such column": ({"x": [1], "y": [0]}, Roles(labels=("z",)), "z", "--label"),
+    "no such feature": ({"x": [1], "y": [0]}, Roles(features=("z",)), "z", "--feature"),
     "a name taken twice": (
         {"features": [[1, 2]], "a": [1.0], "y": [0]},
         Roles(),
-        "has the name of the field",
+        "features",
+        "rename",
     ),
     "a list beside a number": (
         {"x": [1.0], "u": [[1, 2]], "v": [1]},
         Roles(labels=("u", "v")),
-        "'u' holds lists",
+        "u",
+        "lists",
     ),
-    "no rows": ({"x": arrow.array([], arrow.int32())}, Roles(), "no rows"),
-    "only a label": ({"y": [1]}, Roles(), "no other column"),
+    "no rows": ({"x": arrow.array([], arrow.int32())}, Roles(), "", "no rows"),
+    "only a label": ({"y": [1]}, Roles(), "", "feature"),
 }
 
 
 @pytest.mark.parametrize("name", WRONG)
 def test_wrong_tables(tmp_path: Path, name: str) -> None:
-    content, roles, words = WRONG[name]
+    content, roles, column, words = WRONG[name]
     path = write(tmp_path / "a.parquet", arrow.table(content))
-    with pytest.raises(DataError, match=words) as caught:
+    with raises(DataError, match=words, file=path, column=column) as caught:
         open_source([path], roles)
-    assert caught.value.where == str(path) and caught.value.remedy
+    assert caught.value.remedy
 
 
 def test_numbers_that_are_none(tmp_path: Path, context: Any) -> None:
     path = write(tmp_path / "a.parquet", arrow.table({"x": [1.0, np.nan], "y": [0, 1]}))
-    with pytest.raises(DataError, match=r"row 1 has no value .* in column 'x'"):
+    with raises(DataError, match="row 1", file=path, column="x"):
         open_source([path])
     path = write(tmp_path / "a.parquet", arrow.table({"x": [1.0, 1e300], "y": [0, 1]}))
     source = open_source([path])  # 1e300 is infinity as float32
-    with pytest.raises(DataError, match="'features' of sample 1 of the source holds a NaN"):
+    with raises(DataError, match="sample 1 .*NaN", column="features"):
         write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda count: None)
 
 
@@ -184,11 +188,10 @@ def test_files_that_differ(tmp_path: Path) -> None:
     other = write(tmp_path / "2.parquet", arrow.table({"x": [1], "y": [1]}))
     third = write(tmp_path / "3.parquet", arrow.table({"z": [1.0], "y": [1]}))
     assert open_source([first, other]).samples == 2
-    with pytest.raises(DataError, match=r"lacks the column 'z', which 3\.parquet has") as caught:
+    with raises(DataError, match=r"3\.parquet", file=first, column="z"):
         open_source([first, third])
-    assert caught.value.where == str(first)
     ragged = write(tmp_path / "4.parquet", arrow.table({"x": [[1, 2], [1, 2, 3]]}), 1)
-    with pytest.raises(DataError, match="changes their length"):
+    with raises(DataError, match="length", file=ragged, column="x"):
         open_source([ragged]).read(0, 2)
 
 
@@ -200,7 +203,7 @@ def test_damaged_files(tmp_path: Path, suffix: str) -> None:
         bad.write_bytes(content)
         with pytest.raises(DataError) as caught:
             open_source([bad], Roles(labels=("kind",)))
-        assert caught.value.where == str(bad) and caught.value.remedy
+        assert caught.value.file == str(bad) and caught.value.remedy
     rng = np.random.default_rng(0)
     for _ in range(60):  # either an error of ours or some numbers, never a crash
         spoiled = bytearray(whole)
@@ -219,7 +222,7 @@ def test_each_word_of_a_feature_column_is_a_feature(tmp_path: Path) -> None:
     days = [datetime(2020, 1, day) for day in range(1, 5)]
     columns = {"soil": soil, "day": days, "depth": [1.0, 2, 3, 4], "kind": ["a", "b", "a", "b"]}
     parquet.write_table(arrow.table(columns), tmp_path / "a.parquet", row_group_size=2)
-    with pytest.raises(DataError, match="row 2 has no value in column 'soil'"):
+    with raises(DataError, match="row 2", column="soil"):
         formats.open_source([tmp_path / "a.parquet"], "kind").read(0, 4)
     source = formats.open_source([tmp_path / "a.parquet"], "kind", missing=True)
     assert source.fields["features"].columns == ("soil=clay", "soil=sand", "depth")

@@ -17,6 +17,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources import text_tokens as module
 from mpidl.errors import DataError
+from tests.raising import raises
 
 TEXT = "In the beginning was the Wörd,\n\n and 日本語 too.  Ends 🙂 here.\n" * 9
 
@@ -43,7 +44,7 @@ def test_every_byte_but_the_first_is_a_target_once(
     (tmp_path / "b.txt").write_bytes(raw[cut:])
     paths = [tmp_path / "a.txt", tmp_path / "b.txt"]
     if len(raw) <= window:
-        with pytest.raises(DataError, match="one window takes"):
+        with raises(DataError, option="--window"):
             open_source(paths, window=window)
         return
     source = open_source(paths, window=window)
@@ -102,10 +103,10 @@ def test_what_is_no_text_is_refused(tmp_path: Path, tokenizer: Path) -> None:
     (tmp_path / "a.txt").write_bytes(b"good \xff bad")
     with pytest.raises(DataError, match="at byte 5") as caught:
         open_source([tmp_path / "a.txt"], window=2, tokenizer=str(tokenizer))
-    assert "a.txt" in caught.value.where
+    assert "a.txt" in caught.value.file
     (tmp_path / "t.json").write_text("{}")
-    for name, words in (("t.json", "cannot be read as a tokenizer"), ("no.json", "not exist")):
-        with pytest.raises(DataError, match=words):
+    for name, words in (("t.json", "package tokenizers"), ("no.json", "not exist")):
+        with raises(DataError, match=words, file=tmp_path / name, option="--tokenizer"):
             open_source([tmp_path / "a.txt"], tokenizer=str(tmp_path / name))
 
 
@@ -125,7 +126,7 @@ def test_the_data_set_knows_its_vocabulary(tmp_path: Path, context: Any) -> None
         arrays = reader.read(pieces)
         check_values(reader, arrays, pieces)
         arrays["tokens"][2, 1] = 256
-        with pytest.raises(DataError, match=r"tokens must lie in \[0, 256\)"):
+        with raises(DataError, match=r"\[0, 256\)", column="tokens"):
             check_values(reader, arrays, pieces)
 
 
@@ -157,5 +158,5 @@ def test_a_text_that_becomes_shorter(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(TEXT, "utf-8")
     source = open_source([tmp_path / "a.txt"], window=4)
     (tmp_path / "a.txt").write_text("short")
-    with pytest.raises(DataError, match="has become shorter"):
+    with raises(DataError, match="shorter", file=tmp_path / "a.txt"):
         source.read(0, source.samples)

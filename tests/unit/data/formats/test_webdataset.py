@@ -11,6 +11,7 @@ import pytest
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 def npy(array: np.ndarray) -> bytes:
@@ -65,7 +66,7 @@ def test_classes_may_be_words(tmp_path: Path) -> None:
         assert source.class_names == ("ash", "oak")
         assert source.read(0, 3)["label"].tolist() == [1, 0, 1]
     write(tmp_path / "3.tar", members | one | {"0.cls": b"7"})
-    with pytest.raises(DataError, match="has the class 'ash', the first sample a number"):
+    with raises(DataError, match="'ash'.*number", file=tmp_path / "3.tar"):
         open_source([tmp_path / "3.tar"]).read(0, 3)
 
 
@@ -75,7 +76,7 @@ def test_a_trained_model_needs_no_classes(tmp_path: Path) -> None:
     )
     assert list(open_source([path], known={"features": {}}).read(0, 2)) == ["features"]
     for label, known in ((None, {}), ("label", {"features": {}})):
-        with pytest.raises(DataError, match=r"'1\.npy' has no class"):
+        with raises(DataError, match=r"'1\.npy'.*no class", file=path):
             open_source([path], label, known=known)
 
 
@@ -104,18 +105,18 @@ def test_archives_that_cannot_be_used(tmp_path: Path) -> None:
     path = tmp_path / "a.tar"
     for members, link, words in (
         ({}, "", "no samples"),
-        (good, "b.npy", "is a link"),
-        ({"a.npy": good["a.npy"]}, "", "has no class"),
-        ({"a.cls": b"1"}, "", "has no image or array"),
-        (good | {"a.cls": b""}, "", "neither a whole number nor a word"),
-        (good | {"a.cls": b"a\0b"}, "", "neither a whole number nor a word"),
-        (good | {"a.npy": npy(np.array([{}], object))}, "", "cannot be read"),
-        (good | {"b.npy": npy(np.zeros(4)), "b.cls": b"1"}, "", "the first sample is"),
+        (good, "b.npy", r"'b\.npy'.*link"),
+        ({"a.npy": good["a.npy"]}, "", "no class"),
+        ({"a.cls": b"1"}, "", "no image"),
+        (good | {"a.cls": b""}, "", r"class.*'a\.cls'"),
+        (good | {"a.cls": b"a\0b"}, "", r"class.*'a\.cls'"),
+        (good | {"a.npy": npy(np.array([{}], object))}, "", "allow_pickle"),
+        (good | {"b.npy": npy(np.zeros(4)), "b.cls": b"1"}, "", r"'b\.npy'.*first sample"),
     ):
         with pytest.raises(DataError, match=words) as caught:
             source = open_source([write(path, members, link)])
             source.read(0, source.samples)
-        assert "a.tar" in caught.value.where
+        assert "a.tar" in caught.value.file
     write(path, {"a.cls": b"1", "a.npy": npy(np.zeros(3000))})
     path.write_bytes(path.read_bytes()[:2000])
     with pytest.raises(DataError, match=r"a\.tar"):

@@ -67,7 +67,7 @@ def test_a_trained_model_needs_no_words(tmp_path: Path) -> None:
 def test_a_class_that_may_stand_for_no_label_is_noted(tmp_path: Path) -> None:
     source = open_source([_hdf5(tmp_path / "a.h5", ["oak", "NaN", "pine"])], "tree")
     assert source.class_names == ("NaN", "oak", "pine")
-    assert any("stands for no label" in note for note in source.notes)
+    assert any("'NaN'" in note for note in source.notes)
 
 
 @pytest.mark.parametrize("dtype", [str, "S5"])

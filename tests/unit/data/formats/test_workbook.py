@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -78,7 +79,7 @@ def test_a_sheet_is_read_as_a_text_table_is(tmp_path: Path) -> None:
     found = source.read(0, 3)
     np.testing.assert_array_equal(found["features"], [[71.5, 1, 0], [72, 0, 1], [73.5, 1, 0]])
     assert found["label"].tolist() == [50.25, 51.5, 52.5]
-    assert "the sheet 'S2' is read, and not 'S3'" in source.notes
+    assert any(re.search("'S2'.*'S3'", note) for note in source.notes)
 
 
 def test_a_damaged_workbook(tmp_path: Path) -> None:
@@ -92,4 +93,4 @@ def test_a_damaged_workbook(tmp_path: Path) -> None:
         (tmp_path / "b.xlsx").write_bytes(content)
         with pytest.raises(DataError) as caught:
             open_source([tmp_path / "b.xlsx"])
-        assert caught.value.where == str(tmp_path / "b.xlsx") and caught.value.remedy
+        assert caught.value.file == str(tmp_path / "b.xlsx") and caught.value.remedy

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpidl.data.order.sampler import LaneSampler, contiguous_batches
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 def sample_order(sampler: LaneSampler, epoch: int) -> list[np.ndarray]:
@@ -105,9 +105,9 @@ def test_windows_limit_what_is_held() -> None:
 
 
 def test_too_few_samples_or_too_many_ranks() -> None:
-    with pytest.raises(DataError, match="too few"):
+    with raises(DataError, match="5 samples", setting="train.global_batch"):
         LaneSampler(5, 6)
-    with pytest.raises(DataError, match="too small for 8 ranks"):
+    with raises(DataError, match="8 ranks", setting="train.global_batch"):
         LaneSampler(100, 4, 0, 8)
 
 

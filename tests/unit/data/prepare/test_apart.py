@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 
 from mpidl.data.prepare.apart import run_apart
 from mpidl.errors import ConfigError, DataError, MpidlError, UnreadableError
+from tests.raising import raises
 
 
 def test_the_result_is_that_of_the_function() -> None:
@@ -20,19 +22,20 @@ def test_the_result_is_that_of_the_function() -> None:
 
 @pytest.mark.parametrize("kind", [ConfigError, DataError, UnreadableError])
 def test_errors_stay_what_they_are(kind: type[MpidlError]) -> None:
-    def fail() -> dict[str, Any]:
-        raise kind("what", where="a place", remedy="a remedy")
+    fields = {"where": "a place", "remedy": "a remedy", "setting": "data.train"}
+    fields |= {"file": "b.h5", "column": "x", "option": "--label"}
 
-    with pytest.raises(kind) as caught:
+    def fail() -> dict[str, Any]:
+        raise kind("what", **fields)
+
+    with raises(kind, what="what", **fields):
         run_apart(fail, "a.h5")
-    error = caught.value
-    assert (error.what, error.where, error.remedy) == ("what", "a place", "a remedy")
 
 
 def test_other_errors_are_those_of_mpidl_too(capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(MpidlError, match="ZeroDivisionError"):
         run_apart(lambda: {"x": 1 // 0}, "a.h5")
-    with pytest.raises(MpidlError, match="No space left"):
+    with pytest.raises(MpidlError, match=os.strerror(errno.ENOSPC)):
         run_apart(fill_the_disk, "a.h5")
     assert "Traceback" in capfd.readouterr().err
 
@@ -44,7 +47,7 @@ def fill_the_disk() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("number", "words"), [(signal.SIGBUS, "crashed in reading it"), (signal.SIGKILL, "was killed")]
+    ("number", "words"), [(signal.SIGBUS, "SIGBUS"), (signal.SIGKILL, "killed")]
 )
 def test_a_crash_is_an_error(number: signal.Signals, words: str) -> None:
     def crash() -> dict[str, Any]:
@@ -54,9 +57,9 @@ def test_a_crash_is_an_error(number: signal.Signals, words: str) -> None:
 
     with pytest.raises(DataError, match=words) as caught:
         run_apart(crash, "a.h5")
-    assert caught.value.where == "a.h5" and caught.value.remedy
+    assert caught.value.file == "a.h5" and caught.value.remedy
 
 
 def test_a_process_that_ends_without_an_answer() -> None:
-    with pytest.raises(DataError, match="has failed"):
+    with raises(DataError, match="failed", file="a.h5"):
         run_apart(lambda: os._exit(0), "a.h5")

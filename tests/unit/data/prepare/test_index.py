@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from mpidl.data.storage import shard_cache
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import DataError
 from mpidl.security.sealing.reader import content_sha256
+from tests.raising import raises
 from tests.unit.data.test_dataset import edit_manifest
 
 Index = Callable[..., IndexResult]
@@ -158,9 +160,9 @@ def test_missing_values_are_counted_and_left_out(tmp_path: Path, index: Index) -
     good = np.delete(X, [3, 4, 5], axis=0).astype(np.float64)
     assert statistics is not None and statistics.mean == pytest.approx(good.mean(), rel=1e-12)
     (note,) = [text for text in found.notes if "NaN" in text]  # type: ignore[attr-defined]
-    assert "2 NaN, 1 infinities, 4 fill values (1e+20) in 3 samples" in note
+    assert re.search(r"\b2 .*\b1 inf.*\b4 .*1e\+20.*\b3 samples", note)
     loader = Loader(Reader(tmp_path / "set"), LaneSampler(37, 10))
-    with pytest.raises(DataError, match=r"a.nc: sample 3 has 'x' = nan"):
+    with raises(DataError, match="sample 3 .*nan", file=path, column="x"):
         next(loader.epoch(0))
 
 
@@ -210,9 +212,9 @@ def test_names_of_fields(tmp_path: Path, index: Index) -> None:
     assert roles == {"u": "feature", "id": "label"}
     found = index(tmp_path / "a.nc", features=["time"], overwrite=True)
     assert list(found.manifest.fields) == ["time"]
-    with pytest.raises(DataError, match="several datasets are named 'u'"):
+    with raises(DataError, match="day/u, night/u|night/u, day/u", column="u"):
         index(tmp_path / "a.nc", features=["u"], overwrite=True)
-    with pytest.raises(DataError, match="no dataset 'v'"):
+    with raises(DataError, column="v"):
         index(tmp_path / "a.nc", features=["v"], overwrite=True)
 
 
@@ -237,28 +239,28 @@ def soft(file: Any) -> None:
 HOSTILE: dict[str, tuple[Callable[[Any], None], str]] = {
     "external storage": (external, "other files"),
     "a virtual dataset": (virtual, "other files"),
-    "an external link": (linked_group, "a link to elsewhere"),
-    "a soft link": (soft, "a link to elsewhere"),
-    "texts": (lambda file: file.create_dataset("z", data=["a"] * 37), "does not hold numbers"),
+    "an external link": (linked_group, r"\blink\b"),
+    "a soft link": (soft, r"\blink\b"),
+    "texts": (lambda file: file.create_dataset("z", data=["a"] * 37), "numbers"),
     "references": (
         lambda file: file.create_dataset("z", (37,), h5py.ref_dtype),
-        "does not hold numbers",
+        "numbers",
     ),
-    "records": (lambda file: file.create_dataset("z", (37,), "f4,i4"), "does not hold numbers"),
+    "records": (lambda file: file.create_dataset("z", (37,), "f4,i4"), "numbers"),
     "complex numbers": (
         lambda file: file.create_dataset("z", (37,), "c8"),
-        "does not hold numbers",
+        "numbers",
     ),
-    "one number": (lambda file: file.create_dataset("z", data=1.0), "no first axis"),
+    "one number": (lambda file: file.create_dataset("z", data=1.0), "first axis"),
     "samples beyond any memory": (
         lambda file: file.create_dataset("z", (37, 1 << 40), "f4", chunks=(1, 64), compression=1),
-        "a sample has more than",
+        "sample .*more than",
     ),
-    "samples of nothing": (lambda file: file.create_dataset("z", (37, 0), "f4"), "its shape"),
+    "samples of nothing": (lambda file: file.create_dataset("z", (37, 0), "f4"), "shape"),
     "another length": (lambda file: file.create_dataset("z", (36, 2), "f4"), "different lengths"),
     "more than the file has": (
         lambda file: file.create_dataset("z", (37, 10**9), "f4", chunks=(1, 10**6)),
-        "truncated or forged",
+        "truncated",
     ),
 }
 
@@ -285,20 +287,20 @@ def test_links_that_lead_back_and_out(tmp_path: Path, index: Index) -> None:
     change = edit_manifest(lambda tree: tree["shards"][0]["datasets"].update(x="out/fields/x"))
     change(tmp_path / "set")
     make(tmp_path / "b.h5")
-    with pytest.raises(DataError, match="link to elsewhere"):
+    with raises(DataError, match=r"\blink\b", file=path):
         Reader(tmp_path / "set")
 
 
 def test_files_that_do_not_fit_together(tmp_path: Path, index: Index) -> None:
     one, other = make(tmp_path / "a.h5"), make(tmp_path / "b.h5", X.astype(np.float64))
-    with pytest.raises(DataError, match=r"b.h5.*'x' is float64\[6, 4\] here, but float32"):
+    with raises(DataError, match=r"float64\[6, 4\].*float32", file=other, column="x"):
         index(one, other)
-    with pytest.raises(DataError, match="is given twice"):
+    with raises(DataError, match="twice", file=one):
         index(one, one)
     with pytest.raises(DataError, match="negative value -1"):
         index(make(tmp_path / "c.h5", y=Y - 1))
     (tmp_path / "d.h5").write_bytes(b"no HDF5")
-    with pytest.raises(DataError, match="not an HDF5 file"):
+    with raises(DataError, match="HDF5 file", file=tmp_path / "d.h5"):
         index(tmp_path / "d.h5")
 
 
@@ -314,7 +316,7 @@ def test_files_whose_numbers_mean_other_things(
         with h5py.File(path, "r+") as file:
             if value is not None:
                 file["fields/x"].attrs[key] = value
-    with pytest.raises(DataError, match=f"b.nc: {key} of 'x' is {other!r} here, but {one!r}"):
+    with raises(DataError, match=f"{key}.*{other!r}.*{one!r}", file=files[1], column="x"):
         index(*files)
     index(files[0])
     units = load_manifest(tmp_path / "set").fields["x"].units
@@ -325,18 +327,18 @@ def test_only_a_data_set_is_replaced(tmp_path: Path, index: Index) -> None:
     path = make(tmp_path / "a.h5")
     (tmp_path / "set").mkdir()
     (tmp_path / "set" / "thesis.tex").write_text("")
-    with pytest.raises(DataError, match="is not a data set"):
+    with raises(DataError, match=r"thesis\.tex", option="--overwrite"):
         index(path, overwrite=True)
-    with pytest.raises(DataError, match="exists already"):
+    with raises(DataError, file=tmp_path / "set", option="--out"):
         index(path)
 
 
 IMPOSSIBLE: dict[str, tuple[Callable[[dict[str, Any]], Any], str]] = {
-    "a relative path": (lambda s: s.update(file="a.h5"), "not absolute"),
-    "no time": (lambda s: s.update(mtime_ns=None), "lacks mtime_ns"),
-    "no datasets": (lambda s: s.update(datasets=None), "lacks"),
-    "a field without a dataset": (lambda s: s["datasets"].pop("x"), "are not those"),
-    "a step that is none": (lambda s: s["datasets"].update(x="fields/./x"), "not the path"),
+    "a relative path": (lambda s: s.update(file="a.h5"), "absolute"),
+    "no time": (lambda s: s.update(mtime_ns=None), "mtime_ns"),
+    "no datasets": (lambda s: s.update(datasets=None), "lacks.*datasets"),
+    "a field without a dataset": (lambda s: s["datasets"].pop("x"), "datasets.*fields"),
+    "a step that is none": (lambda s: s["datasets"].update(x="fields/./x"), r"'fields/\./x'"),
     "rows beyond the end": (lambda s: s.update(first=1), "manifest says"),
     "a negative row": (lambda s: s.update(first=-1), "first"),
     "another dataset": (lambda s: s["datasets"].update(x="y"), "manifest says"),
@@ -362,7 +364,7 @@ def test_shards_of_mpidl_have_checksums(make_dataset: Any) -> None:
 
 def test_the_sample_is_a_share(tmp_path: Path, index: Index) -> None:
     for share in (0.0, 1.5, math.nan):
-        with pytest.raises(DataError, match="not a share"):
+        with raises(DataError, option="--sample"):
             index(make(tmp_path / "a.h5"), sample=share)
 
 
@@ -389,8 +391,8 @@ def test_a_file_of_xarray(tmp_path: Path, index: Index) -> None:
     np.testing.assert_array_equal(arrays["t2m"], X)
     np.testing.assert_array_equal(arrays["cloud"], np.where(X > 3, 0, -2))
     notes = found.notes  # type: ignore[attr-defined]
-    assert any(text.startswith("cloud: stored as packed numbers") for text in notes)
-    with pytest.raises(DataError, match=r"different lengths.*lat \(6\)"):
+    assert any(text.startswith("cloud") and "packed" in text for text in notes)
+    with raises(DataError, match=r"lengths.*lat \(6\)", file=path):
         index(path, features=["t2m", "lat"], overwrite=True)
     found = index(path, labels=["storm"], overwrite=True)  # without a name: all but coordinates
     assert set(found.manifest.fields) == {"t2m", "cloud", "storm"}

@@ -129,7 +129,7 @@ def test_files_of_any_kind(tmp_path: Path, make_dataset: Any) -> None:
         [["g/x", "y"], ["other"]],
         [["other"], ["g/x", "y"]],
     )
-    assert notes == ["text: it does not hold numbers"]
+    assert len(notes) == 1 and notes[0].startswith("text") and "numbers" in notes[0]
     roles = {name: field.role for part in parts for name, field in part.fields.items()}
     assert roles == {"g/x": "feature", "y": "label", "other": "feature"}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 
 @given(
@@ -87,7 +89,7 @@ def test_a_bad_sample_is_named_by_its_number_in_the_source(tmp_path: Path, conte
     x[37, 1] = np.nan
     source = Source(50, lambda low, high: {"x": x[low:high]})
     parts = divide([np.arange(50)], {"a": 0.5, "b": 0.5}, 0)
-    with pytest.raises(DataError, match="sample 37 of the source"):
+    with raises(DataError, match="sample 37 ", column="x"):
         write_parts(
             {name: subset(source, numbers) for name, numbers in parts.items()},
             tmp_path / "set",
@@ -117,18 +119,18 @@ def test_a_subset_reads_its_samples(chosen: set[int], data: Any) -> None:
 
 @pytest.mark.parametrize("text", ["1", "0.5,0.6", "a,b", "1.5,-0.5", "nan,1", "0,1", ""])
 def test_fractions_that_are_none(text: str) -> None:
-    with pytest.raises(ConfigError, match="--split"):
+    with raises(ConfigError, option="--split"):
         parse_split(text, "train,test")
 
 
 @pytest.mark.parametrize("names", ["a", "a,a", "a,b,c", "a,../b", "a,"])
 def test_names_that_are_none(names: str) -> None:
-    with pytest.raises(ConfigError, match="--split-names"):
+    with raises(ConfigError, option="--split-names"):
         parse_split("0.5,0.5", names)
 
 
 def test_an_empty_part_is_refused() -> None:
-    with pytest.raises(DataError, match=r"'b' is 0.1 of 4 samples") as caught:
+    with raises(DataError, match=r"'b'.*0\.1.*4 samples", option="--split") as caught:
         divide([np.arange(4)], {"a": 0.9, "b": 0.1}, 0)
     assert "--split" in caught.value.remedy
 
@@ -144,7 +146,7 @@ def test_the_command_splits_and_both_parts_know_all_classes(
     command = ["shard", str(tmp_path / "a.npz"), "--out", str(out), "--label", "kind"]
     command += ["--feature", "x", "--split", "0.75,0.25", "--stratify"]
     assert main(command) == 0
-    assert "1 class(es) of 'kind' have no sample: 4" in capsys.readouterr().err
+    assert re.search(r"1 class.*'kind'.*\b4\b", capsys.readouterr().err)
     manifests = {name: load_manifest(out / name) for name in ("train", "test")}
     assert [m.fields["kind"].classes for m in manifests.values()] == [5, 5]
     for manifest in manifests.values():

@@ -12,6 +12,7 @@ from mpidl.data import Reader
 from mpidl.data.schema.field import Statistics
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.unit.data.test_dataset import edit_manifest
 
 IMPOSSIBLE: dict[str, tuple[Callable[[dict[str, Any]], Any], str]] = {
@@ -22,11 +23,11 @@ IMPOSSIBLE: dict[str, tuple[Callable[[dict[str, Any]], Any], str]] = {
     "a billion classes": (lambda t: t["fields"]["label"].update(classes=10**9), "classes"),
     "more names than classes": (
         lambda t: t["fields"]["label"].update(class_names=list("abcdef")),
-        "6 class names for 5",
+        "6 class names.*5",
     ),
     "a path for a name": (
         lambda t: t["fields"].update({"g/x": t["fields"]["x"]}),
-        "leads into groups",
+        "'g/x'",
     ),
     "a negative count": (lambda t: t["shards"][0].update(samples=-1), "samples"),
     "a negative size": (lambda t: t["shards"][0].update(bytes=-1), "bytes"),
@@ -40,21 +41,21 @@ IMPOSSIBLE: dict[str, tuple[Callable[[dict[str, Any]], Any], str]] = {
     "a negative std": (lambda t: t["fields"]["x"]["statistics"].update(std=-1.0), "std"),
     "a mean that was changed": (
         lambda t: t["fields"]["x"]["statistics"].update(mean=0.5),
-        "checksum does not fit",
+        "checksum",
     ),
     "a std that was changed": (
         lambda t: t["fields"]["x"]["statistics"].update(std=0.5),
-        "checksum does not fit",
+        "checksum",
     ),
     "a mean of a channel that was changed": (
         lambda t: t["fields"]["x"]["statistics"].update(channel_means=[0.5] * 3),
-        "checksum does not fit",
+        "checksum",
     ),
     "statistics of other channels": (
         lambda t: t["fields"]["x"].update(
             statistics=msgspec.to_builtins(Statistics.with_checksum(0.0, 1.0, (0.0,), (1.0,)))
         ),
-        "not of its channels",
+        "statistics.*channels",
     ),
     "a negative std of a channel": (
         lambda t: t["fields"]["x"]["statistics"].update(channel_stds=[-1.0]),
@@ -77,12 +78,12 @@ def test_impossible_manifests(make_dataset: Any, name: str) -> None:
 def test_a_manifest_that_is_nested_without_end(make_dataset: Any) -> None:
     folder, _ = make_dataset(50, 3)
     (folder / "manifest.json").write_text("[" * 100_000)
-    with pytest.raises(DataError, match="nested too deeply"):
+    with raises(DataError, match="nested", file=folder / "manifest.json"):
         load_manifest(folder)
 
 
 def test_statistics_without_their_checksum_are_refused(make_dataset: Any) -> None:
     folder, _ = make_dataset(50, 3)
     edit_manifest(lambda tree: tree["fields"]["x"]["statistics"].pop("checksum"))(folder)
-    with pytest.raises(DataError, match="missing required field checksum"):
+    with raises(DataError, match="missing.*checksum", file=folder / "manifest.json"):
         Reader(folder)

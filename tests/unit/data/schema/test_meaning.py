@@ -16,6 +16,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
+from tests.raising import raises
 
 WKT = "PROJCRS[" + "x" * 3000
 
@@ -40,15 +41,15 @@ def write(
 @pytest.mark.parametrize(
     ("one", "other", "words"),
     [
-        ({"units": "K"}, {"units": "degC"}, "units of 't': 'degC' here, but 'K'"),
-        ({"crs": WKT + "1"}, {"crs": WKT + "2"}, "crs of 't': 'PROJCRS.* here, but"),
+        ({"units": "K"}, {"units": "degC"}, "units.*'degC'.*'K'"),
+        ({"crs": WKT + "1"}, {"crs": WKT + "2"}, "crs.*'PROJCRS"),
         (
             {"columns": ("x", "mass", "charge")},
             {"columns": ("x", "charge", "mass")},
-            "column 2 of 't' is 'charge' here, but 'mass'",
+            "column 2 .*'charge'.*'mass'",
         ),
-        ({"scale_factor": 0.01}, {}, "scale_factor of 't': 1.0 here, but 0.01"),
-        ({"dtype": "uint8"}, {"dtype": "uint16"}, "(?s)dtype of 't': .*to the same number of bits"),
+        ({"scale_factor": 0.01}, {}, r"scale_factor.*1\.0.*0\.01"),
+        ({"dtype": "uint8"}, {"dtype": "uint16"}, "(?s)dtype.*bits"),
     ],
 )
 def test_other_numbers_are_refused(
@@ -57,16 +58,16 @@ def test_other_numbers_are_refused(
     """In a mixture, and for a trained model."""
     first = write(tmp_path / "first", context, **one)
     second = write(tmp_path / "second", context, **other)
-    with pytest.raises(DataError, match=words) as caught:
+    with raises(DataError, match=words, column="t") as caught:
         open_training([first, second], context=context, driver="posix", verify=False)
-    assert second in caught.value.where and first in caught.value.what and caught.value.remedy
+    assert second in caught.value.file and first in caught.value.what and caught.value.remedy
 
     field = load_manifest(first).fields["t"]
     target = TargetSpec((FieldSpec("y", ()),), shape=())
     spec = InputSpec("regression", (FieldSpec.of("t", field),), target)
     task = Regression(Regression.Options(), spec)
     task.check(load_manifest(first), first)
-    with pytest.raises(DataError, match=words):
+    with raises(DataError, match=words, file=second, column="t"):
         task.check(load_manifest(second), second)
 
 

@@ -5,11 +5,11 @@ A window of them may be hours away.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 
 from mpidl.assembly.inputs import choose_task
 from mpidl.config import build_config
@@ -17,6 +17,7 @@ from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 
 X = np.random.default_rng(0).normal(size=(37, 4)).astype(np.float32)
 Y = np.linspace(0, 1, 37)
@@ -44,12 +45,12 @@ def choose(manifest: Manifest) -> list[str]:
 def test_labels_that_are_missing(tmp_path: Path, context: Any) -> None:
     y = Y.copy()
     y[[20, 30]] = np.nan
-    with pytest.raises(DataError, match=r"2 sample.s. of 'y' .* first is sample 20") as caught:
+    with raises(DataError, match="2 sample.*sample 20 ", column="y") as caught:
         choose(index(tmp_path, context, y, rows=(1, None)))
-    assert caught.value.where == str(tmp_path / "b.nc") and "--rows" in caught.value.remedy
+    assert caught.value.file == str(tmp_path / "b.nc") and "--rows" in caught.value.remedy
     choose(index(tmp_path, context, y, rows=(0, 37 + 20)))
 
 
 def test_fill_values(tmp_path: Path, context: Any) -> None:
     notes = choose(index(tmp_path, context))
-    assert ["2 samples of 'x' hold fill values" in note for note in notes] == [True]
+    assert [bool(re.search("2 samples.*'x'.*fill", note)) for note in notes] == [True]

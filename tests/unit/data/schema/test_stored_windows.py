@@ -20,6 +20,7 @@ from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source, source_from_arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
+from tests.raising import raises
 
 STEPS = 90
 Write = Callable[[Source, str], Path]
@@ -125,7 +126,7 @@ def test_wrong_windows_are_refused(
     for old, new in (('"frames": 12', '"frames": 13'), ('"ahead": 2', '"ahead": 40')):
         head, mark, rest = text.rpartition(old)
         assert mark
-        with pytest.raises(DataError, match="its windows"):
+        with raises(DataError, match="windows", file=path):
             parse_manifest(f"{head}{new}{rest}".encode(), path)
 
 

@@ -16,6 +16,7 @@ from mpidl.data.series.windows import Windows, cut_series
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source, concatenated, source_from_arrays
 from mpidl.errors import DataError
+from tests.raising import raises
 
 DAY = 86400.0
 
@@ -41,7 +42,7 @@ def test_a_series_with_the_newest_row_first_runs_forward() -> None:
     assert windows_of(source, 3) == [[4, 3, 2], [3, 2, 1], [2, 1, 0]]
     steps = order_steps(source, "a table")
     assert steps.plan.order == ("date",) and steps.plan.step == DAY
-    assert "not that of the rows" in steps.notes[0]
+    assert "order" in steps.notes[0]
 
 
 def test_predictions_come_in_the_order_of_the_rows() -> None:
@@ -113,16 +114,16 @@ def test_what_is_said_counts() -> None:
     }
     source = make(columns, SeriesPlan(by=("run",), order=("n",)))
     assert windows_of(source, 2) == [[1, 0], [3, 2]]
-    with pytest.raises(DataError, match="no column 'other'"):
+    with raises(DataError, column="other"):
         order_steps(make(columns, SeriesPlan(order=("other",))), "a table")
 
 
 def test_a_time_twice_is_refused_with_the_word_that_decides() -> None:
     source = make({"date": ("date", [0, DAY, DAY, 2 * DAY])})
-    with pytest.raises(DataError, match="samples 1 and 2 have the same 'date'") as caught:
+    with raises(DataError, match="1 and 2", column="date") as caught:
         order_steps(source, "a table")
     assert "--read station=series" in str(caught.value)
-    with pytest.raises(DataError, match="sample 1 has no value in 'date'"):
+    with raises(DataError, match="sample 1 ", column="date"):
         order_steps(make({"date": ("date", [0, np.nan, DAY])}), "a table")
 
 
@@ -172,7 +173,7 @@ def test_groups_stay_together(seed: int) -> None:
     assert not (seen[0] & seen[1] or seen[0] & seen[2] or seen[1] & seen[2])
     assert sorted(np.concatenate([*parts.values()])) == list(range(400))
     assert abs(len(parts["a"]) - 280) < 40 and len(parts["c"])
-    with pytest.raises(DataError, match="1 group"):
+    with raises(DataError, match="1 group", option="--group"):
         divide_groups(np.zeros(9, np.int64), {"a": 0.5, "b": 0.5}, seed)
-    with pytest.raises(DataError, match="no column 'site'"):
+    with raises(DataError, column="site", option="--group"):
         read_groups(source, "site")

@@ -16,6 +16,7 @@ from mpidl.data.series.windows import Windows, cut_series
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 STEPS = 20
 
@@ -62,7 +63,7 @@ def test_labels_without_a_name_have_no_past(tmp_path: Path, kind: str) -> None:
     cut = cut_series(source, Windows(2, ahead=1), "a", labels=labels)
     shape = source.read(0, 1)["features"].shape[1:]
     assert cut.read(0, 1)["features"].shape == (1, 2, *shape)
-    assert "the past of the label is no feature" in cut.notes[-1]
+    assert "past" in cut.notes[-1] and "label" in cut.notes[-1]
 
 
 def test_missing_values_take_the_mean_of_their_column(tmp_path: Path, context: Context) -> None:
@@ -81,7 +82,7 @@ def test_missing_values_take_the_mean_of_their_column(tmp_path: Path, context: C
     table[:, 7] = np.nan
     np.savetxt(tmp_path / "a.csv", table, "%g", ",", header=names, comments="")
     source = open_source([tmp_path / "a.csv"], "t", missing=True)
-    assert any("column 'h': left out, as it has no values" in text for text in source.notes)
+    assert any("'h'" in text and "no values" in text for text in source.notes)
 
 
 def test_one_column_is_forecast_from_its_own_past(tmp_path: Path) -> None:
@@ -130,16 +131,17 @@ def test_parts_of_a_series_share_no_steps(table: Source) -> None:
     last, first = train.read(train.samples - 1, train.samples), test.read(0, 1)
     assert last["label"][0] < first["features"][0, 0, 1]
     assert test.number(0) == parts["test"][0] + 3
-    with pytest.raises(DataError, match="'test' has no sample"):
+    with raises(DataError, match="'test'", option="--split"):
         divide_series(source.spans, {"train": 0.8, "test": 0.2})
 
 
 @pytest.mark.parametrize("windows", [Windows(0), Windows(3, -1), Windows(3, 0, -2)])
 def test_impossible_numbers(table: Source, windows: Windows) -> None:
-    with pytest.raises(ConfigError, match="is "):
+    option = "--frames" if windows.frames < 1 else "--ahead" if windows.ahead < 0 else "--stride"
+    with raises(ConfigError, option=option):
         cut_series(table, windows, "a.csv")
 
 
 def test_a_series_that_is_too_short(table: Source) -> None:
-    with pytest.raises(DataError, match="has 20 steps, and a sample needs 21"):
+    with raises(DataError, match="20 steps.*21", file="a.csv", option="--frames"):
         cut_series(table, Windows(19, 2), "a.csv")

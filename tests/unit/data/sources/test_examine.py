@@ -10,6 +10,7 @@ import pytest
 from mpidl.data.sources.examine import check_alike, examine
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 def make(path: Path, place: str, code: int) -> Path:
@@ -28,7 +29,7 @@ def test_other_coordinate_reference_systems_are_refused(tmp_path: Path, place: s
     codes = {"a.nc": 4326, "b.nc": 4326, "c.nc": 3857}
     files = [examine(make(tmp_path / name, place, code), []) for name, code in codes.items()]
     check_alike(files[:2])
-    with pytest.raises(DataError, match=r"c\.nc: crs.* of 'x' is 'PROJCRS.* here, but"):
+    with raises(DataError, match="crs.*'PROJCRS", file=tmp_path / "c.nc", column="x"):
         check_alike(files)
 
 

@@ -21,6 +21,7 @@ from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.store import Lock
 from mpidl.errors import MpidlError
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -75,7 +76,7 @@ def test_another_name_of_the_environment(
 
 
 def test_only_virtual_environments(tmp_path: Path, context: Any) -> None:
-    with pytest.raises(MpidlError, match="is not a virtual environment"):
+    with raises(MpidlError, match="virtual environment", file=tmp_path, option="--environment"):
         stage_environment(tmp_path, tmp_path, StageConfig(folder=str(tmp_path)), context)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from mpidl.data.staging import garbage
 from mpidl.data.staging.garbage import Collector
+from tests.threads import TIMEOUT
 
 
 def collects_automatically() -> bool:
@@ -38,19 +39,19 @@ def test_a_running_collection_is_waited_for() -> None:
 
         def __del__(self) -> None:
             entered.set()
-            leave.wait(10)
+            leave.wait(TIMEOUT)
 
     gc.collect()
     Slow()
     collecting = threading.Thread(target=gc.collect)
     collecting.start()
-    assert entered.wait(10)
+    assert entered.wait(TIMEOUT)
     pausing = threading.Thread(target=collector.pause)
     pausing.start()
     pausing.join(0.05)
     assert pausing.is_alive()
     leave.set()
-    pausing.join(10)
+    pausing.join(TIMEOUT)
     assert not pausing.is_alive()
     collector.resume()
     collecting.join()

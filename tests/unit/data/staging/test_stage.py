@@ -28,7 +28,8 @@ from mpidl.data.storage.node_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
 from mpidl.security.sealing.reader import requiring
 from scripts.netns.file_server import FileServer
-from tests.threads import Pause
+from tests.raising import raises
+from tests.threads import TIMEOUT, Pause
 from tests.unit.security.sealing.conftest import keys as keys
 
 
@@ -94,7 +95,7 @@ def test_a_server_that_sends_whole_files(tmp_path: Path) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         source = RemoteSource(f"http://127.0.0.1:{server.server_port}")
-        with pytest.raises(DataError, match="sends the whole file") as caught:
+        with pytest.raises(DataError, match="whole file") as caught:
             source.read_into("shard.h5", 1000, np.empty(1000, np.uint8))
         server.shutdown()
     assert "range requests" in str(caught.value)
@@ -180,9 +181,9 @@ def test_a_damaged_shard_ends_the_run_with_node_and_file(make_dataset: Any, begi
     raw[-5] ^= 1
     path.write_bytes(raw)
     staging = begin(folder)
-    with pytest.raises(DataError, match="damaged: its SHA-256") as caught:
+    with pytest.raises(DataError, match="SHA-256") as caught:
         staging.wait()
-    assert "node " in caught.value.where and "shard-00001.h5" in caught.value.where
+    assert "node " in caught.value.where and caught.value.file.endswith("shard-00001.h5")
     assert str(folder) in str(caught.value)
     staging.close()
     raw[-5] ^= 1
@@ -235,7 +236,7 @@ def test_plain_data_are_verified_while_an_encrypted_checkpoint_is_loaded(
 def test_a_shard_that_is_missing(make_dataset: Any, begin: Any) -> None:
     folder, _ = make_dataset(300)
     (folder / "shard-00002.h5").unlink()
-    with pytest.raises(MpidlError, match="does not exist"):
+    with raises(MpidlError, match="not exist", file=folder / "shard-00002.h5"):
         begin(folder)
 
 
@@ -248,7 +249,7 @@ def test_an_empty_shard_is_named(make_dataset: Any, begin: Any) -> None:
 
 
 def test_a_url_that_leads_nowhere(begin: Any) -> None:
-    with pytest.raises(MpidlError, match="does not exist there"):
+    with raises(MpidlError, match="not exist", file="memory://nothing/here/manifest.json"):
         begin("memory://nothing/here")
     with pytest.raises(MpidlError, match="nonsense"):
         RemoteSource("nonsense://x")
@@ -266,7 +267,9 @@ def test_the_manifest_of_a_url_is_checked(begin: Any) -> None:
     import fsspec
 
     fsspec.filesystem("memory").pipe("/bad/manifest.json", json.dumps({"format": "x"}).encode())
-    with pytest.raises(MpidlError, match="not a manifest of mpidl") as caught:
+    with raises(
+        MpidlError, match=r"manifest\b.*mpidl", file="memory://bad/manifest.json"
+    ) as caught:
         begin("memory://bad")
     assert "memory://bad/manifest.json" in caught.value.where
 
@@ -277,20 +280,22 @@ def test_a_copy_is_completed_though_the_job_that_copies_is_suspended(
     folder, arrays = make_dataset(300)
     monkeypatch.setattr("mpidl.data.staging.stage._PATIENCE", 0.5)
     read, suspended, goes_on = LocalSource.read_into, threading.Event(), threading.Event()
+    resumed = threading.Event()
 
     def stop_once(self: LocalSource, name: str, offset: int, out: Any) -> None:
         if name.endswith(".h5") and not suspended.is_set():
             suspended.set()
-            goes_on.wait(30)
+            goes_on.wait(2 * TIMEOUT)
+            resumed.set()
         read(self, name, offset, out)
 
     monkeypatch.setattr(LocalSource, "read_into", stop_once)
     begin(folder)
-    assert suspended.wait(10)
+    assert suspended.wait(TIMEOUT)
     second = begin(folder)
     try:
         check(second.folders[0], arrays)
-        assert not goes_on.is_set()
+        assert not resumed.is_set()
     finally:
         goes_on.set()
 
@@ -324,12 +329,12 @@ def test_readers_do_not_wait_for_lost_ranks(
     def stop(self: LocalSource, name: str, offset: int, out: Any) -> None:
         if name.endswith(".h5"):
             reached.set()
-            goes_on.wait(30)
+            goes_on.wait(2 * TIMEOUT)
         read(self, name, offset, out)
 
     monkeypatch.setattr(LocalSource, "read_into", stop)
     staging = begin(folder)
-    assert reached.wait(10)
+    assert reached.wait(TIMEOUT)
     threading.Timer(0.2, lambda: monkeypatch.setattr(losses, "_count", losses.count() + 1)).start()
     with pytest.raises(RankLostError):
         staging.wait()

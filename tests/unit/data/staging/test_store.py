@@ -12,6 +12,7 @@ from mpidl.data.staging.original import Original
 from mpidl.data.staging.store import GIB, HeldCopy, Lock, Store
 from mpidl.data.storage.node_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 MIB = 1 << 20
 
@@ -70,7 +71,7 @@ def test_an_environment_stays_until_it_can_have_been_activated(store: Store) -> 
 
 def test_copies_in_use_stay_and_the_message_says_what_to_do(store: Store) -> None:
     used = [store.hold(original(name)) for name in "abc"]
-    with pytest.raises(DataError, match=r"needs 0\.00 GiB, but stage\.quota_gib") as caught:
+    with raises(DataError, match=r"0\.00 GiB.*stage\.quota_gib", file=store.folder) as caught:
         store.hold(original("d"))
     assert store.node in caught.value.where and "stage.folder" in caught.value.remedy
     assert all(held.copy.folder.exists() for held in used)
@@ -83,7 +84,8 @@ def test_nothing_is_deleted_for_a_copy_that_can_never_fit(store: Store) -> None:
     with pytest.raises(DataError, match=r"leaves 0\.00 GiB"):
         store.hold(original("huge", 4 * MIB))
     assert held.copy.folder.exists()
-    assert all(Lock(path).take() for path in store.folder.glob("*.use"))  # others do not wait
+    locks = list(store.folder.glob("*.use"))
+    assert locks and all(Lock(path).take() for path in locks)  # others do not wait
 
 
 def test_what_a_killed_job_has_begun_to_reserve_makes_room(store: Store) -> None:
@@ -146,13 +148,13 @@ def test_a_failure_is_known_though_the_disk_is_full(
     held.try_to_fill()
     monkeypatch.setattr("mpidl.data.storage.node_copy.write_file", refuse)
     held.copy.fail(DataError("broken", where="somewhere", remedy="try"))
-    with pytest.raises(DataError, match="copying has failed") as caught:
+    with raises(DataError, match="copying.*failed", file=held.copy.folder) as caught:
         held.copy.wait_done(0)
     assert store.node in caught.value.where and "somewhere: broken" in capsys.readouterr().err
 
 
 def test_an_unset_variable_is_named() -> None:
-    with pytest.raises(ConfigError, match="NO_SUCH_FOLDER is not set on node"):
+    with pytest.raises(ConfigError, match=r"NO_SUCH_FOLDER.*node"):
         Store("$NO_SUCH_FOLDER/x")
 
 
@@ -170,11 +172,11 @@ def test_a_folder_that_others_can_change_is_refused(
     else:
         user = os.geteuid() + 1
         monkeypatch.setattr(os, "geteuid", lambda: user)
-    with pytest.raises(DataError, match="others can write to it"):
+    with raises(DataError, match="another user", setting="stage.folder"):
         Store(base)
 
 
 def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataError, match="cannot be kept there: Not a directory"):
+    with raises(DataError, match=os.strerror(errno.ENOTDIR), setting="stage.folder"):
         Store(str(tmp_path / "file"))

@@ -102,7 +102,7 @@ def test_places_outside_of_the_memory_are_refused(file: tuple[Any, int, Path]) -
     rows = DirectRows.make(opened["plain"], partial(read_rows, handle), X.dtype)
     assert rows is not None
     for place in ([0, 1, 3], [0, 1, -1], [0, 1]):
-        with pytest.raises(ValueError, match="do not fit"):
+        with pytest.raises(ValueError, match="fit"):
             rows.read([(0, 3)], np.empty_like(X[:3]), np.array(place))
 
 
@@ -118,5 +118,5 @@ def test_a_file_that_became_shorter(file: tuple[Any, int, Path]) -> None:
     rows = DirectRows.make(opened["chunked"], partial(read_rows, handle), X.dtype)
     assert rows is not None
     os.truncate(path, opened["chunked"].id.get_chunk_info(7).byte_offset + 3)
-    with pytest.raises(OSError, match="the file ends"):
+    with pytest.raises(OSError, match="file ends"):
         rows.read([(0, 53)], np.empty_like(X))

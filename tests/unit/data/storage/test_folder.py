@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 @pytest.mark.parametrize("name", ["iris.csv", "set/iris.csv", "set/part/x.h5", "shard-00000.h5"])
@@ -19,7 +21,7 @@ def test_only_data_sets_are_replaced(make_dataset: Any, tmp_path: Path, name: st
     path = tmp_path / "out" / name
     path.parent.mkdir(exist_ok=True)
     path.write_text("a,b\n")
-    with pytest.raises(DataError, match="--overwrite would delete"):
+    with raises(DataError, match=re.escape(name.removeprefix("set/").split("/")[0]), file=tmp_path / "out", option="--overwrite"):
         make_dataset(name="out", overwrite=True)
     assert path.read_text() == "a,b\n"
     path.unlink()
@@ -38,9 +40,9 @@ def test_parts_and_signatures_are_replaced_with_their_data_set(
 def test_inputs_are_not_deleted(make_dataset: Any) -> None:
     folder, _ = make_dataset()
     shard = folder / "shard-00000.h5"
-    with pytest.raises(DataError, match="which --overwrite deletes") as caught:
+    with raises(DataError, option="--overwrite") as caught:
         make_dataset(overwrite=True, inputs=(shard,))
-    assert caught.value.where.endswith(str(shard)) and shard.exists()
+    assert caught.value.file.endswith(str(shard)) and shard.exists()
 
 
 def test_a_link_leads_to_the_place(make_dataset: Any, tmp_path: Path) -> None:
@@ -53,7 +55,7 @@ def test_a_link_leads_to_the_place(make_dataset: Any, tmp_path: Path) -> None:
 
 def test_the_working_folder_is_a_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(DataError, match="exists already"):
+    with raises(DataError, option="--out"):
         start_folder(Path(), [], overwrite=False)
 
 
@@ -74,6 +76,6 @@ def test_two_jobs_with_one_place(tmp_path: Path) -> None:
     assert first != second
     (first / "mine").write_text("")
     finish_folder(first, place, overwrite=False)
-    with pytest.raises(DataError, match="exists already"):
+    with raises(DataError, file=place, option="--out"):
         finish_folder(second, place, overwrite=False)
     assert (place / "mine").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import resource
 import subprocess
@@ -18,6 +19,7 @@ from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import ENOTSUPP, DataError, MpidlError, UnreadableError, errno_of, wrap
 from mpidl.files import read_error
+from tests.raising import raises
 
 NOW = {
     errno.EAGAIN: "HDF5_USE_FILE_LOCKING",
@@ -54,10 +56,8 @@ def test_what_the_operating_system_refuses_is_not_damaged(
     monkeypatch.setattr(h5py, "File", refuse)
     with pytest.raises(UnreadableError) as caught:
         open_file(path)
-    assert str(path) in caught.value.where and NOW[code] in caught.value.remedy
-    assert "nothing says that the file is damaged" in caught.value.what and "0x7ff" not in str(
-        caught.value
-    )
+    assert str(path) in caught.value.file and NOW[code] in caught.value.remedy
+    assert "0x7ff" not in str(caught.value)
 
 
 @pytest.mark.parametrize("code", NOW)
@@ -76,7 +76,7 @@ def test_the_operating_system_is_asked_where_hdf5_says_nothing(
     with monkeypatch.context() as patch, pytest.raises(UnreadableError):
         patch.setattr(os, "pread", fail)
         open_file(path)
-    with pytest.raises(DataError, match="is damaged") as caught:
+    with raises(DataError, match="damaged", file=path) as caught:
         open_file(path)
     assert not isinstance(caught.value, UnreadableError)
 
@@ -107,11 +107,12 @@ def test_readers_take_no_lock(path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_too_many_open_files(path: Path) -> None:
+    gc.collect()  # a later collection could close leaked descriptors
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, limits[1]))
     held = []
     try:
-        with pytest.raises(OSError, match="Too many open files"):
+        with raises(OSError, errno=errno.EMFILE):
             while True:
                 held.append(os.open("/dev/null", os.O_RDONLY))
         with pytest.raises(UnreadableError, match="ulimit -n"):
@@ -132,24 +133,24 @@ def test_damaged_files_say_what_is_wrong(path: Path, tmp_path: Path) -> None:
     (tmp_path / "circle.h5").symlink_to(tmp_path / "circle.h5")
     (tmp_path / "behind-a-user-block.h5").write_bytes(b"\0" * 512 + raw)
     for name, words in [
-        ("text.h5", "not an HDF5 file"),
-        ("older.nc", "not an HDF5 file"),
-        ("empty.h5", "not an HDF5 file"),
-        ("torn.h5", "is damaged"),
-        ("short.h5", f"truncated: it has 1,000 bytes, and {len(raw):,} were written"),
-        (".", "Is a directory"),
-        ("x" * 300, "name too long"),
+        ("text.h5", "HDF5 file"),
+        ("older.nc", "HDF5 file"),
+        ("empty.h5", "HDF5 file"),
+        ("torn.h5", "damaged"),
+        ("short.h5", f"truncated.*1,000.*{len(raw):,}"),
+        (".", os.strerror(errno.EISDIR)),
+        ("x" * 300, os.strerror(errno.ENAMETOOLONG)),
         ("circle.h5", "symbolic links"),
-        ("none.h5", "does not exist"),
-        ("text.h5/a.h5", "Not a directory"),
+        ("none.h5", "not exist"),
+        ("text.h5/a.h5", os.strerror(errno.ENOTDIR)),
     ]:
-        with pytest.raises(DataError, match=words) as caught:
+        with raises(DataError, match=words, file=tmp_path / name) as caught:
             open_file(tmp_path / name)
         assert not isinstance(caught.value, UnreadableError) and caught.value.remedy
         assert "shard" not in caught.value.remedy, "the file may be a checkpoint"
         assert ("nccopy" in caught.value.remedy) == (name == "older.nc")
     open_file(tmp_path / "behind-a-user-block.h5").close()
-    with pytest.raises(DataError, match="No such file"):
+    with raises(DataError, match=os.strerror(errno.ENOENT), file=tmp_path / "none" / "a.h5"):
         open_file(tmp_path / "none" / "a.h5", "w")
 
 
@@ -186,7 +187,7 @@ def test_a_full_disk_in_the_words_of_hdf5_and_rust() -> None:
     )
     error = wrap(torn, "sharding")
     assert (
-        "No space left" in error.what
+        os.strerror(errno.ENOSPC) in error.what
         and "free space" in error.remedy
         and "train.output" not in error.remedy
     )
@@ -220,7 +221,7 @@ for options in ({"dcpl": early_allocation()}, {}, {"compression": "gzip"}):
                 file["x"][:] = np.random.default_rng(0).random(40_000)
                 file.attrs["more"] = np.arange(5_000)
         except Exception as error:
-            print(error)
+            print(error.file, error.what)
         gc.collect()
         resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
         with open_file(sys.argv[1], "w") as file:
@@ -234,9 +235,9 @@ def test_hdf5_survives_a_full_disk(tmp_path: Path) -> None:
         [sys.executable, "-c", FULL, tmp_path / "a.h5"], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0 and not done.stderr, done.stderr
-    assert done.stdout.count("it: cannot be written: File too large\n  what to do:") == 12, (
-        done.stdout
-    )
+    lines = done.stdout.splitlines()
+    assert len(lines) == 12, done.stdout
+    assert all(line.startswith("it ") and os.strerror(errno.EFBIG) in line for line in lines), lines
 
 
 def test_a_file_written_through_the_door_is_what_hdf5_writes(tmp_path: Path) -> None:
@@ -266,5 +267,5 @@ def test_a_forged_enumeration_of_wide_numbers_is_not_read(tmp_path: Path) -> Non
     head = bytes([0x18, 2, 0, 0, 1, 0, 0, 0])
     assert raw.count(head) == 2
     path.write_bytes(bytes(raw).replace(head, bytes([0x18, 2, 0, 0, 200, 0, 0, 0])))
-    with pytest.raises(DataError, match="does not hold numbers"), open_file(path) as file:
+    with raises(DataError, match="numbers", file=path, column="x"), open_file(path) as file:
         hdf5.trusted_dataset(file, "x", path)

@@ -23,6 +23,7 @@ from mpidl.data.storage.direct import DirectRows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread
 from tests.unit.security.sealing.conftest import keys as keys
 
@@ -110,7 +111,7 @@ def test_close_leaves_a_file_in_use_to_its_last_reader(reader, monkeypatch):
 def test_a_failed_open_is_retried_by_the_next_read(reader):
     path, moved = reader.path(0), reader.folder / "moved"
     path.rename(moved)
-    with pytest.raises(DataError, match="removed or renamed"):
+    with raises(DataError, match="removed", file=path):
         read_shard(reader, 0)
     assert reader.files_read == []
     moved.rename(path)

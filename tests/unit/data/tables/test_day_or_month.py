@@ -12,6 +12,7 @@ from mpidl.data.reading.plan import ReadingPlan, SeriesPlan
 from mpidl.data.reading.words import read_words
 from mpidl.data.tables.columns.day_or_month import prefer_swapped, swap
 from mpidl.errors import DataError
+from tests.raising import raises
 
 DAY = 86400.0
 SERIES = ReadingPlan(series=SeriesPlan())
@@ -56,7 +57,7 @@ def test_months_of_several_years(tmp_path: Path, form: str) -> None:
 def test_what_nothing_tells_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("date,n\n01/03/2024,1.5\n04/02/2024,2.5\n03/05/2024,3.5\n")
-    with pytest.raises(DataError, match="whether the day or the month comes first") as caught:
+    with raises(DataError, file=path, column="date") as caught:
         open_source([path], "n", plan=SERIES)
-    assert "--read date=day or --read date=month" in caught.value.remedy
+    assert "--read date=day" in caught.value.remedy and "--read date=month" in caught.value.remedy
     assert open_source([path]).samples == 3

@@ -20,6 +20,7 @@ from mpidl.data.reading.words import read_words
 from mpidl.data.sources.source import Source
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import DataError
+from tests.raising import raises
 
 Cells = Sequence[Any]
 
@@ -114,7 +115,7 @@ def test_the_kind_of_a_column(table: Any, name: str) -> None:
         ]
         assert (found.sum(axis=1) == 1).all()
     elif values is None:
-        assert names == ("n",) and any("'x': left out" in note for note in source.notes)
+        assert names == ("n",) and any("'x'" in note for note in source.notes)
     else:
         assert names == ("x", "n")
         found = source.read(0, len(values))["features"][:, 0]
@@ -145,21 +146,21 @@ def test_whole_hours_and_weeks_are_times() -> None:
 
 
 REFUSED: dict[str, tuple[Cells, str, str]] = {
-    "a slip": (["1", "2", "3", "four", *"56789"] * 4, "'four' in column 'x'", "--read x=word"),
-    "no value": (["5.5", "61", "70.25", "-999"], "'x' has -999", "--missing-value x=-999"),
-    "no value of surveys": (["1", "2", "3", "-9"], "'x' has -9,", "--read x=number"),
-    "a fill value": (["280.5", "290", "9.969209968386869e36"], "'x' has 9.9", "--missing-value x="),
-    "commas of both kinds": (["1,5", "1,234,567"], "'x': a comma may be", "--read x=comma"),
-    "a gap": (["5", "6", ""], "no value in column 'x'", "--missing mean"),
-    "a gap among words": (["clay", "sand", "NA"], r"no value \('NA'\) in column 'x'", "--missing"),
-    "a word or a gap": (["A/A", "A/G", "-"], r"no value \('-'\) in column 'x'", "--read x=class"),
+    "a slip": (["1", "2", "3", "four", *"56789"] * 4, "'four'", "--read x=word"),
+    "no value": (["5.5", "61", "70.25", "-999"], "-999", "--missing-value x=-999"),
+    "no value of surveys": (["1", "2", "3", "-9"], r" -9\b", "--read x=number"),
+    "a fill value": (["280.5", "290", "9.969209968386869e36"], r" 9\.9", "--missing-value x="),
+    "commas of both kinds": (["1,5", "1,234,567"], "decimal comma", "--read x=comma"),
+    "a gap": (["5", "6", ""], "no value", "--missing mean"),
+    "a gap among words": (["clay", "sand", "NA"], "'NA'", "--missing"),
+    "a word or a gap": (["A/A", "A/G", "-"], "'-'", "--read x=class"),
 }
 
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_only_the_user_knows_is_refused(table: Any, name: str) -> None:
     cells, what, remedy = REFUSED[name]
-    with pytest.raises(DataError, match=what) as caught:
+    with raises(DataError, match=what, column="x") as caught:
         table(cells)
     assert remedy in caught.value.remedy
 
@@ -189,7 +190,7 @@ def test_missing_values_that_the_user_names(table: Any) -> None:
     column = found.read(0, 3)["features"][:, 0]
     assert column[0] == 5.5 and np.isnan(column[1:]).all()
     assert found.plan.columns["x"].missing == ("-999",)
-    with pytest.raises(DataError, match="no value"):
+    with raises(DataError, match="no value", column="x"):
         table(["5.5", "-999"], plan=plan)
 
 
@@ -301,7 +302,7 @@ def test_slips_in_names_and_words(tmp_path: Path) -> None:
     source = open_source([tmp_path / "a.csv"], "price")
     assert source.label == "label" and source.plan is not None
     assert source.plan.columns["PRICE"].role == "label"
-    assert any("'Clay' and 'clay' are two words" in note for note in source.notes)
+    assert any("'Clay' and 'clay'" in note for note in source.notes)
 
 
 @pytest.mark.parametrize("unit", [1, 1000])
@@ -317,9 +318,9 @@ def test_seconds_since_1970_are_dates_by_their_name(tmp_path: Path, unit: int) -
 def test_notes_and_remedies_can_be_typed(tmp_path: Path) -> None:
     """In a shell, as they stand: with quotes around names and cells that need them."""
     columns: dict[str, Cells] = {"my n": [*range(40), "see note"], "plot id": range(41)}
-    with pytest.raises(DataError, match="'see note'") as caught:
+    with raises(DataError, match="'see note'", column="my n") as caught:
         open_source([write(tmp_path / "a.csv", columns)], features=["my n"])
-    assert "add --missing-value 'my n=see note' if" in caught.value.remedy
-    assert "or --read 'my n=word' if" in caught.value.remedy
+    assert "--missing-value 'my n=see note'" in caught.value.remedy
+    assert "--read 'my n=word'" in caught.value.remedy
     source = open_source([tmp_path / "a.csv"], plan=read_words(["my n=word"]))
-    assert any("add --read 'plot id=number'" in note for note in source.notes)
+    assert any("--read 'plot id=number'" in note for note in source.notes)

@@ -14,6 +14,7 @@ from mpidl.api.inputs.columns import read_frame
 from mpidl.data.formats import open_source
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 TABLE = 'day,price,soil,wet,kind\n2024-01-01,"1,200",clay,True,a\n2024-01-02,950,sand,False,b\n'
 VECTORS = [[1200, 1, 0, 1], [950, 0, 1, 0]]
@@ -57,10 +58,11 @@ def test_a_table_of_another_format(tmp_path: Path, trained: Source) -> None:
 def test_what_is_missing_is_named(tmp_path: Path, trained: Source) -> None:
     path = tmp_path / "new.csv"
     path.write_text("wet,price\nTrue,1200\n")
-    with pytest.raises(DataError, match=r"has no column 'soil'; the model takes price, soil, wet"):
+    trained_on = ["price", "soil", "wet"]
+    with raises(DataError, match=", ".join(trained_on), file=path, column="soil"):
         reread(path, trained)
     path.write_text("1,2\n3,4\n")
-    with pytest.raises(DataError, match="has 2 columns without names"):
+    with raises(DataError, match="2 columns", file=path, column=""):
         reread(path, trained)
 
 

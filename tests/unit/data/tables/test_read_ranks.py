@@ -14,6 +14,7 @@ from mpidl.data.reading.words import read_words
 from mpidl.data.tables.text import blocks as text_blocks
 from mpidl.data.tables.text import scan as text_scan
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
 ROWS = [
@@ -52,7 +53,7 @@ def test_any_number_of_ranks_reads_the_same(path: Path) -> None:
 @pytest.mark.parametrize("path", ["csv"], indirect=True)
 def test_all_ranks_refuse_what_one_of_them_has(path: Path) -> None:
     path.write_text("\n".join(["id,size,y", *(f"{row},{row},1" for row in range(50)), "50,four,1"]))
-    with pytest.raises(DataError, match="line 52 has 'four' in column 'size'"):
+    with raises(DataError, match="line 52 .*'four'", file=path, column="size"):
         on_ranks(3, lambda rank: open_source([path], context=rank))
 
 

@@ -6,6 +6,7 @@ import bz2
 import gzip
 import io
 import lzma
+import re
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from mpidl.data.formats import detect_format, open_source
 from mpidl.data.tables.text.opening import TextHints
 from mpidl.data.tables.text.table import TextTable, open_text
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 A = [("1", "2"), ("3", "4"), ("5", "6")]
 BELOW = "1,2\n3,4\n5,6\n"
@@ -97,24 +99,24 @@ def test_one_table_written_in_many_ways(read: Any, name: str) -> None:
     assert table.names == ("a", "b") and rows_of(table) == A and table.total == 3
 
 
-# Text -> names, rows, units, words of a note
+# Text -> names, rows, units, and a pattern of the notes if there are any
 FOUND: dict[
     str, tuple[str | bytes, tuple[str, ...], list[tuple[str, ...]], dict[str, str], str]
 ] = {
-    "a title": ("Pipes of 2020\n\na,b\n" + BELOW, ("a", "b"), A, {}, "from 'Pipes of 2020' on"),
+    "a title": ("Pipes of 2020\n\na,b\n" + BELOW, ("a", "b"), A, {}, "'Pipes of 2020'"),
     "a title with separators": (
         "Pipes of 2020,,\n,,\na,b,c\n1,2,3\n",
         ("a", "b", "c"),
         [("1", "2", "3")],
         {},
-        "left out",
+        "'Pipes of 2020",
     ),
     "what is known of a station": (
         "Station,Bonn\nLatitude,50.7\n\nhour,temp,wind\n1,2,3\n4,5,6\n",
         ("hour", "temp", "wind"),
         [("1", "2", "3"), ("4", "5", "6")],
         {},
-        "2 line(s)",
+        "2 line",
     ),
     "units in names": (
         "a [m],b (kg/m2)\n" + BELOW,
@@ -136,7 +138,7 @@ FOUND: dict[
         ("k", "a"),
         [("x", "1"), ("y", "2"), ("z", "3")],
         {},
-        "the last 1 row(s)",
+        "1 row",
     ),
     "a source below": (
         "a,b,c\n1,2,3\n4,5,6\n\nSource: World Bank\n",
@@ -171,7 +173,7 @@ FOUND: dict[
         ("year", "n"),
         [("1700", "5"), ("1701", "11")],
         {},
-        "2 line(s) above the table are left out, from 'Sunspots' on",
+        "2 line.*'Sunspots'",
     ),
     "names and units in comments": (
         "# a title\n#YY wind gust t\n#yr m/s m/s s\n" + "2024 5 7 1\n" * 5,
@@ -212,7 +214,8 @@ def test_what_stands_around_the_rows(read: Any, name: str) -> None:
     text, names, rows, units, note = FOUND[name]
     table = read(text)
     assert table.names == names and rows_of(table) == rows
-    assert table.units == units and note in " ".join(table.notes)
+    assert table.units == units
+    assert re.search(note, " ".join(table.notes)) if note else not table.notes, table.notes
 
 
 def test_a_total_that_is_a_word_of_its_column_stays(read: Any) -> None:
@@ -243,7 +246,7 @@ def test_several_files_are_one_table(tmp_path: Path) -> None:
         path.write_text(text)
     table = open_text(paths[:3])
     assert rows_of(table) == A and table.place(1) == "line 2 of 1.csv"
-    with pytest.raises(DataError, match=r"3\.csv: lacks the column 'b', which 0\.csv has"):
+    with raises(DataError, match=r"0\.csv", file=paths[3], column="b"):
         open_text(paths)
 
 
@@ -278,7 +281,7 @@ def test_what_is_found_out_can_be_said(tmp_path: Path) -> None:
     source = open_source([path], "column2", separator=":", encoding="latin1", header=False)
     assert source.class_names == ("ä", "ö")
     for wrong in ({"separator": "::"}, {"encoding": "hex"}, {"encoding": "cp9"}):
-        with pytest.raises(ConfigError, match=f"--{next(iter(wrong))}"):
+        with raises(ConfigError, option=f"--{next(iter(wrong))}"):
             open_source([path], **wrong)  # type: ignore[arg-type]
 
 

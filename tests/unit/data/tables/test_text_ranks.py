@@ -22,6 +22,7 @@ from mpidl.data.tables.text import scan as text_scan
 from mpidl.data.tables.text.dialect import SEPARATORS
 from mpidl.data.tables.text.table import open_text
 from mpidl.errors import DataError
+from tests.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 from tests.unit.data.tables.test_text import rows_of
 
@@ -89,14 +90,13 @@ def test_lines_are_counted_over_pieces(tmp_path: Path, ranks: int) -> None:
     path = tmp_path / "a.csv"
     good = '1,2,"a\nb"\n\n' * 20  # three lines each
     for last, what in (
-        ("1,2\n", "line 62 has 2 column"),
-        ('1,2,"c\n', "the row from line 62 on"),
-        ('1,2,"c"d\n', "the row from line 62 on"),
+        ("1,2\n", "line 62 .*2 column"),
+        ('1,2,"c\n', "(?s)line 62 .*quote"),
+        ('1,2,"c"d\n', "(?s)line 62 .*quote"),
     ):
         path.write_text("a,b,y\n" + good + last + '1,2,"a\nb"\n' * 20)
-        with pytest.raises(DataError) as caught:
+        with raises(DataError, match=what, file=path):
             on_ranks(ranks, lambda context: rows_of(open_text([path], context)))
-        assert what in str(caught.value)
     path.write_text("a,b,y\n" + good + "7,8,9\n" + good)
 
     def place(context: Any) -> list[str]:
@@ -116,9 +116,9 @@ def test_bytes_that_are_no_text_are_found_where_they_are(
     (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith("gz") else content)
     with pytest.raises(UnicodeDecodeError) as expected:
         content.decode("utf-8-sig")
-    with pytest.raises(DataError) as caught:
+    with raises(DataError, file=tmp_path / name) as caught:
         open_text([tmp_path / name])
-    assert f"cannot be read as a table: {expected.value}" in str(caught.value)
+    assert str(expected.value) in str(caught.value)
 
 
 def test_memory_is_that_of_a_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +154,7 @@ def test_a_file_that_changes_is_refused(tmp_path: Path, change: str) -> None:
     path.write_text("a,b\n1,2\n3,4\n")
     table = open_text([path])
     path.write_text(change)
-    with pytest.raises(DataError, match="has changed while it was read"):
+    with raises(DataError, match="changed", file=path):
         rows_of(table)
 
 

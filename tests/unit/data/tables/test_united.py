@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from pyarrow import parquet
 from mpidl.data.formats import open_source
 from mpidl.data.reading.words import read_words
 from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
 
 GERMAN = "Zeit;Temperatur;Fluss;Stoff;Ausbeute\n[ISO];[°C];[ml/h];;[%]\n" + "".join(
     f"0{day}.01.2024 07:00;7{day},5;1.{day}00;{stoff};5{day},25\n"
@@ -60,23 +62,24 @@ def test_each_file_is_read_by_its_own_rules(files: list[Path]) -> None:
 
 def test_a_column_that_one_file_lacks(files: list[Path]) -> None:
     files[1].write_text("Stoff,Ausbeute,Zeit,Temperatur\nA,60.5,2024-02-01,80\n")
-    with pytest.raises(DataError, match=r"lacks the column 'Fluss', which Januar 2024\.csv has"):
+    with raises(DataError, match=r"Januar 2024\.csv", file=files[1], column="Fluss"):
         open_source(files[:2], "Ausbeute")
     source = open_source(files[:2], "Ausbeute", missing=True)
     np.testing.assert_array_equal(source.read(0, 4)["features"][:, 1], [1100, 1200, 1300, np.nan])
-    assert any("'Fluss' has no values in Februar.csv" in note for note in source.notes)
+    assert any("'Fluss'" in note and "Februar.csv" in note for note in source.notes)
     source = open_source(files[:2], "Ausbeute", plan=read_words(["Fluss=drop"]))
     assert source.fields["features"].columns == ("Temperatur", "Stoff=A", "Stoff=B")
 
 
 def test_numbers_in_another_unit_are_another_column_or_noted(files: list[Path]) -> None:
     files[1].write_text(ENGLISH.replace("°C", "K"), encoding="utf-8")
-    with pytest.raises(DataError, match="lacks the column 'Temperatur"):
+    with pytest.raises(DataError) as caught:
         open_source(files[:2], "Ausbeute")
+    assert caught.value.column.startswith("Temperatur")
     files[1].write_text("T;y\n[K];[%]\n1,5;2,5\n1,5;2,5\n", encoding="utf-8")
     files[0].write_text("T,y\n[C],[%]\n1.5,2.5\n1.5,2.5\n", encoding="utf-8")
     notes = open_source(files[:2], "y").notes
-    assert any("'T' is in 'K' in Februar.csv, and in 'C' before" in note for note in notes)
+    assert any(re.search(r"'T'.*'K'.*Februar\.csv.*'C'", note) for note in notes)
 
 
 def test_a_trained_model_knows_a_column_with_its_unit_and_without(files: list[Path]) -> None:
@@ -92,7 +95,7 @@ def test_a_trained_model_knows_a_column_with_its_unit_and_without(files: list[Pa
         source = open_source([files[0].with_name(name)], known=known, plan=trained.plan)
         assert source.read(0, 1)["features"].tolist() == [[80.5, 900, 0, 1]]
     files[0].write_text("Stoff,Temperatur [K],Fluss\nB,353.5,900\n")
-    with pytest.raises(DataError, match="has no column 'Temperatur'"):
+    with raises(DataError, file=files[0], column="Temperatur"):
         open_source(files[:1], known=known, plan=trained.plan)
     assert open_source(files[1:2], "Ausbeute").label == "label"  # Ausbeute [%]
 
@@ -108,7 +111,7 @@ def test_columns_of_another_language(files: list[Path]) -> None:
     # a trained model keeps the names
     new = open_source(files[1:2], known=known, plan=source.plan)
     assert new.read(1, 2)["features"].tolist() == [[81.5, 901, 0, 1]]
-    with pytest.raises(ConfigError, match="'Rendement'"):
+    with raises(ConfigError, match="'Rendement'", option="--rename"):
         read_words(rename=["Rendement"])
 
 
@@ -118,9 +121,9 @@ def test_a_model_takes_the_mean_of_a_column_that_is_left_out_or_empty(files: lis
     known: Any = {name: {} for name in trained.fields["features"].columns}
     given: Any = {"known": known, "missing": True, "plan": trained.plan}
     files[1].write_text("Stoff,Temperatur\nB,80.5\n")
-    with pytest.raises(DataError, match="has no column 'Fluss'") as caught:
+    with raises(DataError, file=files[1], column="Fluss") as caught:
         open_source(files[1:2], **given)
-    assert "--read NAME=drop lets models take its mean" in caught.value.remedy
+    assert "--read NAME=drop" in caught.value.remedy
     dropped = given | {"plan": trained.plan.with_words(read_words(["Fluss=drop"]))}
     found = open_source(files[1:2], **dropped).read(0, 1)["features"]
     np.testing.assert_array_equal(found, [[80.5, np.nan, 0, 1]])

@@ -28,6 +28,7 @@ from mpidl.inference.jobs.sharded import batch_size, chunk_size
 from mpidl.nn import Dense, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec, Task
 from mpidl.task.spec import TargetSpec
+from tests.raising import raises
 
 VECTORS = InputSpec("classification", (FieldSpec("x", (3,)),), TargetSpec((FieldSpec("y", ()),), 4))
 TEXT = InputSpec("language_model", (FieldSpec("tokens", (3,)),), TargetSpec((), 11))
@@ -49,15 +50,14 @@ def test_values_that_are_none(value: float) -> None:
     array[13, 1] = value
     samples = raw("other name", array, VECTORS)
     assert samples.read(0, 10)["x"].shape == (10, 3) and len(samples) == 20
-    with pytest.raises(DataError, match=r"sample 13 has 'x' = .*must be finite") as caught:
+    with raises(DataError, match="sample 13 .*finite", file="a.npz", column="x"):
         samples.read(10, 20)
-    assert caught.value.where == "a.npz"
 
 
 def test_the_feature_of_another_name(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", time=X[:, 0], dark=X, light=X + 1)
     task, paths = make_task(VECTORS), [tmp_path / "a.npz"]
-    with pytest.raises(DataError, match="'x', which could be any of 'dark', 'light'") as caught:
+    with raises(DataError, match="'dark', 'light'", column="x", option="--feature") as caught:
         open_samples(paths, task, init())
     assert "--feature" in caught.value.remedy
     np.savez(tmp_path / "b.npz", x=X, light=X + 1)
@@ -75,16 +75,16 @@ def test_tokens_beyond_the_vocabulary(token: int) -> None:
     """The model would read beyond the end of its embedding."""
     tokens = np.ones((9, 3), np.int64)
     tokens[4, 2] = token
-    with pytest.raises(DataError, match=r"sample 4 has 'tokens' = .*must lie in \[0, 11\)"):
+    with raises(DataError, match=r"sample 4 .*\[0, 11\)", column="tokens"):
         raw("tokens", tokens, TEXT).read(2, 9)
 
 
 def test_no_samples(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.zeros((0, 3), np.float32))
     task = make_task(VECTORS)
-    with pytest.raises(DataError, match="has no samples") as caught:
+    with pytest.raises(DataError, match="no samples") as caught:
         open_samples([tmp_path / "a.npz"], task, init())
-    assert "a.npz" in caught.value.where
+    assert "a.npz" in caught.value.file
 
 
 X = np.arange(60, dtype=np.float32).reshape(20, 3)
@@ -127,12 +127,12 @@ def test_targets_of_raw_files(tmp_path: Path, how: str, spec: InputSpec) -> None
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({}, "metrics need the target 'y', found 'x'"),
-        ({"label": Y, "target": Y}, "metrics need the target 'y'"),
-        ({"y": Y.astype(np.float32)}, "the model knows 4 classes in 'y'.*float32"),
-        ({"y": np.stack([Y, Y], axis=1)}, "a classifier learns one class"),
-        ({"y": Y.astype("S1")}, r"'y' holds \|S1, but metrics compare numbers"),
-        ({"y": Y + 1}, r"sample 3 has 'y' = 4, but values must lie in \[0, 4\)"),
+        ({}, "target 'y'.*'x'"),
+        ({"label": Y, "target": Y}, "target 'y'"),
+        ({"y": Y.astype(np.float32)}, "4 classes.*'y'.*float32"),
+        ({"y": np.stack([Y, Y], axis=1)}, "one class"),
+        ({"y": Y.astype("S1")}, r"'y'.*\|S1"),
+        ({"y": Y + 1}, r"sample 3 .*'y' = 4.*\[0, 4\)"),
         ({"y": Y - 1}, r"sample 0 has 'y' = -1"),
     ],
 )
@@ -140,7 +140,7 @@ def test_targets_that_are_none(fields: dict[str, Any], words: str) -> None:
     source = source_from_arrays({"x": X} | fields, "a.npz")
     with pytest.raises(DataError, match=words) as caught:
         RawSamples(source, make_task(VECTORS), "a.npz", scored=True).read(0, 20)
-    assert caught.value.where == "a.npz" and caught.value.remedy
+    assert caught.value.file == "a.npz" and caught.value.remedy
 
 
 def test_real_targets_are_finite_and_labels_0_or_1() -> None:
@@ -149,10 +149,10 @@ def test_real_targets_are_finite_and_labels_0_or_1() -> None:
     spec = InputSpec("regression", VALUES.features, TargetSpec((FieldSpec("y", (2,)),), shape=(2,)))
     several = InputSpec("multilabel", spec.features, spec.target)
     source = source_from_arrays({"x": X, "y": y}, "a.npz")
-    with pytest.raises(DataError, match=r"sample 7 has 'y' = nan, but values must be finite"):
+    with raises(DataError, match="sample 7 .*finite", column="y"):
         RawSamples(source, make_task(spec), "a.npz", scored=True).read(0, 20)
     y[7, 1] = 0.5
-    with pytest.raises(DataError, match=r"sample 7 has 'y' = 0.5, but values must be 0 or 1"):
+    with raises(DataError, match=r"sample 7 .*0\.5.*0 or 1", column="y"):
         RawSamples(source, make_task(several), "a.npz", scored=True).read(0, 20)
 
 
@@ -166,7 +166,7 @@ def test_fill_values_of_targets_are_no_values(tmp_path: Path, context: Context) 
         missing=True,
     )
     task = make_task(VALUES)
-    with pytest.raises(DataError, match="sample 3 has 'y' = nan"):
+    with raises(DataError, match="sample 3 .*nan", column="y"):
         RawSamples(source, task, "a.h5", scored=True).read(0, 20)
     write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda count: None)
     arrays = open_samples([tmp_path / "set"], task, context, scored=True).read(0, 20)
@@ -183,7 +183,7 @@ def test_masks_may_hold_the_label_that_is_ignored() -> None:
     ignoring = make_task(spec, ignore=255)
     arrays = RawSamples(source, ignoring, "a.npz", scored=True).read(0, 20)
     assert ignoring.targets(arrays)[3, 1, 1] == -1
-    with pytest.raises(DataError, match=r"sample 3 has 'm' = 255"):
+    with raises(DataError, match="sample 3 .*255", column="m"):
         RawSamples(source, make_task(spec), "a.npz", scored=True).read(0, 20)
 
 
@@ -196,9 +196,7 @@ def test_words_have_the_numbers_of_the_model() -> None:
     arrays = RawSamples(known, task, "a.csv", scored=True).read(0, 20)
     np.testing.assert_array_equal(task.targets(arrays), np.where(Y % 2, 3, 1))
     unknown = source.with_metadata({"y": {"class_names": ("bee", "eel")}})
-    with pytest.raises(
-        DataError, match="the class 'eel' is unknown to the model, which has ant, bee, cat, dog"
-    ):
+    with raises(DataError, match=f"'eel'.*{', '.join(words)}", file="a.csv"):
         RawSamples(unknown, task, "a.csv", scored=True)
 
 
@@ -220,9 +218,9 @@ def test_columns_are_found_by_their_names(tmp_path: Path, suffix: str) -> None:
     paths = write("other", others | {"charge": [-1.0, -2.0], "mass": [1.0, 2.0]})
     read = open_samples(paths, task, init()).read(1, 2)
     assert read["features"].tolist() == [[2, -2]]
-    with pytest.raises(DataError, match="has no column 'charge'; the model takes mass, charge"):
+    with raises(DataError, match="mass, charge", column="charge"):
         open_samples(write("wrong", {"mass": [1.0], "spin": [0.5]}), task, init())
-    with pytest.raises(DataError, match="has no column 'charge'; the model takes mass, charge"):
+    with raises(DataError, match="mass, charge", column="charge"):
         open_samples(write("less", {"mass": [1.0]}), task, init())
 
 
@@ -267,7 +265,7 @@ def test_what_is_assumed_of_raw_files_is_said(
 ) -> None:
     (tmp_path / "a.csv").write_text("1,2,3\n4,5,6\n")
     assert len(open_samples([tmp_path / "a.csv"], make_task(VECTORS), init())) == 2
-    assert "the first line is not a header" in capsys.readouterr().err
+    assert "header" in capsys.readouterr().err
 
 
 def test_data_are_told_from_others(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError, DataError
 from mpidl.inference.jobs.watch import REPORT, STOP, FileReport, Inbox, Ready, Watch, read_report
+from tests.raising import raises
 
 
 class Clock:
@@ -125,14 +126,13 @@ def test_names_that_are_no_unicode(tmp_path: Path) -> None:
 
 def test_folders_that_are_none(tmp_path: Path) -> None:
     for folders in ((tmp_path / "no", tmp_path), (tmp_path, tmp_path / "no")):
-        with pytest.raises(ConfigError, match="is no folder") as caught:
+        with raises(ConfigError, file=tmp_path / "no"):
             Inbox(*folders)
-        assert caught.value.where == str(tmp_path / "no")
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_a_report(tmp_path_factory: pytest.TempPathFactory, junk: bytes) -> None:
-    path = tmp_path_factory.mktemp("report") / REPORT
+    path = tmp_path_factory.getbasetemp() / f"junk-{REPORT}"
     good = b'{"file": "a", "bytes": 1, "mtime_ns": 2, "status": "done"}\n'
     path.write_bytes(good + junk + b"\n" + good)
     found = read_report(path)

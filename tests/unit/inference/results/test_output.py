@@ -26,6 +26,7 @@ from mpidl.inference.results.output import (
     export_predictions,
     write_csv,
 )
+from tests.raising import raises
 
 P = np.array([[0.1, 0.7, 0.2], [0.6, 0.3, 0.1], [0.0, 1.0, 0.0]], np.float32)
 
@@ -55,7 +56,7 @@ def test_what_is_written_is_read(tmp_path: Path, suffix: str) -> None:
     path = tmp_path / f"p{suffix}"
     path.write_text("an older file")
     check_target(path)
-    with pytest.raises(DataError, match=r"meanwhile; .* complete in source.h5"):
+    with raises(DataError, match=r"source\.h5", file=path):
         export_predictions(source(tmp_path), path, ["label", "probability"], overwrite=False)
     assert path.read_text() == "an older file"
     export_predictions(tmp_path / "source.h5", path, ["label", "probability"], overwrite=True)
@@ -134,9 +135,9 @@ def test_a_failed_write_leaves_the_older_file(
     path.write_text("an older file")
     given = source(tmp_path)
     monkeypatch.setattr(os, "fsync", fail)
-    with pytest.raises(DataError, match="No space left") as caught:
+    with pytest.raises(DataError, match=os.strerror(errno.ENOSPC)) as caught:
         export_predictions(given, path, ["label", "probability"], overwrite=True)
-    assert caught.value.where == str(path) and "train.output" not in caught.value.remedy
+    assert caught.value.file == str(path) and "train.output" not in caught.value.remedy
     assert path.read_text() == "an older file" and sorted(tmp_path.iterdir()) == [path, given]
 
 
@@ -167,7 +168,7 @@ def test_large_tables_are_refused(tmp_path: Path) -> None:
     check_size(tmp_path / "p.h5", 1 << 40)
     for suffix in SUFFIXES[1:]:
         check_size(tmp_path / f"p{suffix}", 1 << 20)
-        with pytest.raises(ConfigError, match="too many for a file") as caught:
+        with raises(ConfigError, match="1,024 MiB", file=tmp_path / f"p{suffix}") as caught:
             check_size(tmp_path / f"p{suffix}", 1 << 30)
         assert "p.h5" in caught.value.remedy
 
@@ -181,5 +182,5 @@ def test_targets_that_cannot_be_written(tmp_path: Path, name: str) -> None:
 
 def test_a_folder_with_the_name_of_a_file(tmp_path: Path) -> None:
     (tmp_path / "p.csv").mkdir()
-    with pytest.raises(ConfigError, match="is a folder"):
+    with raises(ConfigError, match="folder", file=tmp_path / "p.csv"):
         check_target(tmp_path / "p.csv")

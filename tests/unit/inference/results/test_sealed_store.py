@@ -16,6 +16,7 @@ from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.store import Notes, OtherPrediction, PredictionFile
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.reader import is_sealed, read_bytes
+from tests.raising import raises
 from tests.unit.inference.results.test_store import LAYOUT, fill
 from tests.unit.security.sealing.conftest import keys as keys
 
@@ -80,7 +81,7 @@ def test_chunks_fit_at_their_place_only(tmp_path: Path, keys: Path) -> None:
             file[name][0:5], file[name][5:10] = file[name][5:10], file[name][0:5]
         file["seals"][0], file["seals"][1] = file["seals"][1], file["seals"][0]
     for finish in (lambda: store.finish(overwrite=True), store.sums):
-        with pytest.raises(DataError, match="is not authentic"):
+        with raises(DataError, match="authentic", file=store.path):
             finish()
     assert not (tmp_path / "p.h5").exists()
 
@@ -100,5 +101,5 @@ def test_plain_and_sealed_runs_do_not_mix(
     SealedStore(path, SEALED, init(), restart=True).close()
     monkeypatch.setenv("MPIDL_KEYS", str(keys / "bob"))
     sealing_keys.forget()
-    with pytest.raises(SecurityError, match="sealed for alice"):
+    with pytest.raises(SecurityError, match="alice"):
         SealedStore(path, SEALED, init(), restart=False)

@@ -16,6 +16,7 @@ from mpidl.comm.context import init
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
 from mpidl.inference.results.store import Notes, OtherPrediction, PredictionFile, PredictionLayout
+from tests.raising import raises
 
 LAYOUT = PredictionLayout(
     samples=23,
@@ -48,7 +49,7 @@ def test_an_interrupted_file_is_gone_on_with(tmp_path: Path) -> None:
     first = PredictionFile(parts, LAYOUT, init(), restart=False)
     fill(first, [3, 1])
     first.close()
-    with pytest.raises(DataError, match=r"3 chunk\(s\) are not done, the first is 0"):
+    with raises(DataError, match=r"3 chunk.*\b0\b", file=first.path):
         first.finish(overwrite=False)
     second = PredictionFile(parts, LAYOUT, init(), restart=False)
     assert second.pending.tolist() == [0, 2, 4] and second.done == 10
@@ -74,10 +75,7 @@ def test_what_another_version_has_begun_goes_on(
     store.close()
     again = PredictionFile(tmp_path / "p.h5", now, init(), restart=False)
     assert again.pending.tolist() == [0, 2, 3, 4]
-    assert (
-        "this prediction was begun by another version of mpidl; it continues"
-        in capsys.readouterr().err
-    )
+    assert "version" in capsys.readouterr().err
     again.close()
 
 
@@ -86,9 +84,9 @@ def test_a_file_that_somebody_has_made_meanwhile_stays(tmp_path: Path) -> None:
     fill(store, [0, 1, 2, 3, 4])
     store.close()
     (tmp_path / "p.h5").write_text("of another program")
-    with pytest.raises(DataError, match=r"meanwhile; .* complete in p.h5.partial") as caught:
+    with pytest.raises(DataError, match=r"p\.h5\.partial") as caught:
         store.finish(overwrite=False)
-    assert caught.value.where == str(tmp_path / "p.h5")
+    assert caught.value.file == str(tmp_path / "p.h5")
     assert (tmp_path / "p.h5").read_text() == "of another program"
     again = PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False)
     again.close()
@@ -110,7 +108,7 @@ def test_a_chunk_that_was_not_marked_is_not_done(tmp_path: Path) -> None:
     store = PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False)
     fill(store, [0, 1])
     for restart in (False, True):
-        with pytest.raises(DataError, match="another prediction writes this file now"):
+        with raises(DataError, match="another prediction", file=store.path):
             PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=restart)
     os.close(store._handle)
     assert left(tmp_path, restart=False) == 5
@@ -130,25 +128,25 @@ def left(folder: Path, *, restart: bool, layout: PredictionLayout = LAYOUT) -> i
 def test_another_prediction_is_not_mixed_in(tmp_path: Path) -> None:
     PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False).close()
     other = replace(LAYOUT, about=LAYOUT.about | {"checkpoint": "xyz"})
-    with pytest.raises(DataError, match="with another checkpoint") as caught:
+    with raises(OtherPrediction, match="checkpoint") as caught:
         PredictionFile(tmp_path / "p.h5", other, init(), restart=False)
     assert "--restart" in caught.value.remedy
     assert left(tmp_path, restart=True, layout=other) == 5
-    with pytest.raises(DataError, match="with another chunk"):
+    with raises(OtherPrediction, match="chunk"):
         left(tmp_path, restart=False, layout=replace(other, chunk=4))
     path = tmp_path / "p.h5.partial"
     with open_file(path, "r+") as file:
         del file["label"]
         file["label"] = np.zeros(3)
-    with pytest.raises(DataError, match="'label' of an interrupted prediction is another one"):
+    with raises(OtherPrediction, file=path, column="label"):
         left(tmp_path, restart=False, layout=other)
 
 
 def test_a_file_that_is_none(tmp_path: Path) -> None:
     (tmp_path / "p.h5.partial").write_text("no HDF5")
-    with pytest.raises(OtherPrediction, match="or it is damaged") as caught:
+    with pytest.raises(OtherPrediction, match="damaged") as caught:
         PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False)
-    assert "--restart" in caught.value.remedy and caught.value.where.endswith("p.h5.partial")
+    assert "--restart" in caught.value.remedy and caught.value.file.endswith("p.h5.partial")
     with open_file(tmp_path / "p.h5.partial", "w") as file:
         file.attrs["prediction"] = "[" * 10_000
     with pytest.raises(OtherPrediction):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 
 def shard(tmp_path: Path, context: Any, y: np.ndarray, **about: Any) -> tuple[Any, list[str]]:
@@ -29,22 +31,21 @@ def shard(tmp_path: Path, context: Any, y: np.ndarray, **about: Any) -> tuple[An
 def test_labels_that_are_classes(tmp_path: Path, context: Any) -> None:
     assert shard(tmp_path, context, np.arange(100) % 10)[1] == []
     field, notes = shard(tmp_path, context, np.array([0, 7] * 20))
-    assert field.classes == 8 and notes == [
-        "6 of the 8 classes in 'y' have no sample: 1, 2, 3, 4, 5, 6"
-    ]
+    assert field.classes == 8 and len(notes) == 1
+    assert re.search(r"6 .*8 classes.*'y'.*1, 2, 3, 4, 5, 6$", notes[0])
     field, notes = shard(
         tmp_path, context, np.array([0, 1] * 20), metadata={"y": {"class_names": ("a", "b", "c")}}
     )
-    assert field.classes == 3 and "1 of the 3 classes" in notes[0]
+    assert field.classes == 3 and re.search("1 .*3 classes", notes[0])
     field, notes = shard(tmp_path, context, np.arange(600))
-    assert field.classes == 600 and "600 different values in 600 samples" in notes[0]
+    assert field.classes == 600 and re.search("600 .*values.*600 samples", notes[0])
 
 
 @pytest.mark.parametrize(
     "values", [[0, 1_000_000_000], [1990, 2024, 2001], [2**40], [10_115, 80_331], [0, 1 << 20]]
 )
 def test_numbers_that_cannot_be_classes(tmp_path: Path, context: Any, values: list[int]) -> None:
-    with pytest.raises(DataError, match=f"{max(values) + 1:,}, of which .* no sample") as caught:
+    with raises(DataError, match=f"{max(values) + 1:,}.*no sample", column="y") as caught:
         shard(tmp_path, context, np.array(values * 20))
     assert "numpy.unique" in caught.value.remedy and not (tmp_path / "set").exists()
     assert not list(tmp_path.glob("*.partial"))
@@ -55,9 +56,9 @@ def test_many_classes_are_not_counted(tmp_path: Path, context: Any) -> None:
     assert (
         field.classes == 59_999
         and len(notes) == 1
-        and "at least 30,000 different values in 30,000" in notes[0]
+        and re.search("at least 30,000 .*30,000", notes[0])
     )
-    with pytest.raises(DataError, match="as classes numbered from 0 they would be 1,200,001"):
+    with raises(DataError, match="1,200,001", column="y"):
         shard(tmp_path, context, np.arange(60_001) * 20)
 
 
@@ -78,8 +79,8 @@ def test_a_data_set_without_label_says_what_could_be_one(tmp_path: Path, context
     write_dataset(
         source, tmp_path / "set", WriteOptions(2), context, lambda count: None, note=notes.append
     )
-    assert len(notes) == 1 and "--label NAME, one of category, kind" in notes[0]
-    with pytest.raises(DataError, match="--label NAME"):
+    assert len(notes) == 1 and re.search("--label.*category, kind", notes[0])
+    with raises(DataError, match="--label", setting="data.label"):
         load_manifest(tmp_path / "set").field_with_role("label", None, "set")
 
 
@@ -93,7 +94,7 @@ def test_a_constant_feature_is_said(tmp_path: Path, context: Any, value: float) 
     write_dataset(
         source, tmp_path / "set", WriteOptions(2), context, lambda count: None, note=notes.append
     )
-    assert notes == [f"the feature 'x' is {value:g} in all samples: nothing can be learned from it"]
+    assert len(notes) == 1 and "'x'" in notes[0] and f" {value:g} " in notes[0]
     statistics = load_manifest(tmp_path / "set").fields["x"].statistics
     assert statistics is not None and (statistics.mean, statistics.std) == (value, 0.0)
 
@@ -116,13 +117,13 @@ def test_rounded_coordinates_are_said(tmp_path: Path, context: Any, dtype: str) 
         note=notes.append,
     )
     assert len(notes) == (dtype == "float32")
-    assert all("column 'northing' of 'x' has values about 54000" in note for note in notes)
+    assert all(re.search("'northing'.*'x'.*54000", note) for note in notes)
 
 
 def test_values_whose_deviation_is_beyond_float64(tmp_path: Path, context: Any) -> None:
     """A manifest with such statistics could not be read again."""
     x = np.array([[1e300], [-1e300]] * 10)
     source = Source(20, lambda low, high: {"x": x[low:high]})
-    with pytest.raises(DataError, match="'x' is beyond float64") as caught:
+    with raises(DataError, match="float64", column="x") as caught:
         write_dataset(source, tmp_path / "set", WriteOptions(2), context, lambda count: None)
     assert "scale" in caught.value.remedy and not list(tmp_path.iterdir())
