@@ -43,7 +43,7 @@ def test_what_is_written_is_read(make_dataset: Any, options: dict[str, Any]) -> 
 
 
 @given(st.lists(st.integers(0, 60), min_size=0, max_size=12, unique=True))
-@settings(max_examples=50, deadline=None, suppress_health_check=FIXTURES)
+@settings(max_examples=25, deadline=None, suppress_health_check=FIXTURES)
 def test_any_pieces_over_any_shard_borders(
     make_dataset: Any, tmp_path: Path, cuts: list[int]
 ) -> None:

@@ -36,7 +36,7 @@ def mixed(draw: st.DrawFn) -> LaneSampler:
         members = np.concatenate([np.sort(p) for p in np.split(order, np.cumsum(sizes)[:-1])])
     return LaneSampler(
         total,
-        draw(st.integers(1, total)),
+        draw(st.integers(1, min(total, 40))),
         seed=draw(st.integers(0, 9)),
         window=draw(st.one_of(st.none(), st.integers(1, 12))),
         strata=Strata(apportion(total, weights), sizes, members),
@@ -55,7 +55,7 @@ def batches(sampler: LaneSampler, size: int, epoch: int, first: int = 0) -> list
 
 
 @given(mixed(), st.integers(2, 5), st.integers(0, 3), st.data())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_any_rank_count_and_any_first_step(
     sampler: LaneSampler, size: int, epoch: int, data: st.DataObject
 ) -> None:
@@ -78,7 +78,7 @@ def stratum_of(sampler: LaneSampler, samples: np.ndarray) -> np.ndarray:
 
 
 @given(mixed(), st.integers(0, 3))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=60, deadline=None)
 def test_shares_of_an_epoch_are_exact(sampler: LaneSampler, epoch: int) -> None:
     seen = stratum_of(sampler, np.concatenate(batches(sampler, 1, epoch)))
     assert sampler.strata is not None

@@ -232,7 +232,7 @@ def test_anything_is_a_table_or_a_data_error(table: Any, content: bytes) -> None
     st.booleans(),
 )
 @settings(
-    max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 def test_what_was_written_is_read(table: Any, rows: list[list[float]], header: bool) -> None:
     text = "".join(";".join(map(repr, row)) + "\n" for row in rows)

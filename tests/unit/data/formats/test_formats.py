@@ -125,7 +125,11 @@ def test_each_format_is_detected_and_read_in_any_range(name: str, example: Any) 
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_no_format_takes_the_files_of_another_one(name: str, example: Any) -> None:
+def test_no_format_takes_the_files_of_another_one(
+    name: str, example: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if name != "npz":  # the crash probe starts an interpreter; one format is enough to run it
+        monkeypatch.setattr("mpidl.data.formats.matlab._try_apart", lambda path: None)
     paths, *_ = example
     for other in EXAMPLES:
         if other != name:

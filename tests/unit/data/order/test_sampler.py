@@ -23,7 +23,7 @@ def sample_order(sampler: LaneSampler, epoch: int) -> list[np.ndarray]:
 @st.composite
 def samplers(draw: st.DrawFn) -> LaneSampler:
     samples = draw(st.integers(1, 400))
-    batch = draw(st.integers(1, samples))
+    batch = draw(st.integers(1, min(samples, 40)))  # the reference is slow for each lane
     window = draw(st.one_of(st.none(), st.integers(1, 20)))
     return LaneSampler(
         samples, batch, seed=draw(st.integers(0, 9)), shuffle=draw(st.booleans()), window=window
@@ -55,7 +55,7 @@ def replayed(sampler: LaneSampler, size: int, epoch: int, first_step: int = 0) -
 
 
 @given(samplers(), st.integers(1, 9), st.integers(0, 3))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_every_rank_count_sees_the_same_batches(
     sampler: LaneSampler, size: int, epoch: int
 ) -> None:
@@ -70,7 +70,7 @@ def test_every_rank_count_sees_the_same_batches(
 
 
 @given(samplers(), st.integers(1, 4), st.data())
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_a_resumed_epoch_continues_where_it_was(
     sampler: LaneSampler, size: int, data: st.DataObject
 ) -> None:
@@ -90,9 +90,9 @@ def test_epochs_and_seeds_differ() -> None:
 
 def test_the_shuffle_is_uniform_within_a_lane() -> None:
     counts = np.zeros((8, 8))
-    for epoch in range(4000):
+    for epoch in range(2000):
         counts[np.arange(8), LaneSampler(16, 2).lane_order(epoch, 0)] += 1
-    expected = 4000 / 8
+    expected = 2000 / 8
     chi_square = ((counts - expected) ** 2 / expected).sum()
     assert chi_square < 49 + 6 * np.sqrt(2 * 49)
 

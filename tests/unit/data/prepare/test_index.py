@@ -212,7 +212,7 @@ def test_names_of_fields(tmp_path: Path, index: Index) -> None:
     assert roles == {"u": "feature", "id": "label"}
     found = index(tmp_path / "a.nc", features=["time"], overwrite=True)
     assert list(found.manifest.fields) == ["time"]
-    with raises(DataError, match="day/u, night/u|night/u, day/u", column="u"):
+    with raises(DataError, match=r"day/u, night/u|night/u, day/u", column="u"):
         index(tmp_path / "a.nc", features=["u"], overwrite=True)
     with raises(DataError, column="v"):
         index(tmp_path / "a.nc", features=["v"], overwrite=True)

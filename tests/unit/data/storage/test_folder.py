@@ -21,7 +21,8 @@ def test_only_data_sets_are_replaced(make_dataset: Any, tmp_path: Path, name: st
     path = tmp_path / "out" / name
     path.parent.mkdir(exist_ok=True)
     path.write_text("a,b\n")
-    with raises(DataError, match=re.escape(name.removeprefix("set/").split("/")[0]), file=tmp_path / "out", option="--overwrite"):
+    foreign = re.escape(name.removeprefix("set/").split("/")[0])
+    with raises(DataError, match=foreign, file=tmp_path / "out", option="--overwrite"):
         make_dataset(name="out", overwrite=True)
     assert path.read_text() == "a,b\n"
     path.unlink()

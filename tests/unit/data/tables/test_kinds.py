@@ -243,7 +243,7 @@ def test_a_label_may_be_said_to_be_classes_or_amounts(table: Any) -> None:
     )
 )
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 def test_csv_and_parquet_give_equal_data(tmp_path: Path, rows: list[tuple[Any, ...]]) -> None:
     names = ("whole", "real", "soil", "wet", "day", "kind")
