@@ -63,7 +63,7 @@ def _check_data(place: str) -> Manifest:
         if not Path(place, shard.file).is_file():
             raise DataError(
                 "a file of the data set is missing",
-                where=str(Path(place, shard.file)),
+                file=Path(place, shard.file),
                 remedy="copy it again from where the data set was made",
             )
     return manifest
@@ -80,7 +80,13 @@ def check_space(config: Config, checkpoint: int, runs: int) -> None:
     existing = next(path for path in (output, *output.parents) if path.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
         what = "the output folder cannot be written"
-        raise ConfigError(what, where=str(existing), remedy="choose another train.output")
+        raise ConfigError(
+            what,
+            where=str(existing),
+            file=existing,
+            remedy="choose another train.output",
+            setting="train.output",
+        )
     # the newest ones, the best one, and the one that is being written
     needed = runs * checkpoint * (config.checkpoint.keep + 2)
     free = shutil.disk_usage(existing).free
@@ -89,7 +95,9 @@ def check_space(config: Config, checkpoint: int, runs: int) -> None:
             f"the checkpoints of {runs} run(s) need {needed / MIB:,.0f} MiB, and "
             f"{free / MIB:,.0f} MiB are free",
             where=str(existing),
+            file=existing,
             remedy="free space there, choose another train.output, or lower checkpoint.keep",
+            setting="train.output",
         )
 
 
@@ -103,13 +111,14 @@ def check_fault(configs: Sequence[Config], launcher: str) -> None:
     fault = configs[0].fault
     if any(config.fault != fault for config in configs):
         remedy = "give all tasks the same section [fault], or submit them one by one"
-        raise ConfigError("tasks of one array share their launcher", where="fault", remedy=remedy)
+        raise ConfigError("tasks of one array share their launcher", setting="fault", remedy=remedy)
     if fault.mode != "off" and "--with-ft" not in launcher:
         raise ConfigError(
             f"jobs start with {launcher.split()[0]!r}, which does not tell ranks of lost ones",
             where=f'fault.mode = "{fault.mode}"',
             remedy="set cluster.launcher in cluster.toml to 'mpirun --with-ft ulfm ...' "
             '(Open MPI 5), or fault.mode = "off"',
+            setting="fault.mode",
         )
 
 
@@ -141,7 +150,7 @@ def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
             shown = [clock(value) if what == "time" else str(value) for value in (wanted, limit)]
             raise ConfigError(
                 f"the job asks for {shown[0]} ({what}), but {where} has {shown[1]}",
-                where=option,
+                option=option,
                 remedy="ask for less, or choose another --partition "
                 "('mpidl doctor --cluster' lists them)",
             )

@@ -122,7 +122,9 @@ def check_alone(submission: Submission, after: str = "") -> None:
             continue
         if split(status.last) != split(after):
             remedy = f"choose another train.output, or wait for it with --after {status.last}"
-            raise ConfigError(what, where=status.folder, remedy=remedy)
+            raise ConfigError(
+                what, where=status.folder, remedy=remedy, file=status.folder, setting="train.output"
+            )
 
 
 def resubmit(status: Status) -> str:

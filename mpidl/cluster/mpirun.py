@@ -40,7 +40,7 @@ def check_mpirun(launcher: str, setup: Sequence[str], note: Callable[[str], None
     if done.returncode == 127:  # of Bash: there is no such command
         what = f"jobs would not find {program!r}: this node has none after the lines of the setup"
         remedy = f"{LOAD}; where only compute nodes have it, load it there as well"
-        raise ConfigError(what, where="cluster.setup", remedy=remedy)
+        raise ConfigError(what, setting="cluster.setup", remedy=remedy)
     found = vendor.read_launcher(text)
     _check_survival(launcher, found, text)
     if found is not None and Path(python).parent == Path(sys.executable).parent:
@@ -48,7 +48,7 @@ def check_mpirun(launcher: str, setup: Sequence[str], note: Callable[[str], None
     if found is not None and found.crashes:
         raise ConfigError(
             f"ranks are known to crash with {found}",
-            where="cluster.setup",
+            setting="cluster.setup",
             remedy=f"load a newer MPI (tested: {vendor.list_tested()})",
         )
     if advice := vendor.advise(found):
@@ -63,7 +63,7 @@ def _check_survival(launcher: str, found: vendor.MpiVersion | None, text: str) -
     raise ConfigError(
         f"the mpirun of jobs ({shown}) ends them when a rank is lost: only that of Open MPI 5 does "
         "not",
-        where="fault.mode",
+        setting="fault.mode",
         remedy='load Open MPI 5 in cluster.setup, or set fault.mode = "off": the job then starts '
         "again from its last checkpoint",
     )
@@ -80,6 +80,6 @@ def _check_library(found: vendor.MpiVersion) -> None:
         raise ConfigError(
             f"the mpirun of jobs is that of {found}, but mpi4py uses {library}: each rank would be "
             "a job of its own",
-            where="cluster.setup",
+            setting="cluster.setup",
             remedy=f"load one MPI only; 'mpidl doctor' shows both (tested: {vendor.list_tested()})",
         )

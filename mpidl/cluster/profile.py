@@ -76,7 +76,7 @@ class ClusterProfile(msgspec.Struct, frozen=True):
             if self.partitions and one not in self.partitions:
                 remedy = nearest(one, self.partitions)
                 what = f"there is no partition {one!r}"
-                raise ConfigError(what, where="--partition", remedy=remedy)
+                raise ConfigError(what, option="--partition", remedy=remedy)
         return wanted, self.partitions.get(names[0] if names else self.default, Partition())
 
 
@@ -133,7 +133,7 @@ def read_profile(tree: Mapping[str, Any], where: str) -> ClusterProfile:
     tables = [cluster, given, *(given.values() if isinstance(given, Mapping) else [])]
     if unknown or not all(isinstance(table, Mapping) for table in tables):
         what = f"unknown section {unknown[0]!r}" if unknown else "a section is a value"
-        raise ConfigError(what, where=where, remedy="write [cluster] and [partitions.NAME]")
+        raise ConfigError(what, file=where, remedy="write [cluster] and [partitions.NAME]")
     inner = place.inside("partitions")
     return ClusterProfile(
         ClusterConfig.read(cluster, place.inside("cluster")),

@@ -41,7 +41,7 @@ def is_program(path: str) -> bool:
     if first.startswith(b"#!") and b"python" not in first:
         raise ConfigError(
             "is a script of another language",
-            where=path,
+            file=path,
             remedy="name the Python script or the TOML file that it starts; or submit it as it is, "
             "with the batch system's own command, such as sbatch",
         )
@@ -72,7 +72,7 @@ def _check_options(wish: JobOptions) -> None:
         if is_given:
             raise ConfigError(
                 f"is for runs of a TOML file, and {wish.config} is a Python script",
-                where=option,
+                option=option,
                 remedy=f"arguments of the script itself come after --: mpidl submit {wish.config} "
                 "-- ARGUMENTS",
             )
@@ -109,6 +109,7 @@ def check_program(path: str, note: Note) -> None:
             f"{getattr(error, 'msg', error)}{text and f': {text}'}",
             where=f"{path}, line {line}" if line else path,
             remedy="correct that line",
+            file=path,
         ) from error
     folder = Path(path).absolute().parent
     names = dict.fromkeys(_imported(tree))
@@ -130,14 +131,14 @@ def _read_source(path: Path) -> bytes:
     if path.suffix == NOTEBOOK:
         made = path.with_suffix(SCRIPT).name
         remedy = f"jupyter nbconvert --to script {path}, then submit {made}"
-        raise ConfigError("is a notebook, which jobs cannot run", where=str(path), remedy=remedy)
+        raise ConfigError("is a notebook, which jobs cannot run", file=path, remedy=remedy)
     try:
         with io.open_code(str(path.absolute())) as file:
             return file.read()
     except OSError as error:
         remedy = meant(path) or os_remedy(error.errno or 0)
         what = f"cannot be read: {error.strerror}"
-        raise ConfigError(what, where=str(path), remedy=remedy) from error
+        raise ConfigError(what, file=path, remedy=remedy) from error
 
 
 def _imported(tree: ast.Module) -> Iterator[str]:

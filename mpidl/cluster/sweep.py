@@ -62,4 +62,4 @@ def overrides(settings: Settings) -> list[str]:
 
 def _wrong(what: str, where: str) -> ConfigError:
     remedy = "write lists, as optim.lr = [0.1, 0.2], or a table [[task]] for each task"
-    return ConfigError(what, where=where, remedy=remedy)
+    return ConfigError(what, file=where, remedy=remedy)

@@ -153,12 +153,14 @@ class Decoder:
             if type(layer) not in STEPS:
                 raise ConfigError(
                     f"layer {layer.name} ({layer.kind}) does not generate tokens one after another",
-                    where="model",
+                    setting="model",
                     remedy="generate with a gpt model",
                 )
             if isinstance(layer, SelfAttention) and not layer.causal:
                 raise ConfigError(
-                    f"layer {layer.name} sees later tokens", where="model", remedy="use a gpt model"
+                    f"layer {layer.name} sees later tokens",
+                    setting="model",
+                    remedy="use a gpt model",
                 )
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:

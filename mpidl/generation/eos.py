@@ -66,7 +66,7 @@ def _look_up(value: Any, tokenizer: Any, path: Path) -> int:
     if number is None:
         raise ConfigError(
             f"eos_token must be a token of the tokenizer, got {str(content)[:80]!r}",
-            where=str(path),
+            file=path,
             remedy="correct it, or move the tokenizer to a folder without this file",
         )
     return int(number)

@@ -55,10 +55,14 @@ class Coder:
             self.longest = max(UNKNOWN, *map(len, tokens))
         if count != vocabulary or (known or {}).get("tokenizer", own) != own:
             what = "bytes" if tokenizer is None else f"the {count:,} tokens of {tokenizer}"
+            is_option = setting.startswith("--")
             raise ConfigError(
                 f"the model knows {vocabulary:,} tokens, which are not {what}",
                 where=setting,
                 remedy="name the tokenizer that the data were sharded with",
+                option=setting if is_option else "",
+                setting="" if is_option else setting,
+                file=tokenizer or "",
             )
         self.eos = tuple(eos)
         if not eos and tokenizer is not None:

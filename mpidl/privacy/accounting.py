@@ -115,7 +115,7 @@ def calibrate(mechanism: Mechanism, steps: int, epsilon: float) -> Mechanism:
     except (ValueError, RuntimeError) as error:
         raise ConfigError(
             f"no noise was found with which {steps} steps spend {epsilon:g}: {error}",
-            where="privacy.epsilon",
+            setting="privacy.epsilon",
             remedy="allow a larger epsilon, or train for fewer steps",
         ) from error
     return msgspec.structs.replace(mechanism, noise=float(noise))

@@ -41,7 +41,7 @@ class PrivateSteps:
                 raise ConfigError(
                     f"layer {layer.name} normalizes over the batch: the gradient of one sample "
                     "would depend on all others, and could not be clipped alone",
-                    where="privacy.clip",
+                    setting="privacy.clip",
                     remedy="choose a model without batch norm (cnn, mlp, transformer), or remove "
                     "the section [privacy]",
                 )
@@ -66,7 +66,7 @@ class PrivateSteps:
         if self.mechanism.sampling == "shuffle":
             raise ConfigError(
                 f"{changed} changed within an epoch: some samples would count twice",
-                where="privacy.sampling",
+                setting="privacy.sampling",
                 remedy="keep the order of the data until the epoch has ended",
                 agreed=True,
             )
@@ -156,4 +156,6 @@ def check_resumed(saved: Guarantee | None, now: PrivateSteps | None, where: str)
             f"set privacy.noise = {before.noise!r} instead of epsilon to train for longer, and "
             "keep the rest of the section, the batch and the data; or start a new run"
         )
-    raise ConfigError(f"the run to resume is {what}", where=where, remedy=remedy, agreed=True)
+    raise ConfigError(
+        f"the run to resume is {what}", where=where, remedy=remedy, agreed=True, setting="privacy"
+    )

@@ -151,7 +151,7 @@ class SecurityConfig(Section, frozen=True):
         if not self.trusted and not (site_folder() / "root.pem").is_file():
             raise ConfigError(
                 "no trusted signer is named",
-                where="--trusted",
+                option="--trusted",
                 remedy="add --trusted FILE, the signer's public key or root certificate",
             )
         return TrustedSigners.load(self.trusted or (SITE,))

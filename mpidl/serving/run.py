@@ -94,7 +94,7 @@ class Options(msgspec.Struct, frozen=True):
                 f"{self.host!r} can be reached from other machines, and a server without an "
                 "identity neither encrypts nor asks who is there: anybody on the network could "
                 "use, load and unload its models",
-                where="--host",
+                option="--host",
                 remedy="use 127.0.0.1 and an SSH tunnel (ssh -L), or give the server an identity "
                 "(--identity, docs/how-to/serving.md)",
             )
@@ -175,7 +175,7 @@ def _form_groups(context: Context, parallel: str) -> tuple[Context, ModelGroup |
             counts = [1 + size * groups for groups in (1, 2, 3)]
             raise ConfigError(
                 f"{context.size} rank(s) are not one for the clients, and groups of {size}",
-                where="--parallel",
+                option="--parallel",
                 remedy=f"start {', '.join(map(str, counts))} or more ranks",
             )
     behind = context.select(int(context.rank > 0))
@@ -324,6 +324,6 @@ def _http_server(
 def _in_use(options: Options, setting: str) -> PlatformError:
     return PlatformError(
         f"cannot listen on {options.host}",
-        where=setting,
+        option=setting,
         remedy=f"choose another {setting}, or 0 for any that is free; or correct --host",
     )

@@ -157,6 +157,8 @@ class Server:
                 f"the server holds {self.pending_bytes} bytes of requests already "
                 f"(max_pending_bytes is {self.settings.max_pending_bytes})",
                 remedy="try again later",
+                where="",
+                setting="server.max_pending_bytes",
             )
         self.pending_bytes += size
 
@@ -169,7 +171,12 @@ class Server:
         most = self.settings.max_request_bytes
         if size > most:
             what = f"the request has more than {most} bytes (max_request_bytes)"
-            raise TooLarge(what, remedy="send fewer samples at once")
+            raise TooLarge(
+                what,
+                remedy="send fewer samples at once",
+                where="",
+                setting="server.max_request_bytes",
+            )
 
     # --- inference ---
     async def infer(self, request: InferRequest) -> InferResponse:
@@ -269,6 +276,7 @@ def choose_outputs(version: Version, wanted: list[str] | None) -> list[TensorSpe
             raise InvalidRequest(
                 f"unexpected inference output {name[:80]!r} for model {version.model!r}",
                 remedy=f"it has {', '.join(specs)}",
+                column=name[:80],
             )
     return [specs[name] for name in dict.fromkeys(wanted)] if wanted else list(specs.values())
 
@@ -323,6 +331,8 @@ def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
         raise InvalidRequest(
             f"inference request batch-size must be 1 to {most} for {version.model!r}, got {rows}",
             remedy="send several requests",
+            where="",
+            setting=f"models.{version.model}.max_batch_size",
         )
     return [_check_input(spec, given[spec.name], rows, version) for spec in about.inputs]
 
@@ -338,6 +348,7 @@ def _check_input(
             f"unexpected shape for input {spec.name!r} for model {model!r}: expected "
             f"{[-1, *spec.shape]}, got {list(array.shape)}",
             remedy=remedy,
+            column=spec.name,
         )
     tokens = version.about.vocabulary
     kinds = "iu" if tokens else "iuf"
@@ -348,10 +359,12 @@ def _check_input(
             f"input {spec.name!r} of model {model!r} takes {spec.datatype}, which {what} cannot be "
             "converted to",
             remedy=remedy,
+            column=spec.name,
         )
     if tokens and array.size and not (int(array.min()) >= 0 and int(array.max()) < tokens):
         raise InvalidRequest(
-            f"input {spec.name!r} of model {model!r} takes tokens from 0 to {tokens - 1}"
+            f"input {spec.name!r} of model {model!r} takes tokens from 0 to {tokens - 1}",
+            column=spec.name,
         )
     with np.errstate(over="ignore"):
         array = array if array.dtype == spec.dtype else array.astype(spec.dtype)
@@ -362,5 +375,6 @@ def _check_input(
             f"input {spec.name!r} of model {model!r} has values that are not finite in "
             f"{spec.datatype}",
             remedy="correct them, or omit these samples",
+            column=spec.name,
         )
     return array

@@ -207,18 +207,32 @@ def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
     place = Place(origin=lambda name: str(path))
     if unknown := [key for key in tree if key not in ("server", "security", "models")]:
         remedy = "write [server], [security] and [models.NAME]"
-        raise ConfigError(f"unknown section {unknown[0]!r}", where=str(path), remedy=remedy)
+        raise ConfigError(
+            f"unknown section {unknown[0]!r}",
+            where=str(path),
+            file=path,
+            remedy=remedy,
+            setting=unknown[0],
+        )
     given, server = tree.get("models", {}), tree.get("server", {})
     security = tree.get("security", {})
     others = isinstance(server, Mapping) and isinstance(security, Mapping)
     if not isinstance(given, Mapping) or not given or not others:
         remedy = "write [models.NAME], and below it path = ..."
-        raise ConfigError("there is no model", where=str(path), remedy=remedy)
+        raise ConfigError(
+            "there is no model", where=str(path), file=path, remedy=remedy, setting="models"
+        )
     models = {}
     for name, own in given.items():
         if not NAME.fullmatch(name) or not isinstance(own, Mapping):
             remedy = "use letters, digits, '_', '-' and '.'"
-            raise ConfigError(f"{name!r} is no name of a model", where=str(path), remedy=remedy)
+            raise ConfigError(
+                f"{name!r} is no name of a model",
+                where=str(path),
+                file=path,
+                remedy=remedy,
+                setting=f"models.{name}",
+            )
         model = ModelSettings.read(own, place.inside("models").inside(name))
         models[name] = _expand_paths(model, f"models.{name}", path.parent)
     security = map_settings({"security": security}, SECURITY_PATHS, expand_path)["security"]

@@ -166,6 +166,8 @@ def _wait(scheduler: Scheduler, job: str, report: Path, seconds: float) -> None:
                 f"job {job} gave no result within {seconds:.0f} s ({detail})",
                 remedy="wait longer with --wait SECONDS, or choose a partition with free nodes "
                 "(--partition); cancel this job with the batch system's command",
+                where="",
+                option="--wait",
             )
         time.sleep(PAUSE)
 
@@ -183,4 +185,6 @@ def _read(report: Path, log: Path, job: str) -> Report:
             f"job {job} failed: {reason}",
             remedy=f"its output is in {log}; if compute nodes lack Python or MPI ({sys.prefix}), "
             "install mpidl in a folder that they share, or correct cluster.setup",
+            where="",
+            file=log,
         ) from error

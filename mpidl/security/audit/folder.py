@@ -50,7 +50,7 @@ def read_logs(folder: Path, heads: Path, trusted: TrustedSigners | None) -> Logs
     found = Logs()
     names = sorted({*_names(folder, LOG), *_names(heads, HEADS)})
     if not names:
-        raise DataError("holds no audit log", where=str(folder), remedy="check the path")
+        raise DataError("holds no audit log", file=folder, remedy="check the path")
     for name in names:
         path = folder / (name + LOG)
         if not path.is_file():

@@ -24,7 +24,7 @@ class writing_log:
             code = error.errno or 0
             raise DataError(
                 f"the audit log cannot be written: {strerror(code)}",
-                where=str(self._path),
+                file=self._path,
                 remedy=os_remedy(code),
             ) from error
 

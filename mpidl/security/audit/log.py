@@ -72,7 +72,7 @@ class AuditLog:
         heads = chain.read_heads(self._heads_path, self.name, None)
         problems = [one for one in chain.check(found, heads) if not one.unfinished]
         if problems:
-            raise SecurityError(f"is not intact: {problems[0]}", where=str(self.path), remedy=_KEEP)
+            raise SecurityError(f"is not intact: {problems[0]}", file=self.path, remedy=_KEEP)
         self._count, self._last = len(found.records), found.last
         self._head, self._last_head = len(heads.every), heads.last
         self._signed = heads.every[-1].count if heads.every else 0
@@ -182,7 +182,7 @@ def _open(folder: Path, name: str) -> tuple[str, Path, int]:
         return own, path, handle
     raise DataError(
         f"{MOST_STEPS} processes write logs of this name already",
-        where=str(folder / (name + LOG)),
+        file=folder / (name + LOG),
         remedy="run fewer steps of one job at once",
     )
 

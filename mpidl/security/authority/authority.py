@@ -113,7 +113,7 @@ class Authority:
             names = [path.name for path in (self.folder / "issued").glob("*")]
             raise ConfigError(
                 f"no certificate was issued to {name[:80]!r}",
-                where=str(self.folder),
+                file=self.folder,
                 remedy=nearest(name, sorted(names)) if names else "see 'mpidl keys show'",
             )
         return tuple(load_certificates(path)[0] for path in files)
@@ -176,7 +176,7 @@ def check_list_days(days: float) -> None:
     if not 0 < days <= MOST_LIST_DAYS:
         raise ConfigError(
             f"a list of revoked certificates cannot hold for {days} days",
-            where="--list-days",
+            option="--list-days",
             remedy=f"choose at most {MOST_LIST_DAYS} days; a week or a month is usual",
         )
 
@@ -187,7 +187,7 @@ def check_new() -> None:
         if path.exists():
             raise ConfigError(
                 "there is a root already, and what it has signed would be lost",
-                where=str(path),
+                file=path,
                 remedy="set MPIDL_KEYS and MPIDL_SITE to other folders for another site",
             )
 
@@ -235,7 +235,7 @@ def open_authority(passphrase: bytes | None = None) -> Authority:
     if not (folder / "root-key.pem").exists():
         raise ConfigError(
             "there is no authority on this machine",
-            where=str(folder),
+            file=folder,
             remedy="start it where the authority is, or make one with 'mpidl keys init'",
         )
     check_root(load_certificates(folder / "root.pem")[0])
@@ -253,6 +253,6 @@ def _read_record(folder: Path) -> RevocationRecord:
     except UNDECODABLE as error:
         raise SecurityError(
             "is damaged: it holds what was revoked",
-            where=str(path),
+            file=path,
             remedy="restore it from a backup, so that nothing revoked becomes valid again",
         ) from error

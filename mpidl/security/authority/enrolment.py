@@ -123,7 +123,7 @@ def _check_free(authority: Authority, name: Name, replaces: bool) -> None:
         kind = "".join(kinds - {name.kind}) or name.kind
         raise ConfigError(
             f"a {kind} has the name {name.name!r}",
-            where=str(authority.folder),
+            file=authority.folder,
             remedy="choose another name; 'mpidl keys rotate' gives its holder new keys",
         )
 
@@ -164,12 +164,14 @@ def check_empty(folder: Path) -> None:
     )
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
         what = "is no folder" if not existing.is_dir() else "cannot be written to"
-        raise ConfigError(what, where=str(existing), remedy="name another folder with --out")
+        raise ConfigError(
+            what, file=existing, remedy="name another folder with --out", option="--out"
+        )
     found = [path for path in folder.glob("*.pem") if path.is_file()]
     if found:
         raise ConfigError(
             "there are keys already, and what is sealed for them would be lost",
-            where=str(found[0]),
+            file=found[0],
             remedy="'mpidl keys rotate' replaces keys, and keeps old ones to open what is sealed",
         )
 
@@ -192,7 +194,7 @@ def check_answer(folder: Path, chains: Chains, source: Path) -> None:
         wanted[BROWSER] = wanted["tls-certificate"]
     found = {role: _hex(chain[0]) for role, chain in chains.items()}
     if found != wanted or holder(chains["certificate"][0]).name != asked.name:
-        raise SecurityError("holds certificates of other keys", where=str(source), remedy=MATCH)
+        raise SecurityError("holds certificates of other keys", file=source, remedy=MATCH)
 
 
 def _hex(certificate: x509.Certificate) -> str:
@@ -230,7 +232,7 @@ def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> N
     if not (by / SUBMIT_KEY).exists():
         raise ConfigError(
             "there is no key to submit jobs with",
-            where=str(by),
+            file=by,
             remedy="'mpidl keys issue --submit' or 'mpidl keys request --submit' make one",
         )
     submitter = holder(load_certificates(by / f"{SUBMIT}.pem")[0])

@@ -152,12 +152,12 @@ def read_request(content: bytes, where: str) -> CertificateRequest:
     Raises:
         SecurityError: It is malformed, or signed with another key.
     """
-    message = jws.parse(content.strip(), TYPE, where)
+    message = jws.parse(content.strip(), TYPE, Path(where))
     try:
         request = msgspec.json.decode(message.payload, type=CertificateRequest)
         key = request.public()["certificate"]
     except (ValueError, RecursionError) as error:
-        raise jws.malformed(where) from error
+        raise jws.malformed(message.where) from error
     assert isinstance(key, Ed25519PublicKey)
     message.verify(key)
     return request

@@ -44,7 +44,7 @@ def succeed(
     if (opened.site / FILE).exists():
         raise ConfigError(
             "the certificates of an earlier root are still valid",
-            where=str(opened.site / FILE),
+            file=opened.site / FILE,
             remedy="end that first: 'mpidl keys renew-root --end-former'",
         )
     check_list_days(list_days)
@@ -74,9 +74,7 @@ def end_former(opened: Authority, list_days: float = LIST_DAYS) -> int:
     """
     path = opened.folder / "former-root.pem"
     if not path.exists():
-        raise SecurityError(
-            "there is no former root", where=str(path), remedy="see 'mpidl keys show'"
-        )
+        raise SecurityError("there is no former root", file=path, remedy="see 'mpidl keys show'")
     number = opened.revoke({load_certificates(path)[0].serial_number}, list_days)
     for old in (opened.site / FILE, path):
         old.unlink(missing_ok=True)

@@ -64,7 +64,7 @@ class SecureComm(Protected):
             raise AttributeError(name)
         raise SecurityError(
             f"there is no encrypted {name} between ranks",
-            where="security.channel",
+            setting="security.channel",
             remedy="use mpidl.collectives, or turn the channel off",
         )
 
@@ -196,7 +196,7 @@ class SecureComm(Protected):
         if function is None:
             raise SecurityError(
                 "there is no encrypted Allreduce with that operation",
-                where="security.channel",
+                setting="security.channel",
                 remedy="use SUM, MIN or MAX, or mpidl.collectives",
             )
         own = receive if send is MPI.IN_PLACE else send

@@ -28,7 +28,7 @@ def load_credentials(named: str = "") -> Credentials:
     if not named:
         raise SecurityError(
             "encrypted ranks need a certificate of the job, and none is named",
-            where="security.channel.certificate",
+            setting="security.channel.certificate",
             remedy=f"make one with 'mpidl keys issue --job', and set {JOB_CERTIFICATE.name} to its "
             "folder",
         )

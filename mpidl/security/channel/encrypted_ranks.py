@@ -84,7 +84,7 @@ class EncryptedRanks:
                 raise SecurityError(
                     f"the ranks are encrypted between nodes only ({CHANNEL.name}), but the "
                     'settings ask for scope = "all"',
-                    where="security.channel.scope",
+                    setting="security.channel.scope",
                     remedy=f"set {CHANNEL.name}=all",
                 )
             return context

@@ -67,6 +67,6 @@ def check_open(context: Context, channel: ChannelConfig) -> None:
     if channel.name != OFF and context.channel == OFF:
         raise SecurityError(
             "the settings ask for encrypted ranks, but the channel was not opened",
-            where="security.channel",
+            setting="security.channel",
             remedy="call mpidl.security.channel.section.open_channel before, or set MPIDL_CHANNEL",
         )

@@ -230,7 +230,7 @@ def load_chain(content: bytes, where: str) -> tuple[x509.Certificate, ...]:
     if not chain or dump_chain(chain) != content:
         raise SecurityError(
             "holds no certificates, or was changed",
-            where=where,
+            file=where,
             remedy="copy it again from where it was made, or ask for a new one",
         )
     return chain

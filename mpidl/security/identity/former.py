@@ -30,13 +30,13 @@ def load_former(
     path = folder / FILE
     if not path.exists():
         return None
-    message = jws.parse(keystore.read_public(path, jws.MOST_BYTES), TYPE, str(path))
+    message = jws.parse(keystore.read_public(path, jws.MOST_BYTES), TYPE, path)
     key = root.public_key()
     assert isinstance(key, Ed25519PublicKey)  # `check_root` has seen to it
     try:
         former = x509.load_der_x509_certificate(message.verify(key))
     except MALFORMED as error:
-        raise jws.malformed(str(path)) from error
+        raise jws.malformed(path) from error
     if check_root(former) != check_root(root):
-        raise jws.malformed(str(path))
+        raise jws.malformed(path)
     return None if former.serial_number in revocations.serials else former

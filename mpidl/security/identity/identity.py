@@ -93,7 +93,7 @@ class SiteTrust:
         if not path.exists():
             raise SecurityError(
                 "the site's root certificate is missing, so no certificate can be verified",
-                where=str(folder),
+                file=folder,
                 remedy="fetch the site's folder from its authority, or set MPIDL_SITE",
             )
         chain = load_chain(keystore.read_public(path, MOST_BYTES), str(path))
@@ -216,14 +216,14 @@ def load_published(name: str, role: str = "sealing-certificate") -> tuple[x509.C
     if not WORD.fullmatch(name) or not path.exists():
         raise SecurityError(
             f"there is no {role} of {name[:80]!r}",
-            where=str(keystore.site_folder()),
+            file=keystore.site_folder(),
             remedy="correct the name, or fetch the site's certificates from its authority",
         )
     chain = load_certificates(path)
     if holder(chain[0]).name != name:
         raise SecurityError(
             f"is of {holder(chain[0])}, not of {name}",
-            where=str(path),
+            file=path,
             remedy="find out who put it there; fetch the site's certificates again",
         )
     return chain

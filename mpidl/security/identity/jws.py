@@ -12,6 +12,7 @@ import base64
 import binascii
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
@@ -55,7 +56,7 @@ class Message:
     payload: bytes
     signed: bytes
     signature: bytes
-    where: str
+    where: str | Path
 
     def verify(self, key: Ed25519PublicKey) -> bytes:
         """The payload, if the holder of a key has signed it.
@@ -82,9 +83,12 @@ class Message:
             raise malformed(self.where) from error
 
 
-def malformed(where: str) -> SecurityError:
+def malformed(where: str | Path) -> SecurityError:
     """The one error of messages that are malformed, changed, or signed by somebody else."""
-    return SecurityError("is malformed, or its signature is wrong", where=where, remedy=REMEDY)
+    file = where if isinstance(where, Path) else ""
+    return SecurityError(
+        "is malformed, or its signature is wrong", where=str(where), file=file, remedy=REMEDY
+    )
 
 
 def sign(
@@ -103,7 +107,7 @@ def sign(
     return signed + "." + _encode(key.sign(signed.encode()))
 
 
-def parse(text: str | bytes, kind: str, where: str) -> Message:
+def parse(text: str | bytes, kind: str, where: str | Path) -> Message:
     """Take a message apart.
 
     Args:

@@ -65,4 +65,4 @@ def check_pair(key: keystore.PrivateKey, certificate: x509.Certificate, where: P
 
 def mismatch(where: Path) -> SecurityError:
     """The error of a private key whose certificate has another public key."""
-    return SecurityError("is not the key of its certificate", where=str(where), remedy=MATCH)
+    return SecurityError("is not the key of its certificate", file=where, remedy=MATCH)

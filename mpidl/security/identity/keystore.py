@@ -115,7 +115,7 @@ def _check_access(path: Path, file: os.stat_result, folder: os.stat_result, priv
 
 
 def _refuse(path: Path, what: str, remedy: str) -> SecurityError:
-    return SecurityError(what, where=str(path), remedy=remedy)
+    return SecurityError(what, file=path, remedy=remedy)
 
 
 def make_folder(path: Path, mode: int = 0o700) -> None:
@@ -249,7 +249,7 @@ def load_key(path: Path, passphrase: bytes | None = None) -> PrivateKey:
     if not isinstance(key, PrivateKey):
         raise SecurityError(
             "the passphrase is wrong, or the file is damaged",
-            where=str(path),
+            file=path,
             remedy="type it again; a forgotten one cannot be recovered: 'mpidl keys issue' makes "
             "new keys",
         )

@@ -147,7 +147,7 @@ def _is_by(found: x509.CertificateRevocationList, root: x509.Certificate) -> boo
 def _not_ours(where: str) -> SecurityError:
     return SecurityError(
         "is no list of revoked certificates that this site has signed, or was changed",
-        where=where,
+        file=where,
         remedy=REFRESH,
     )
 
@@ -177,7 +177,7 @@ class Seen:
         if number < self._known(what):
             raise SecurityError(
                 f"was rolled back: it has number {number}, and {self._known(what)} was seen before",
-                where=where,
+                file=where,
                 remedy="find out who put the old file there, and fetch the newest one",
             )
         if number > self._known(what):
@@ -198,7 +198,7 @@ class Seen:
         except UNDECODABLE as error:
             raise SecurityError(
                 "is damaged: it holds the numbers of the lists that were seen",
-                where=str(self.file),
+                file=self.file,
                 remedy="find out who changed it; then remove it to start again",
             ) from error
 
@@ -218,7 +218,7 @@ class Seen:
         except OSError as error:
             raise SecurityError(
                 "the number of a newer list cannot be kept there, which guards against old ones",
-                where=str(self.file),
+                file=self.file,
                 remedy="run 'mpidl keys show' once where that file can be written, or set "
                 "MPIDL_KEYS to such a folder",
             ) from error

@@ -45,7 +45,7 @@ def open_access(folder: Path, passphrase: bytes | None = None) -> Callable[..., 
     if identity.kind not in PURPOSE:
         raise ConfigError(
             f"a {identity.kind} certificate does not identify a subject",
-            where=str(folder),
+            file=folder,
             remedy="name the folder of a person, a service, a node or a job",
         )
     trust = SiteTrust.load()

@@ -287,16 +287,20 @@ def parse_policy(content: bytes, where: str) -> Policy:
         rules = msgspec.convert(tomllib.loads(content.decode()), Rules)
     except msgspec.ValidationError as error:
         raise ConfigError(
-            ": ".join(reversed(at_place(error))), where=where, remedy=DOCUMENTS
+            ": ".join(reversed(at_place(error))), file=where, remedy=DOCUMENTS
         ) from error
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"is no policy: {error}", where=where, remedy=DOCUMENTS) from error
+        raise ConfigError(f"is no policy: {error}", file=where, remedy=DOCUMENTS) from error
     texts = {name: role.rights for name, role in rules.roles.items()}
-    roles = {
-        name: _rights(texts, f"{where}, roles.{name}") for name, texts in (ROLES | texts).items()
-    }
-    for number, grant in enumerate(rules.grants, 1):
-        _check_grant(grant, roles, f"{where}, grants, number {number}")
+    try:
+        roles = {
+            name: _rights(texts, f"{where}, roles.{name}")
+            for name, texts in (ROLES | texts).items()
+        }
+        for number, grant in enumerate(rules.grants, 1):
+            _check_grant(grant, roles, f"{where}, grants, number {number}")
+    except ConfigError as error:
+        raise error.replace(file=where) from error
     return Policy(rules, roles)
 
 

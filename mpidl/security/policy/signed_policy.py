@@ -79,17 +79,17 @@ def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
     signature = signature_file(path)
     if not signature.exists():
         raise SecurityError(
-            "is not signed", where=str(path), remedy="read it, then sign it: 'mpidl policy sign'"
+            "is not signed", file=path, remedy="read it, then sign it: 'mpidl policy sign'"
         )
-    message = jws.parse(read_public(signature, jws.MOST_BYTES), TYPE, str(signature))
+    message = jws.parse(read_public(signature, jws.MOST_BYTES), TYPE, signature)
     key = trust.root.public_key()
     assert isinstance(key, Ed25519PublicKey)  # `SiteTrust.load` has seen to it
     try:
         statement = msgspec.json.decode(message.verify(key), type=PolicyStatement)
     except UNDECODABLE as error:
-        raise jws.malformed(str(signature)) from error
+        raise jws.malformed(signature) from error
     if not hmac.compare_digest(statement.sha256, hashlib.sha256(content).hexdigest()):
-        raise SecurityError("was changed after it was signed", where=str(path), remedy=RESIGN)
+        raise SecurityError("was changed after it was signed", file=path, remedy=RESIGN)
     policy = parse_policy(content, str(path))
     _check_site(policy, trust.site, path)
     trust.seen.check("policy", policy.rules.version, str(path))
@@ -105,6 +105,6 @@ def _check_site(policy: Policy, site: str, path: Path) -> None:
     if policy.rules.site != site:
         raise SecurityError(
             f"is of the site {policy.rules.site}, not of {site}",
-            where=str(path),
+            file=path,
             remedy="correct its 'site', or use the policy of this site",
         )

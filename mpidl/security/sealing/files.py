@@ -187,7 +187,7 @@ def _complete(handle: int, path: Path, journal: Path) -> None:
     with suppress(DataError):  # of a header that was half replaced
         others |= open_header(os.pread(handle, ROOM, 0), path)[0].identity != new.identity
     if others:
-        raise DataError("belongs to another file", where=str(journal), remedy="remove it")
+        raise DataError("belongs to another file", file=journal, remedy="remove it")
     os.pwrite(handle, stored, 0)
     os.fsync(handle)
     # The content is as it was: jobs that read the file go on

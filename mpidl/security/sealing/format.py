@@ -130,7 +130,7 @@ def decode_header(stored: bytes, where: Any) -> Header:
     magic, length = _HEAD.unpack_from(stored)
     end = _HEAD.size + length
     if magic != MAGIC:
-        raise DataError("is not a sealed file", where=str(where), remedy="check the path")
+        raise DataError("is not a sealed file", file=where, remedy="check the path")
     if end > ROOM - MAC or any(stored[end : ROOM - MAC]):
         raise damaged_file(where, "its header is damaged")
     try:
@@ -145,4 +145,4 @@ def decode_header(stored: bytes, where: Any) -> Header:
 
 def damaged_file(where: Any, what: str) -> DataError:
     """The error for a file that is not what was sealed."""
-    return DataError(what, where=str(where), remedy=_REMEDY)
+    return DataError(what, file=where, remedy=_REMEDY)

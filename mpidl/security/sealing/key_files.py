@@ -44,9 +44,7 @@ def load_private(path: Path) -> X25519PrivateKey:
 
     key = keystore.load_key(path)
     if not isinstance(key, kind):
-        raise SecurityError(
-            "is not an X25519 key", where=str(path), remedy="issue the identity again"
-        )
+        raise SecurityError("is not an X25519 key", file=path, remedy="issue the identity again")
     found: X25519PrivateKey = key
     return found
 
@@ -74,7 +72,7 @@ def public_key(certificate: Certificate, where: Path) -> X25519PublicKey:
     if not isinstance(key, crypto("asymmetric.x25519").X25519PublicKey):
         raise SecurityError(
             "is not the certificate of an X25519 key",
-            where=str(where),
+            file=where,
             remedy="name a valid sealing-certificate.pem",
         )
     found: X25519PublicKey = key
@@ -107,7 +105,7 @@ def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     else:
         found = _check_alone(chain[0], path)
     if not is_path and found != name:
-        raise SecurityError(f"is of {found}, not of {name}", where=str(path), remedy="look")
+        raise SecurityError(f"is of {found}, not of {name}", file=path, remedy="look")
     return found, public_key(chain[0], path)
 
 
@@ -116,7 +114,7 @@ def _check_alone(certificate: Certificate, path: Path) -> str:
     now = datetime.now(UTC)
     if not certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc:
         remedy = "name a valid sealing-certificate.pem"
-        raise SecurityError("is not valid now", where=str(path), remedy=remedy)
+        raise SecurityError("is not valid now", file=path, remedy=remedy)
     common = load_extra("cryptography.x509", ACTIVITY).NameOID.COMMON_NAME
     names = [str(one.value) for one in certificate.subject.get_attributes_for_oid(common)]
     return names[0] if names else path.parent.name
@@ -137,7 +135,7 @@ def read_generations(folder: Path) -> dict[str, int]:
     for line in keystore.read_private(path, MOST_NOTES).splitlines():
         match = _NOTE.fullmatch(line)
         if match is None:
-            raise SecurityError("is damaged", where=str(path), remedy="restore it from a backup")
+            raise SecurityError("is damaged", file=path, remedy="restore it from a backup")
         identity = match[1].decode()
         found[identity] = max(found.get(identity, 0), int(match[2]))
     return found

@@ -217,7 +217,7 @@ class Keyring:
             names = ", ".join(one.name for one in header.recipients)
             raise SecurityError(
                 f"is sealed for {names}, and the key of none of them is in {self.folder}",
-                where=str(where),
+                file=where,
                 remedy="name the folder of your keys by MPIDL_KEYS or security.key_folder, or have "
                 "the file re-wrapped: mpidl rewrap --add",
             )
@@ -233,7 +233,7 @@ class Keyring:
             raise SecurityError(
                 f"its recipients are those of change {header.generation - 1}, and you have made "
                 f"change {known - 1}: an earlier header was put back",
-                where=str(where),
+                file=where,
                 remedy="find out who did; re-wrap the file with --new-key",
             )
 

@@ -73,7 +73,7 @@ def refuse_plain(path: Path | str) -> None:
     if _required[0] or _blocks:
         raise SecurityError(
             "is not sealed, where sealed files are required",
-            where=str(path),
+            file=path,
             remedy="if you trust it, seal it: mpidl seal",
         )
 

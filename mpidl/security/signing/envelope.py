@@ -162,4 +162,4 @@ def _from_base64(text: str) -> bytes:
 
 
 def _malformed(where: str, what: str) -> SecurityError:
-    return SecurityError(what, where=where, remedy=AGAIN)
+    return SecurityError(what, file=where, remedy=AGAIN)

@@ -56,7 +56,7 @@ def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None =
     if not source.is_file():
         raise SecurityError(
             f"is not signed: there is no {source.name}",
-            where=str(path),
+            file=path,
             remedy="have it signed by somebody who is trusted (mpidl sign)",
         )
     with reading(source), open(source, "rb") as file:
@@ -100,7 +100,7 @@ def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
     if _state(path) != before:
         raise SecurityError(
             "was replaced or changed while it was read",
-            where=str(path),
+            file=path,
             remedy="let no program write to it, then start again",
         )
 

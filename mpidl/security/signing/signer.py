@@ -123,7 +123,7 @@ def load_signer(identity: str) -> Signer:
         return _load(path, path.with_name(f"{path.stem}-certificate.pem"), path.stem)
     raise ConfigError(
         "there is no identity of that name, and no such key file",
-        where=str(path),
+        file=path,
         remedy=f"set security.identity to a PEM file, or to a folder in {KEYS.value} with "
         f"{PAIRS[0][0]}",
     )
@@ -134,7 +134,7 @@ def _load(path: Path, certificates: Path, name: str) -> Signer:
     if not is_supported(key):
         raise SecurityError(
             "this kind of key does not sign",
-            where=str(path),
+            file=path,
             remedy="use an EC key (P-256, P-384, P-521) or Ed25519",
         )
     assert isinstance(key, PrivateKey)

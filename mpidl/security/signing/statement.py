@@ -109,7 +109,7 @@ def describe(path: Path, *, signature: Path) -> bytes:
     how = Serialization("files", "sha256", False, ignored)
     resources = measure(path, how)
     if not resources:
-        raise SecurityError("there is no file to sign", where=str(path), remedy="check the path")
+        raise SecurityError("there is no file to sign", file=path, remedy="check the path")
     subject = SignedSubject(path.resolve().name, {"sha256": _root_digest(resources)})
     return msgspec.json.encode(
         Statement(STATEMENT, (subject,), PREDICATE, Predicate(how, resources))
@@ -152,7 +152,7 @@ def compare(path: Path, signed: Statement) -> None:
     elif name not in then:
         words = "was not there when the rest was signed"
     shown = path if name == "." else path / name
-    raise SecurityError(words, where=str(shown), remedy=AGAIN)
+    raise SecurityError(words, file=shown, remedy=AGAIN)
 
 
 def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
@@ -160,7 +160,7 @@ def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
     files = sorted(_files(path, how.ignore_paths), key=lambda pair: pair[0].parts)
     if len(files) > MOST_FILES:
         remedy = "sign its folders one by one"
-        raise SecurityError(f"holds more than {MOST_FILES:,} files", where=str(path), remedy=remedy)
+        raise SecurityError(f"holds more than {MOST_FILES:,} files", file=path, remedy=remedy)
     algorithm: str = how.hash_type
     tasks: list[tuple[str, Path, int, int]] = []
     for name, file in files:
@@ -186,9 +186,7 @@ def _files(path: Path, ignored: tuple[str, ...]) -> Iterator[tuple[PurePosixPath
         yield PurePosixPath("."), path
         return
     if not path.is_dir():
-        raise SecurityError(
-            "is neither a file nor a folder", where=str(path), remedy="check the path"
-        )
+        raise SecurityError("is neither a file nor a folder", file=path, remedy="check the path")
     skipped = [PurePosixPath(one) for one in ignored]
     for folder, folders, names in os.walk(path, onerror=_raise):
         here = Path(folder)
@@ -202,7 +200,7 @@ def _files(path: Path, ignored: tuple[str, ...]) -> Iterator[tuple[PurePosixPath
             if file.is_symlink() or not (file.is_dir() or file.is_file()):
                 raise SecurityError(
                     "is a link or a special file, which nothing can be signed through",
-                    where=str(file),
+                    file=file,
                     remedy="put the file itself there, or take it out of the folder",
                 )
             if name in names:
@@ -234,4 +232,4 @@ def _root_digest(resources: tuple[Resource, ...]) -> str:
 
 
 def _refuse(what: str, where: str) -> SecurityError:
-    return SecurityError(what, where=where, remedy=AGAIN)
+    return SecurityError(what, file=where, remedy=AGAIN)

@@ -87,7 +87,7 @@ class TrustedSigners:
             except (ValueError, UnsupportedAlgorithm) as error:
                 raise SecurityError(
                     "holds no public key, certificate or revocation list that can be used",
-                    where=str(path),
+                    file=path,
                     remedy="name PEM files: keys of EC (P-256, P-384, P-521) or Ed25519",
                 ) from error
         revoked = [entry for path, crl in lists for entry in _revoked(path, crl, roots)]
@@ -107,19 +107,19 @@ class TrustedSigners:
             SecurityError: Nobody who is trusted has, or it is of another type.
         """
         if envelope.payload_type != payload_type:
-            raise SecurityError("is a signature of something else", where=where, remedy=AGAIN)
+            raise SecurityError("is a signature of something else", file=where, remedy=AGAIN)
         if envelope.chain:
             key, signatory = self._key_of_chain(envelope.chain, where, at)
         else:
             found = self.keys.get(envelope.hint)
             if found is None:
                 raise SecurityError(
-                    "is signed with a key that is not trusted", where=where, remedy=_ASK
+                    "is signed with a key that is not trusted", file=where, remedy=_ASK
                 )
             key, signatory = found, _named_by_key(envelope.hint)
         message = encode_for_signing(envelope.payload, envelope.payload_type)
         if not is_signature(key, envelope.signature, message):
-            raise SecurityError("its signature is wrong", where=where, remedy=AGAIN)
+            raise SecurityError("its signature is wrong", file=where, remedy=AGAIN)
         return signatory
 
     def _key_of_chain(
@@ -137,13 +137,13 @@ class TrustedSigners:
             names = chain[0].subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
             name = str(names[0].value) if names else chain[0].subject.rfc4514_string()
         except SecurityError as error:
-            raise error.replace(where=f"{where}: {error.where}") from error
+            raise error.replace(where=f"{where}: {error.where}", file=where) from error
         except Exception as error:  # the library has a dozen for certificates of strangers
-            raise SecurityError("its certificates are malformed", where=where, remedy=AGAIN) from (
+            raise SecurityError("its certificates are malformed", file=where, remedy=AGAIN) from (
                 error
             )
         if not is_supported(key):
-            raise SecurityError("this kind of key does not sign here", where=where, remedy=AGAIN)
+            raise SecurityError("this kind of key does not sign here", file=where, remedy=AGAIN)
         assert isinstance(key, PublicKey)
         return key, Signatory(name, chain[0].fingerprint(hashes.SHA256()).hex())
 
@@ -222,7 +222,7 @@ def _revoked(
     if not any(crl.is_signature_valid(one.public_key()) for one in issuers):  # type: ignore[arg-type]
         raise SecurityError(
             "no trusted root has signed this revocation list",
-            where=str(path),
+            file=path,
             remedy="name the root's certificate before it, or get the list again",
         )
     return [(crl.issuer, entry.serial_number) for entry in crl]

@@ -133,7 +133,7 @@ def load_server_pair(
     """
     if not (folder / KEY).exists():
         remedy = "have a new one issued: 'mpidl keys rotate'"
-        raise SecurityError("has no key for TLS", where=str(folder), remedy=remedy)
+        raise SecurityError("has no key for TLS", file=folder, remedy=remedy)
     places = folder / KEY, folder / PLAIN
     key, chain = load_pair(*places, EllipticCurvePrivateKey, passphrase)
     trust.verify(chain, "server")

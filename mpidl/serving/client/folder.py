@@ -136,4 +136,4 @@ def _decode(path: Path, kind: Any) -> Any:
         return msgspec.json.decode(content, type=kind)
     except UNDECODABLE as error:
         what = f"is not what a server writes: {str(error)[:300]}"
-        raise DataError(what, where=str(path), remedy="start the server again") from error
+        raise DataError(what, file=path, remedy="start the server again") from error

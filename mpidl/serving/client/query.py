@@ -146,16 +146,17 @@ def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
             names = ", ".join(repr(name) for name in list(arrays)[:20] if name)
             raise DataError(
                 f"has no array {spec.name!r}" + (f", only {names}" if names else ""),
-                where=str(path),
+                file=path,
                 remedy=f"{describe(model)}; save them by these names in one .npz file",
+                column=spec.name,
             )
         found[spec.name] = _fit_one(spec, array, model, path)
     lengths = {name: len(array) for name, array in found.items()}
     if len(set(lengths.values())) > 1:
         what = f"the inputs have different numbers of samples: {lengths}"
-        raise DataError(what, where=str(path), remedy="save the same number of samples of each")
+        raise DataError(what, file=path, remedy="save the same number of samples of each")
     if not all(lengths.values()):
-        raise DataError("has no samples", where=str(path), remedy="check the file")
+        raise DataError("has no samples", file=path, remedy="check the file")
     return found
 
 
@@ -171,12 +172,13 @@ def _fit_one(
         raise DataError(
             f"has samples of another shape: {list(array.shape)}, where {spec.name!r} takes "
             f"{['n', *spec.shape]}".replace("'n'", "n"),
-            where=str(path),
+            file=path,
             remedy=f"{describe(model)}; reshape the array",
+            column=spec.name,
         )
     if array.dtype.kind not in "biuf":
         what = f"has elements of the dtype {array.dtype}, where {spec.name!r} takes {spec.datatype}"
-        raise DataError(what, where=str(path), remedy=_SAVE_AGAIN)
+        raise DataError(what, file=path, remedy=_SAVE_AGAIN, column=spec.name)
     return array
 
 
@@ -272,7 +274,7 @@ def choose_model(models: list[str], name: str | None) -> str:
     if len(models) != 1:
         what = "the server has no models" if not models else "the server has several models"
         remedy = f"choose one with --model: {', '.join(models[:20])}"
-        raise ConfigError(what, where="--model", remedy=remedy)
+        raise ConfigError(what, option="--model", remedy=remedy)
     return models[0]
 
 

@@ -232,7 +232,13 @@ def check_archive(path: Path, most: int) -> int:
         raise _malformed(path, error) from error
     if size > most:
         what = f"the request has {size} bytes, more than {most} (max_request_bytes)"
-        raise TooLarge(what, remedy="send fewer samples at once")
+        raise TooLarge(
+            what,
+            remedy="send fewer samples at once",
+            where="",
+            setting="server.max_request_bytes",
+            file=path,
+        )
     return size
 
 
@@ -250,6 +256,7 @@ def _malformed(path: Path, error: Exception) -> DataError:
         f"cannot be read: {error}",
         where=path.name,
         remedy="save the inputs by name with numpy.savez under another name, then rename the file",
+        file=path,
     )
 
 

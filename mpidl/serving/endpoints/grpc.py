@@ -92,7 +92,7 @@ def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
             check_parameters(_parameters(tensor.parameters))
         if raw and tensor.HasField("contents") and tensor.contents.ListFields():
             what = "contents field must not be specified when using raw_input_contents for input "
-            raise InvalidRequest(f"{what}{tensor.name[:80]!r}")
+            raise InvalidRequest(f"{what}{tensor.name[:80]!r}", column=tensor.name[:80])
         shape = list(tensor.shape)
         if raw:
             array = decode_raw(tensor.name, tensor.datatype, shape, raw[index])
@@ -120,10 +120,12 @@ def _read_contents(tensor: Any, shape: list[int]) -> Any:
         raise InvalidRequest(
             f"input {tensor.name[:80]!r}: {tensor.datatype[:20]!r} has no typed contents",
             remedy="use raw_input_contents",
+            column=tensor.name[:80],
         )
     if any(found.name != field for found, _ in tensor.contents.ListFields()):
         raise InvalidRequest(
-            f"input {tensor.name[:80]!r} of {tensor.datatype} must have {field} alone"
+            f"input {tensor.name[:80]!r} of {tensor.datatype} must have {field} alone",
+            column=tensor.name[:80],
         )
     numbers = getattr(tensor.contents, field)
     return convert_numbers(tensor.name, tensor.datatype, shape, numbers)

@@ -268,7 +268,7 @@ class _Held:
         except TimeoutError as error:
             limit = self._server.settings.body_timeout
             what = f"the request was not complete within {limit:g} s"
-            raise Unavailable(what) from error
+            raise Unavailable(what, where="", setting="server.body_timeout") from error
         coding = get_header(scope, b"content-encoding")
         return body if coding in (None, b"identity") else self._decompress(body, coding)
 
@@ -282,7 +282,11 @@ class _Held:
         except zlib.error as error:
             raise InvalidRequest(f"the request cannot be decompressed: {error}") from error
         if len(found) > most:
-            raise TooLarge(f"the request has more than {most} bytes when it is decompressed")
+            raise TooLarge(
+                f"the request has more than {most} bytes when it is decompressed",
+                where="",
+                setting="server.max_request_bytes",
+            )
         if not machine.eof:
             raise InvalidRequest("the compressed request is cut off")
         self._add(len(found))

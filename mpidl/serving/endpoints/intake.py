@@ -53,7 +53,7 @@ class MessageIntake:
                 data = await context.read()
         except TimeoutError as error:
             what = f"the request was not complete within {self._limit:g} s"
-            raise Unavailable(what) from error
+            raise Unavailable(what, where="", setting="server.body_timeout") from error
         if data is self._end:
             raise InvalidRequest("the request has no message, or one that is too large")
         found: bytes = data

@@ -130,6 +130,8 @@ def check_json(version: Version, size: int) -> None:
             f"the request has {size} bytes of JSON, more than {most} samples of model "
             f"{version.model!r} (max_batch_size) take",
             remedy="send fewer samples at once",
+            where="",
+            setting=f"models.{version.model}.max_batch_size",
         )
 
 
@@ -192,11 +194,14 @@ def _read_input(one: _Input, rest: memoryview) -> tuple[NDArray[Any], memoryview
         return _read_numbers(one), rest
     size = whole_number(one.parameters, "binary_data_size")
     if one.has_data:
-        raise InvalidRequest(f"input {one.name[:80]!r} has both data and binary_data_size")
+        raise InvalidRequest(
+            f"input {one.name[:80]!r} has both data and binary_data_size", column=one.name[:80]
+        )
     if not 0 <= size <= len(rest):
         raise InvalidRequest(
             f"input {one.name[:80]!r} has a binary_data_size of {size}, but {len(rest)} bytes "
-            "are left"
+            "are left",
+            column=one.name[:80],
         )
     return decode_raw(one.name, one.datatype, one.shape, rest[:size]), rest[size:]
 
@@ -205,7 +210,7 @@ def _read_numbers(one: _Input) -> NDArray[Any]:
     """A tensor in JSON: a flat list, or lists in lists of the given shape."""
     check_datatype(one.name, one.datatype)
     if not one.has_data:
-        raise InvalidRequest(f"input {one.name[:80]!r} has no data")
+        raise InvalidRequest(f"input {one.name[:80]!r} has no data", column=one.name[:80])
     error: Exception | None = None
     for depth in dict.fromkeys((1, max(1, len(one.shape)))):
         try:
@@ -218,14 +223,16 @@ def _read_numbers(one: _Input) -> NDArray[Any]:
             numbers = [(text or "").encode() for text in numbers]
         return convert_numbers(one.name, one.datatype, one.shape, numbers)
     what = f"input {one.name[:80]!r}: data are no numbers of {one.datatype}: {str(error)[:200]}"
-    raise InvalidRequest(what)
+    raise InvalidRequest(what, column=one.name[:80])
 
 
 def _flatten(one: _Input, numbers: list[Any], depth: int) -> list[Any]:
     """The elements of lists in lists, each of which must be as long as the shape says."""
     for size in one.shape[1:depth]:
         if any(len(inner) != size for inner in numbers):
-            raise InvalidRequest(f"input {one.name[:80]!r}: its lists have another shape")
+            raise InvalidRequest(
+                f"input {one.name[:80]!r}: its lists have another shape", column=one.name[:80]
+            )
         numbers = [element for inner in numbers for element in inner]
     return numbers
 

@@ -125,17 +125,24 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
         raise InvalidRequest(f"model {model!r} writes no texts", remedy="use infer")
     if coder is None:
         what = f"the server does not know the tokenizer of model {model!r}"
-        raise InvalidRequest(what, remedy=f"set models.{model}.tokenizer in models.toml")
+        raise InvalidRequest(
+            what,
+            remedy=f"set models.{model}.tokenizer in models.toml",
+            where="",
+            setting=f"models.{model}.tokenizer",
+        )
     if len(prompt) > most * coder.longest:
         raise InvalidRequest(
             f"the text_input has {len(prompt)} characters, but model {model!r} takes 1 to {most} "
-            "tokens"
+            "tokens",
+            column="text_input",
         )
     short = len(prompt) <= SHORT
     tokens = tuple(coder.encode(prompt) if short else await asyncio.to_thread(coder.encode, prompt))
     if not 1 <= len(tokens) <= most:
         raise InvalidRequest(
-            f"the text_input has {len(tokens)} tokens, but model {model!r} takes 1 to {most}"
+            f"the text_input has {len(tokens)} tokens, but model {model!r} takes 1 to {most}",
+            column="text_input",
         )
     return tokens, coder
 

@@ -143,6 +143,7 @@ def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, N
                 f"input {one.name[:80]!r} is {one.datatype}",
                 where=where,
                 remedy="measure a model whose inputs are numbers",
+                column=one.name[:80],
             )
         shape = (rows, *(max(1, size) for size in one.shape))
         if math.prod(shape) * dtype.itemsize > MOST_BYTES:
@@ -151,6 +152,8 @@ def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, N
                 f"{MOST_BYTES >> 20} MiB",
                 where=where,
                 remedy="lower --batch",
+                column=one.name[:80],
+                option="--batch",
             )
         values = rng.random(shape) if dtype.kind == "f" else rng.integers(0, 2, shape)
         found[one.name] = values.astype(dtype)

@@ -191,6 +191,10 @@ class Repository:
                     f"failed to load {name!r}: {known.what}",
                     where=known.where,
                     remedy=known.remedy,
+                    setting=known.setting,
+                    file=known.file,
+                    column=known.column,
+                    option=known.option,
                 ) from error
 
     async def _load(self, name: str, settings: ModelSettings) -> None:
@@ -276,7 +280,11 @@ class Repository:
     ) -> Coder | None:
         if not about.context:
             if settings.tokenizer:
-                raise Unavailable(f"{name!r} has a tokenizer, but writes no texts")
+                raise Unavailable(
+                    f"{name!r} has a tokenizer, but writes no texts",
+                    where="",
+                    setting=f"models.{name}.tokenizer",
+                )
             return None
         tokenizer = _locate_tokenizer(settings.tokenizer, Path(self.settings.folder))
         if tokenizer is None and about.vocabulary != BYTES:

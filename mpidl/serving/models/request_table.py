@@ -33,7 +33,7 @@ class RequestTable(HeldTable):
         columns: dict[str, Any] = {}
         for name, array in inputs:
             if name in columns:
-                raise DataError(f"has the column {name[:80]!r} twice")
+                raise DataError(f"has the column {name[:80]!r} twice", column=name[:80])
             if (
                 array.shape[1:] not in ((), (1,))
                 or not array.ndim
@@ -41,12 +41,14 @@ class RequestTable(HeldTable):
             ):
                 raise DataError(
                     f"column {name[:80]!r} must have the shape [rows] or [rows, 1], with 1 to "
-                    f"{max_rows} rows (max_batch_size), got {list(array.shape)}"
+                    f"{max_rows} rows (max_batch_size), got {list(array.shape)}",
+                    column=name[:80],
                 )
             if len(array) != self.total:
                 raise DataError(
                     f"all columns must have the same number of rows, but {first_name[:80]!r} has "
-                    f"{self.total} and {name[:80]!r} has {len(array)}"
+                    f"{self.total} and {name[:80]!r} has {len(array)}",
+                    column=name[:80],
                 )
             columns[name] = _to_column(name, array.reshape(-1))
         self.names = tuple(columns)
@@ -64,11 +66,11 @@ def _to_column(name: str, values: NDArray[Any]) -> Any:
         try:
             return to_texts([value.decode() for value in values])
         except UnicodeDecodeError as error:
-            raise DataError(f"column {name[:80]!r} must be UTF-8 text") from error
+            raise DataError(f"column {name[:80]!r} must be UTF-8 text", column=name[:80]) from error
     if values.dtype.kind in "biu":
         return to_arrow(values.copy())  # tensors in a request body may be unaligned
     values = values.astype(np.float64 if values.itemsize == 8 else np.float32)
     if (np.abs(values) > np.finfo(np.float32).max).any():
-        raise DataError(f"column {name[:80]!r} must be finite in FP32")
+        raise DataError(f"column {name[:80]!r} must be finite in FP32", column=name[:80])
     column = to_arrow(values)
     return compute.if_else(to_arrow(np.isnan(values)), arrow.nulls(1, column.type)[0], column)

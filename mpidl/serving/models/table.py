@@ -110,7 +110,7 @@ class TableInput:
             self._check_finite(features)
         except DataError as error:
             what = f"the request {error.what}" if error.what.startswith("has ") else error.what
-            raise InvalidRequest(what[:2000], remedy=self.remedy) from error
+            raise InvalidRequest(what[:2000], remedy=self.remedy, column=error.column) from error
         return [(self._field.name, features), *tensors], source.notes
 
     def _check_columns(self, feature_names: Sequence[str]) -> None:
@@ -123,7 +123,9 @@ class TableInput:
         if len(infinite):
             row, position = infinite[0]
             column = self._field.columns[position]
-            raise DataError(f"column {column!r} must be finite in FP32, but row {row} is not")
+            raise DataError(
+                f"column {column!r} must be finite in FP32, but row {row} is not", column=column
+            )
 
 
 def _group_categories(

@@ -123,7 +123,7 @@ def place_of(path: Path) -> Path:
     if path.is_dir():
         return path / FILE
     if not path.exists():
-        raise ConfigError("there is no such file or folder", where=str(path), remedy="check it")
+        raise ConfigError("there is no such file or folder", file=path, remedy="check it")
     return path.absolute().parent / FILE
 
 
@@ -208,7 +208,7 @@ def read_endpoint(path: Path) -> Endpoint:
     except FileNotFoundError as error:
         raise ConfigError(
             "there is no such file: no server runs there, or it is still starting",
-            where=str(path),
+            file=path,
             remedy="start one with 'mpidl serve' (SLURM: sbatch scripts/slurm/serve.sbatch), name "
             "the file that it was given as --endpoint, or wait for it with --wait",
         ) from error
@@ -220,4 +220,4 @@ def read_endpoint(path: Path) -> Endpoint:
         return msgspec.json.decode(content, type=Endpoint)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         what = f"is no {FILE}: {wrap(error, 'reading').what}"
-        raise DataError(what, where=str(path), remedy=remedy) from error
+        raise DataError(what, file=path, remedy=remedy) from error

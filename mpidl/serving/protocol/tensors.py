@@ -75,7 +75,8 @@ def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
     if datatype not in DTYPES:
         raise InvalidRequest(
             f"input {name[:80]!r} has the datatype {datatype[:20]!r}, which is none of the "
-            f"protocol: {', '.join(DTYPES)}"
+            f"protocol: {', '.join(DTYPES)}",
+            column=name[:80],
         )
     return DTYPES[datatype]
 
@@ -87,10 +88,14 @@ def count_elements(name: str, shape: Sequence[int]) -> int:
         InvalidRequest: The shape is impossible.
     """
     if len(shape) > MOST_AXES or any(size < 0 for size in shape):
-        raise InvalidRequest(f"input {name[:80]!r} has an impossible shape {list(shape)[:20]}")
+        raise InvalidRequest(
+            f"input {name[:80]!r} has an impossible shape {list(shape)[:20]}", column=name[:80]
+        )
     # Sizes beside a 0 count too: NumPy refuses an empty array of astronomic other axes.
     if math.prod(max(size, 1) for size in shape) > MOST_ELEMENTS:
-        raise InvalidRequest(f"input {name[:80]!r} has too many elements, {list(shape)}")
+        raise InvalidRequest(
+            f"input {name[:80]!r} has too many elements, {list(shape)}", column=name[:80]
+        )
     return math.prod(shape)
 
 
@@ -115,7 +120,8 @@ def decode_raw(
     if len(data) != wanted:
         raise InvalidRequest(
             f"input {name[:80]!r} has {len(data)} bytes, but {datatype} of shape {list(shape)} "
-            f"takes {wanted}"
+            f"takes {wanted}",
+            column=name[:80],
         )
     if datatype == "BOOL":
         return np.not_equal(np.frombuffer(data, np.uint8), 0).reshape(shape)
@@ -131,13 +137,16 @@ def _decode_bytes(name: str, count: int, data: bytes | memoryview) -> NDArray[An
         (length,) = _LENGTH.unpack_from(data, place)
         place += _LENGTH.size
         if length > len(data) - place:
-            raise InvalidRequest(f"input {name[:80]!r}: an element of BYTES is cut off")
+            raise InvalidRequest(
+                f"input {name[:80]!r}: an element of BYTES is cut off", column=name[:80]
+            )
         found.append(bytes(data[place : place + length]))
         place += length
     if place != len(data) or len(found) != count:
         raise InvalidRequest(
             f"input {name[:80]!r} has {len(found)} elements of BYTES in {len(data)} bytes, but "
-            f"its shape takes {count}"
+            f"its shape takes {count}",
+            column=name[:80],
         )
     array = np.empty(count, np.object_)
     array[:] = found
@@ -162,7 +171,8 @@ def convert_numbers(
     if len(numbers) != count:
         raise InvalidRequest(
             f"input {name[:80]!r} has {len(numbers)} elements, but its shape {list(shape)} takes "
-            f"{count}"
+            f"{count}",
+            column=name[:80],
         )
     if datatype == BYTES:
         array = np.empty(count, np.object_)
@@ -178,7 +188,7 @@ def convert_numbers(
             found = np.asarray(np.array(numbers, np.float64), dtype)
     except (OverflowError, ValueError, TypeError) as error:
         what = f"input {name[:80]!r} has elements that are no {datatype}"
-        raise InvalidRequest(what) from error
+        raise InvalidRequest(what, column=name[:80]) from error
     return found.reshape(shape)
 
 

@@ -102,7 +102,9 @@ class ServedModel:
         for spec in self.about.outputs:
             array = np.asarray(columns[spec.name], spec.dtype)
             if array.shape[1:] != spec.shape:
-                raise DataError(f"the output {spec.name!r} has the shape {array.shape}")
+                raise DataError(
+                    f"the output {spec.name!r} has the shape {array.shape}", column=spec.name
+                )
             if array.dtype.kind == "f":
                 _check_finite(spec.name, array)
             arrays.append(array)
@@ -120,4 +122,5 @@ def _check_finite(name: str, array: NDArray[Any]) -> None:
         raise DataError(
             f"the model's output {name!r} is not finite for sample {sample} of the request",
             remedy="check the scale and units of the inputs, and that training did not diverge",
+            column=name,
         )
