@@ -1,7 +1,7 @@
 """Batch systems of many versions, as commands that answer from a file and refuse what they lack.
 
-`install` puts the commands of a record (recorded/NAME.toml) into a folder. Run as a program, this
-file is such a command. A record has a table for each command:
+`install` puts the commands of a record (recorded/NAME.toml) into a folder. Each command calls
+`run`. A record has a table for each command:
 
 * takes: its options, with "=" where one takes a value. `extends` of a record names an older one,
   whose options it has too, but for those in `lost`.
@@ -21,14 +21,12 @@ import json
 import os
 import re
 import shlex
-import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 RECORDS = Path(__file__).parent / "recorded"
 RECORD, RANKS = "record.json", "ranks"
-Record = dict[str, Any]
+Record = dict  # each command imports this module, so it avoids slow imports such as typing
 Given = dict[str, str]
 
 
@@ -56,10 +54,11 @@ def install(name: str, folder: Path) -> Record:
     """Put the commands of a record into a folder; the record."""
     record = load(name)
     (folder / RECORD).write_text(json.dumps(record))
+    (folder / "recorded_system.py").write_text(Path(__file__).read_text())  # is compiled once
     commands = {key.split()[0] for key, value in record.items() if isinstance(value, dict)}
     for command in commands:
         path = folder / command
-        path.write_text(f"#!{sys.executable} -SE\n{Path(__file__).read_text()}")
+        path.write_text(f"#!{sys.executable} -SE\nimport recorded_system\nrecorded_system.run()\n")
         path.chmod(0o755)
     return record
 
@@ -133,6 +132,8 @@ def answer(about: Record, given: Given, words: list[str]) -> str:
 
 def run_script(about: Record, text: str, options: list[str], folder: Path) -> None:
     """Run a submitted script, as on the first node of its job."""
+    import subprocess
+
     listed = " ".join(options)
     job: Given = {}
     for name, value in about["job"].items():
@@ -181,5 +182,6 @@ def main(words: list[str], folder: Path) -> None:
     print(answer(about, given, rest))
 
 
-if __name__ == "__main__":
+def run() -> None:
+    """Run the command that this process was started as."""
     main([Path(sys.argv[0]).name, *sys.argv[1:]], Path(sys.argv[0]).parent)

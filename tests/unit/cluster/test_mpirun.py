@@ -8,6 +8,7 @@ import pytest
 
 from mpidl.cluster.mpirun import check_mpirun
 from mpidl.errors import ConfigError
+from tests.raising import raises
 
 OPEN_MPI_4 = "mpirun (Open MPI) 4.1.4\n\nReport bugs to http://www.open-mpi.org/community/help/"
 OPEN_MPI_5 = "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/"
@@ -27,20 +28,20 @@ def asked(folder: Path, answer: str, launcher: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "launcher", "message"),
+    ("answer", "launcher", "setting", "term"),
     [
-        (OPEN_MPI_4, SURVIVES, "Open MPI 4.1.4) ends them when a rank is lost"),
-        (MPICH, SURVIVES, "MPICH 5.0.2) ends them when a rank is lost"),
-        ("some wrapper 1.0", SURVIVES, "some wrapper 1.0"),
-        (MPICH, LAUNCH, "each rank would be a job of its own"),
+        (OPEN_MPI_4, SURVIVES, "fault.mode", "Open MPI 4.1.4"),
+        (MPICH, SURVIVES, "fault.mode", "MPICH 5.0.2"),
+        ("some wrapper 1.0", SURVIVES, "fault.mode", "some wrapper 1.0"),
+        (MPICH, LAUNCH, "cluster.setup", "mpi4py"),
     ],
 )
 def test_what_would_fail_after_the_queue_is_refused(
-    tmp_path: Path, answer: str, launcher: str, message: str
+    tmp_path: Path, answer: str, launcher: str, setting: str, term: str
 ) -> None:
-    with pytest.raises(ConfigError, match="what to do") as caught:
+    with raises(ConfigError, setting=setting) as caught:
         asked(tmp_path, answer, launcher)
-    assert message in str(caught.value)
+    assert term in caught.value.what and caught.value.remedy
 
 
 def test_tested_ones_need_no_words_and_others_one_line(tmp_path: Path) -> None:
@@ -49,9 +50,9 @@ def test_tested_ones_need_no_words_and_others_one_line(tmp_path: Path) -> None:
     assert asked(tmp_path, "", "srun --mpi=pmix") == []
     for answer in (OPEN_MPI_4.replace("4.1.4", "3.1.6"), "HPE MPT 2.25"):
         (note,) = asked(tmp_path, answer, LAUNCH)
-        assert "not tested with mpidl (tested: Open MPI 4.1 to 5.0" in note and "\n" not in note
+        assert "not tested" in note and "Open MPI 4.1 to 5.0" in note and "\n" not in note
 
 
 def test_a_job_that_would_find_no_mpirun_is_refused() -> None:
-    with pytest.raises(ConfigError, match="module load"):
+    with raises(ConfigError, match="module load", setting="cluster.setup"):
         check_mpirun("mpirun -n 2", ["PATH=/nowhere"], print)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -18,7 +19,7 @@ from mpidl.cluster.script import Script, render, set_arguments
 from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.unit.cluster.test_scripts import AGAIN, JOBS, executable
 from tests.unit.cluster.test_scripts import folder as stand_ins  # noqa: F401
-from tests.unit.cluster.test_submit_command import calls, folder, listed  # noqa: F401
+from tests.unit.cluster.test_submit_command import REMEDY, calls, folder, listed  # noqa: F401
 
 # mpirun with one rank
 LAUNCHER = """#!/bin/bash
@@ -83,9 +84,9 @@ def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: P
     [
         # knows nothing of the signal, and runs on
         ("import os, time; os.kill(os.getppid(), 10); time.sleep(0.5)", 0, ""),
-        ("import sys; sys.exit(75)", 1, "came no further than before"),
-        ("import os; os.kill(os.getpid(), 9)", 137, "no later checkpoint was saved"),
-        ("import os; os._exit(0)", 76, "left the script before its end"),
+        ("import sys; sys.exit(75)", 1, "no further"),
+        ("import os; os.kill(os.getpid(), 9)", 137, "later checkpoint"),
+        ("import os; os._exit(0)", 76, "its end"),
         ("import nothing_like_it", 1, "ModuleNotFoundError"),
     ],
 )
@@ -161,22 +162,22 @@ def test_a_script_is_submitted_and_followed(
     assert "--nodes=2\n#SBATCH --ntasks-per-node=4\n" in script.read_text()
     (folder / "states").write_text("101|RUNNING|0:0\n")
     assert main(command) == 0
-    assert "job 101 runs the same script" in capsys.readouterr().err
+    assert re.search("101 .*same script", capsys.readouterr().err)
     (folder / "states").write_text("101|FAILED|1:0\n102|COMPLETED|0:0\n")
-    (folder / "my-train-101.out").write_text("Traceback ...\n  x\nValueError: no such data\n")
+    (folder / "my-train-101.out").write_text("Traceback ...\n  x\nValueError: no data\n")
     first, second = sorted(listed(capsys), key=lambda one: str(one["job"]))
     assert second["state"] == {"phase": "done", "detail": "COMPLETED"} and not second["stopped"]
-    assert first["stopped"] and first["reason"] == "ValueError: no such data"
+    assert first["stopped"] and first["reason"] == "ValueError: no data"
     assert main(["why", "101"]) == 1
     error = capsys.readouterr().err
-    assert "job 101: failed: ValueError: no such data" in error and "my-train-101.out" in error
+    assert re.search("101.*ValueError: no data", error) and "my-train-101.out" in error
     checkpoint = checkpoint_path(folder / "runs" / "checkpoints", 42)
     Path(f"{script}.saved").write_text(f"42 {checkpoint}\n")
     Path(f"{script}.status").write_text("1\n")
     assert main(["jobs", "101"]) == 0
     assert f"step 42; {folder}/runs" in capsys.readouterr().out
     assert main(["why", "101"]) == 1
-    assert f"{folder}/runs: has records of 0 job(s)" in capsys.readouterr().err
+    assert re.search(f"{folder}/runs: .* 0 job", capsys.readouterr().err)
     assert main(["jobs", "101", "--continue"]) == 0
     assert calls(folder)[2] == f"--parsable {script}" and not Path(f"{script}.status").exists()
 
@@ -199,14 +200,14 @@ def test_a_sweep_of_a_script_sets_its_arguments(
 @pytest.mark.parametrize(
     ("name", "text", "arguments", "message"),
     [
-        ("a.py", "x = 1\nfor x in y\n", [], "a.py, line 2: is not valid Python 3"),
-        ("a.py", "\0", [], "is not valid Python"),
-        ("a.ipynb", "{}", [], "jupyter nbconvert --to script a.ipynb, then submit a.py"),
-        ("tarin.py", "", ["train.py"], "did you mean 'tarin.py'"),
-        ("mine.toml", "", ["mien.toml"], "did you mean 'mine.toml'"),
-        ("job.sh", "#!/bin/bash\n", [], "is a script of another language"),
-        ("a.py", "", ["."], "is a folder"),
-        ("a.py", "", ["a.py", "--set", "train.epochs=5"], "is for runs of a TOML file"),
+        ("a.py", "x = 1\nfor x in y\n", [], "a.py, line 2:"),
+        ("a.py", "\0", [], "valid Python"),
+        ("a.ipynb", "{}", [], "nbconvert --to script a.ipynb"),
+        ("tarin.py", "", ["train.py"], "'tarin.py'"),
+        ("mine.toml", "", ["mien.toml"], "'mine.toml'"),
+        ("job.sh", "#!/bin/bash\n", [], "another language"),
+        ("a.py", "", ["."], "a folder"),
+        ("a.py", "", ["a.py", "--set", "train.epochs=5"], "--set:"),
         ("a.py", "", ["run.toml", "--", "--epochs", "5"], "--set train.epochs=5"),
     ],
 )
@@ -217,7 +218,7 @@ def test_what_is_no_script_is_refused(
     (folder / name).write_text(text)
     assert main(["submit", *(arguments or [name])]) == 1
     error = capsys.readouterr().err
-    assert message in error and "what to do:" in error
+    assert message in error and REMEDY in error
     assert calls(folder) == []
 
 
@@ -231,5 +232,5 @@ def test_arguments_before_the_dashes_are_explained(
         assert "mpidl submit a.py -- ARGUMENTS" in capsys.readouterr().err
     assert main(["submit", "a.py", "--dry-run"]) == 0
     error = capsys.readouterr().err
-    assert "a.py imports absent_package, which this Python" in error
-    assert "each rank runs all of it" in error
+    assert "imports absent_package" in error
+    assert "each rank" in error

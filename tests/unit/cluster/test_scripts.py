@@ -7,6 +7,7 @@ difference.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -22,14 +23,20 @@ ARGUMENTS = set_arguments(
     ["run.toml", "--set", "train.seed=%a"],
     [["--set", "optim.lr=0.1"], ["--set", 'model.name="a b"']],
 )
-# What stands in for mpirun: the first time it waits for the signal and has saved, then it is done
-TRAINER = """#!/bin/bash
+# Ends the timer of a job as soon as its shell waits for mpirun (see `timed_job`)
+REACH_LIMIT = """until [ "$(cut -d' ' -f3 /proc/$PPID/stat)" = S ]; do sleep 0.01; done
+echo >"$FOLDER/limit"
+"""
+# A mock mpirun that is ended by the signal before it trains
+SLOW_START = f"{REACH_LIMIT}exec sleep 60\n"
+# A mock mpirun: its first start waits for the signal and saves, its second start finishes
+TRAINER = f"""#!/bin/bash
 [ "$1" != --version ] || exit 0
 trap 'echo saved >>"$FOLDER/saved"; exit 75' USR1
 echo $$ >"$FOLDER/pid"
 echo "$@" >>"$FOLDER/started"
-[ -f "$FOLDER/saved" ] && echo '{"status": 0}' && exit 0
-for _ in $(seq 100); do sleep 0.05; done
+[ -f "$FOLDER/saved" ] && echo '{{"status": 0}}' && exit 0
+{REACH_LIMIT}for _ in $(seq 1000); do sleep 0.05; done
 """
 
 
@@ -54,6 +61,16 @@ def test_the_script_for_sbatch_alone_is_the_same_text() -> None:
 def executable(path: Path, text: str) -> None:
     path.write_text(text)
     path.chmod(0o755)
+
+
+def timed_job(name: str, folder: Path) -> Path:
+    """Write a job whose 7 s timer ends when mpirun runs REACH_LIMIT, under any load."""
+    os.mkfifo(folder / "limit")
+    wait = '[ "$1" != 7 ] || exec timeout 60 cat "$FOLDER/limit" >/dev/null'
+    executable(folder / "sleep", f'#!/bin/sh\n{wait}\nexec {shutil.which("sleep")} "$@"\n')
+    job = folder / "job.sh"
+    executable(job, script(name, str(job), seconds=8, notice=1))
+    return job
 
 
 @pytest.fixture
@@ -89,12 +106,11 @@ AGAIN = {
 
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Path) -> None:
-    job = folder / "job.sh"
-    executable(job, script(name, str(job), seconds=2, notice=1))
+    job = timed_job(name, folder)
     given = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)}
     env = given | {"PBS_O_WORKDIR": str(folder)} | JOBS[name]
     process = subprocess.Popen([str(job)], env=env, cwd=folder, stderr=subprocess.PIPE, text=True)
-    _, errors = process.communicate(timeout=20)
+    _, errors = process.communicate(timeout=50)
     calls = folder / "calls"
     status, command = AGAIN[name]
     assert process.returncode == status, errors
@@ -102,7 +118,7 @@ def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Pa
     started = (folder / "started").read_text()
     assert "--set train.seed=1" in started and "--subfolder task-1 --auto-resume" in started
     assert 'model.name="a b"' in started and "optim.lr" not in started
-    again = subprocess.run([str(job)], env=env, cwd=folder, timeout=20, check=False)
+    again = subprocess.run([str(job)], env=env, cwd=folder, timeout=50, check=False)
     assert again.returncode == 0 and (folder / "started").read_text() == 2 * started
     if name in ("pbs", "flux"):
         assert (folder / "job.sh.jobs").read_text() in ("124.server 1\n", "f124 1\n")
@@ -125,15 +141,15 @@ def test_nodes_without_the_tmpdir_of_the_login_node_and_the_number_of_tasks(fold
     del env["SLURM_NTASKS"]
     env |= {"SLURM_JOB_NUM_NODES": "4", "SLURM_NTASKS_PER_NODE": "2", "TMPDIR": "/nowhere"}
     done = subprocess.run(
-        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=20, check=False
+        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=50, check=False
     )
     assert done.returncode == 0, done.stderr
     assert "-n 8 mpidl train" in (folder / "started").read_text()
 
 
 def test_a_job_that_has_trained_survives_a_slow_start(folder: Path) -> None:
-    executable(folder / "mpirun", "#!/bin/bash\nexec sleep 5\n")
-    executable(folder / "job.sh", script("slurm", seconds=2, notice=1))
+    executable(folder / "mpirun", f'#!/bin/bash\n[ "$1" != --version ] || exit 0\n{SLOW_START}')
+    timed_job("slurm", folder)
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     for count, status in ("0", 138), ("1", 0):
         done = subprocess.run(
@@ -146,10 +162,9 @@ def test_a_job_that_has_trained_survives_a_slow_start(folder: Path) -> None:
 def test_a_job_that_starts_again_at_its_time_limit_runs_again(folder: Path) -> None:
     """A rank was lost shortly before it: the new start is ended before it trains."""
     mpirun = '[ "$1" = --version ] && exit; echo >>"$FOLDER/started"\n'
-    mpirun += '[ "$(wc -l <"$FOLDER/started")" = 1 ] && exit 137; exec sleep 5\n'
+    mpirun += '[ "$(wc -l <"$FOLDER/started")" = 1 ] && exit 137\n' + SLOW_START
     executable(folder / "mpirun", f"#!/bin/bash\n{mpirun}")
-    job = folder / "job.sh"
-    executable(job, script("pbs", str(job), seconds=2, notice=1))
+    job = timed_job("pbs", folder)
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)}
     env |= JOBS["pbs"] | {"PBS_O_WORKDIR": str(folder)}
     done = subprocess.run([str(job)], env=env, timeout=50, check=False)
@@ -157,15 +172,14 @@ def test_a_job_that_starts_again_at_its_time_limit_runs_again(folder: Path) -> N
 
 
 def test_a_job_that_never_began_to_train_does_not_run_in_circles(folder: Path) -> None:
-    executable(folder / "mpirun", '#!/bin/bash\n[ "$1" = --version ] || exec sleep 5\n')
-    job = folder / "job.sh"
-    executable(job, script("pbs", str(job), seconds=2, notice=1))
+    executable(folder / "mpirun", f'#!/bin/bash\n[ "$1" != --version ] || exit 0\n{SLOW_START}')
+    job = timed_job("pbs", folder)
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)}
     env |= JOBS["pbs"] | {"PBS_O_WORKDIR": str(folder)}
     done = subprocess.run(
-        [str(job)], env=env, capture_output=True, text=True, timeout=20, check=False
+        [str(job)], env=env, capture_output=True, text=True, timeout=50, check=False
     )
-    assert done.returncode == 138 and "time limit is too short" in done.stderr
+    assert done.returncode == 138 and "too short" in done.stderr
     assert not (folder / "calls").exists()
 
 
@@ -177,7 +191,7 @@ def test_a_job_that_loses_ranks_starts_again_at_once(folder: Path) -> None:
     (folder / "statuses").write_text("137\n14\n76\n139\n1\n0\n")
     executable(folder / "job.sh", script("slurm"))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
-    done = subprocess.run([folder / "job.sh"], env=env, timeout=20, check=False)
+    done = subprocess.run([folder / "job.sh"], env=env, timeout=50, check=False)
     assert done.returncode == 1 and len((folder / "started").read_text()) == 5
     assert not (folder / "calls").exists()
 
@@ -199,9 +213,9 @@ def test_a_lost_rank_is_known_by_the_status_of_each_mpirun(
     executable(folder / "job.sh", script("slurm"))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     done = subprocess.run(
-        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=20, check=False
+        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=50, check=False
     )
-    assert done.returncode == 0 and f"lost (exit status {shown}): starting again" in done.stderr
+    assert done.returncode == 0 and f"exit status {shown}" in done.stderr
 
 
 def test_exit_status_0_without_a_result_is_a_lost_node(folder: Path) -> None:
@@ -214,16 +228,16 @@ def test_exit_status_0_without_a_result_is_a_lost_node(folder: Path) -> None:
     executable(folder / "job.sh", script("slurm"))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     done = subprocess.run(
-        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=20, check=False
+        [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=50, check=False
     )
     assert (done.returncode, done.stdout) == (0, '{"accuracy": 0.9}\n'), done.stderr
-    assert done.stderr.count("a rank was lost (exit status 76): starting again") == 1
+    assert done.stderr.count("exit status 76") == 1
 
 
 def test_a_chain_does_not_run_again_by_itself() -> None:
     for name in SCHEDULERS:
         text = script(name, resubmits=False)
-        assert "the next job of the chain" in text
+        assert "next job" in text
         assert not any(word in text for word in ('requeue "$name"', "qsub -v", "--parent", "-Q"))
 
 

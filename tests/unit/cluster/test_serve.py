@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +13,7 @@ import pytest
 from tests.jobs.conftest import blobs, run_folder  # noqa: F401
 from tests.jobs.helpers import mpidl
 from tests.paths import ROOT
-from tests.unit.cluster.test_slurm import slurm, state, wait  # noqa: F401
+from tests.unit.cluster.test_slurm import state, until, wait, wait_until_dequeued
 
 SBATCH = ROOT / "scripts" / "slurm" / "serve.sbatch"
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
@@ -45,14 +43,6 @@ def labels(done: subprocess.CompletedProcess[str]) -> list[int]:
     return found
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
-    for _ in range(300):
-        if condition():
-            return
-        time.sleep(0.1)
-    raise AssertionError(what)
-
-
 def test_a_server_is_found_started_again_and_canceled(
     slurm: dict[str, str],
     run_folder: Path,
@@ -79,6 +69,6 @@ def test_a_server_is_found_started_again_and_canceled(
     assert wait(slurm, job, run_folder)["JobState"] == "CANCELLED"
     log = (run_folder / "err.txt").read_text()
     until(lambda: not endpoint.exists(), f"the endpoint is withdrawn\n{log}")
-    assert log.count("from a login node: ssh -N -L") == 2
-    time.sleep(2)
+    assert log.count("ssh -N -L") == 2
+    wait_until_dequeued(slurm, job)
     assert state(slurm, job)["JobState"] == "CANCELLED", "it must not start again"

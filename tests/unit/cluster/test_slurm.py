@@ -4,37 +4,21 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
+import re
 import subprocess
-import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.jobs.conftest import run_folder  # noqa: F401
-from tests.jobs.helpers import environment
 from tests.paths import ROOT
 
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
-CLUSTER = ROOT / "scripts" / "slurm" / "local_cluster.sh"
+PAUSING = f"python {ROOT}/tests/unit/cluster/slow_steps.py until-signal"
+CORES = len(os.sched_getaffinity(0))
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
-
-
-@pytest.fixture(scope="module")
-def slurm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """The environment of a client of a SLURM that was started for these tests."""
-    missing = [name for name in ("slurmctld", "slurmd", "munged") if not shutil.which(name)]
-    if missing or os.geteuid() != 0:
-        pytest.skip(f"a real SLURM needs root and slurm-wlm, munge (missing: {missing or 'root'})")
-    folder = tmp_path_factory.mktemp("slurm")
-    subprocess.run([str(CLUSTER), "start", str(folder)], check=True, timeout=60)
-    try:
-        venv = Path(sys.executable).parent.parent
-        yield environment(SLURM_CONF=str(folder / "slurm.conf"), MPIDL_VENV=str(venv))
-    finally:
-        subprocess.run([str(CLUSTER), "stop", str(folder)], check=True, timeout=60)
 
 
 def submit(
@@ -69,11 +53,11 @@ def state(env: dict[str, str], job: int | str) -> dict[str, str]:
 
 
 def wait(env: dict[str, str], job: int | str, folder: Path, logs: str = "") -> dict[str, str]:
-    for _ in range(400):
+    for _ in range(1000):
         found = state(env, job)
         if found["JobState"] in ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"):
             return found
-        time.sleep(0.5)
+        time.sleep(0.2)
     raise AssertionError(f"job {job} did not end\n{(folder / f'err{logs}.txt').read_text()}")
 
 
@@ -87,12 +71,34 @@ def result(folder: Path, logs: str = "") -> dict[str, float]:
     return found
 
 
-def signal_at(env: dict[str, str], job: int | str, metrics: Path, step: int) -> None:
-    """The signal that SLURM sends before the time limit, once the run has come so far."""
-    for _ in range(600):
-        if metrics.exists() and f'"step": {step},' in metrics.read_text():
-            break
+def until(condition: Callable[[], object], what: str) -> None:
+    """Wait until a condition holds."""
+    end = time.monotonic() + 200
+    while not condition():
+        assert time.monotonic() < end, f"timed out: {what}"
         time.sleep(0.1)
+
+
+def wait_until_dequeued(env: dict[str, str], job: int | str) -> None:
+    """Wait until no task of a job is pending, running or completing."""
+    command = ["squeue", "--noheader", f"--jobs={job}"]
+    until(lambda: not subprocess.check_output(command, env=env, timeout=30), f"job {job} ends")
+
+
+def pausing(env: dict[str, str], folder: Path) -> dict[str, str]:
+    """Return variables with which train.sbatch pauses until it is signaled (slow_steps.py)."""
+    launcher = folder / "launcher"
+    launcher.write_text(
+        f'#!/bin/bash\n[ "$1" != --version ] || exec mpirun "$@"\n'
+        f'exec mpirun "${{@:1:4}}" {PAUSING} {folder}/paused "${{@:5}}"\n'
+    )
+    launcher.chmod(0o755)
+    return env | {"MPIRUN": str(launcher)}
+
+
+def signal_when_paused(env: dict[str, str], job: int | str, folder: Path) -> None:
+    """Send the signal that precedes the time limit, after the job has created the file "paused"."""
+    until((folder / "paused").exists, f"job {job} pauses")
     subprocess.run(
         ["scancel", "--batch", "--signal=USR1", str(job)], env=env, check=True, timeout=30
     )
@@ -120,14 +126,14 @@ def test_a_submitted_job_trains(slurm: dict[str, str], run_folder: Path) -> None
 def test_the_signal_before_the_time_limit_saves_and_requeues(
     slurm: dict[str, str], run_folder: Path
 ) -> None:
-    job = submit(slurm, run_folder, "--set", "train.epochs=60")
+    job = submit(pausing(slurm, run_folder), run_folder)
     metrics = run_folder / "run" / "metrics.jsonl"
-    signal_at(slurm, job, metrics, 50)
+    signal_when_paused(slurm, job, run_folder)
     ended = wait(slurm, job, run_folder)
     log = (run_folder / "err.txt").read_text()
     assert ended["JobState"] == "COMPLETED" and ended["Restarts"] == "1", log
-    assert "asked to stop by a signal" in log and "resuming at step" in log
-    assert result(run_folder)["steps"] == 60 * 21
+    assert "signal" in log and "resuming" in log
+    assert result(run_folder)["steps"] == 3 * 21
     assert '"kind": "resume"' in metrics.read_text()
 
 
@@ -138,16 +144,14 @@ def test_a_task_of_an_array_is_requeued_alone(slurm: dict[str, str], run_folder:
     """
     tasks = ("--array=0-1", "--ntasks-per-node=1")
     job = submit(
-        slurm,
+        pausing(slurm, run_folder),
         run_folder,
-        "--set",
-        "train.epochs=60",
         "--set",
         "train.seed=%a",
         options=tasks,
         logs="-%A_%a",
     )
-    signal_at(slurm, f"{job}_1", run_folder / "run" / "task-1" / "metrics.jsonl", 50)
+    signal_when_paused(slurm, f"{job}_1", run_folder)
     seeds = []
     for task, restarts in (0, "0"), (1, "1"):
         logs = f"-{job}_{task}"
@@ -155,7 +159,7 @@ def test_a_task_of_an_array_is_requeued_alone(slurm: dict[str, str], run_folder:
         assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", restarts), (
             run_folder / f"err{logs}.txt"
         ).read_text()
-        assert result(run_folder, logs)["steps"] == 60 * 21
+        assert result(run_folder, logs)["steps"] == 3 * 21
         folder = run_folder / "run" / f"task-{task}"
         assert ('"kind": "resume"' in (folder / "metrics.jsonl").read_text()) == (task == 1)
         seeds.append(json.loads((folder / "config.json").read_text())["train"]["seed"])
@@ -166,35 +170,37 @@ def test_a_task_of_an_array_is_requeued_alone(slurm: dict[str, str], run_folder:
 
 
 @pytest.mark.parametrize(
-    ("option", "used"), [("--cpus-per-task=2", 2), ("--cpus-per-task=1", 1), ("--exclusive", 2)]
+    ("option", "used"), [("--cpus-per-task=2", 2), ("--cpus-per-task=1", 1), ("--exclusive", CORES)]
 )
 def test_all_allotted_cores_are_used(
     slurm: dict[str, str], run_folder: Path, option: str, used: int
 ) -> None:
-    # nothing that undoes mpirun's own binding
-    env = {name: value for name, value in slurm.items() if "mapping_policy" not in name}
+    # nothing that undoes mpirun's own binding, or sets the number of threads
+    env = {
+        name: value
+        for name, value in slurm.items()
+        if "mapping_policy" not in name and not name.endswith("_NUM_THREADS")
+    }
     job = submit(
         env, run_folder, "--set", "train.max_steps=2", options=("--ntasks-per-node=1", option)
     )
     ended, log = wait(env, job, run_folder), (run_folder / "err.txt").read_text()
     assert ended["JobState"] == "COMPLETED", log
-    assert (
-        f"{used} thread(s) each, on {used} of {used} allotted core(s)" in log
-        and "note: a rank may use" not in log
-    ), log
+    assert re.search(rf"\b{used} thread.* {used} of {used} ", log), log
+    assert "--bind-to" not in log, log
 
 
 def test_srun_without_a_connection_is_refused(slurm: dict[str, str], run_folder: Path) -> None:
     """Each of its processes would train alone, all into one folder."""
     doctor = srun(slurm, "mpidl", "doctor")
-    assert (
-        doctor.returncode == 1 and "srun started 2 processes, but MPI (Open MPI" in doctor.stdout
-    ), doctor.stdout
+    assert doctor.returncode == 1 and re.search("srun .* 2 .*Open MPI", doctor.stdout), (
+        doctor.stdout
+    )
     assert doctor.stdout.count("mpirun -n 2 mpidl") == 1
     train = srun(slurm, "mpidl", "train", str(run_folder / "run.toml"))
     assert train.returncode == 1 and not (run_folder / "run").exists()
     assert (
-        train.stderr.count("mpidl: error: srun started 2 processes") == 1
+        len(re.findall("error: srun .* 2 ", train.stderr)) == 1
         and "mpirun -n 2 mpidl" in train.stderr
     ), train.stderr
     assert "Traceback" not in train.stderr

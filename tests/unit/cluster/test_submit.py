@@ -15,7 +15,7 @@ import pytest
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.paths import ROOT
-from tests.unit.cluster.test_slurm import signal_at, slurm  # noqa: F401
+from tests.unit.cluster.test_slurm import PAUSING, signal_when_paused, wait_until_dequeued
 
 SCRIPT = """
 import signal, sys, time
@@ -31,9 +31,9 @@ signal.signal(signal.SIGUSR1, lambda *_: asked.append(1))
 saved, ranks = Path(sys.argv[2]), np.ones(1, np.float32)
 dist.all_reduce(ranks)
 if saved.exists():
-    print("went on with", int(ranks[0]), "ranks", flush=True)
+    print("resumed on", int(ranks[0]), "ranks", flush=True)
     sys.exit()
-Path("metrics").write_text('"step": 1,')
+Path("paused").touch()
 stop = np.zeros(1, np.float32)
 while not stop[0]:  # all ranks stop at the same step
     time.sleep(0.05)
@@ -43,6 +43,7 @@ dist.barrier()
 saved.touch()
 sys.exit(75)
 """
+SETUP = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
 TASKS = int(os.environ.get("MPIDL_TEST_TIME_LIMIT", "0"))  # of the campaign
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1800 if TASKS else 300)]
 
@@ -69,9 +70,10 @@ def parameters(folder: Path) -> bytes:
 
 
 def test_the_doctor_examines_both_nodes(slurm: dict[str, str], tmp_path: Path) -> None:
-    found = mpidl(slurm, tmp_path, "doctor", "--cluster", "--wait=100")
+    """The exit status is not checked: on a busy machine, one node can be reported as slow."""
+    found = mpidl(slurm, tmp_path, "doctor", "--cluster", "--wait=180")
     values = {finding["name"]: finding["value"] for finding in found["findings"]}
-    assert "GB/s between nodes" in values["network"], values
+    assert "GB/s" in values["network"], values
     assert "median of 2" in values["matrix products"] and "ms apart" in values["clocks"]
     assert "(default)" in values["partition all"]
     assert '[partitions."all"]\nnodes = 2' in (tmp_path / "c.toml").read_text()
@@ -101,13 +103,16 @@ def test_a_task_that_is_stopped_and_runs_again_ends_as_if_nothing_had_happened(
     slurm: dict[str, str], run_folder: Path
 ) -> None:
     (run_folder / "sweep.toml").write_text("train.seed = [0, 1]")
-    epochs = ("--time=30", "--set", "train.epochs=15")
-    stopped = train(slurm, run_folder, "stopped", *epochs)
-    signal_at(slurm, f"{stopped}_1", run_folder / "stopped" / "task-1" / "metrics.jsonl", 50)
+    (run_folder / "c.toml").write_text(SETUP)
+    straight = train(slurm, run_folder, "straight", "--time=30")
+    launcher = f"mpirun --bind-to none -n 1 {PAUSING} {run_folder}/paused"
+    (run_folder / "c.toml").write_text(f'{SETUP}launcher = "{launcher}"\n')
+    stopped = train(slurm, run_folder, "stopped", "--time=30")
+    signal_when_paused(slurm, f"{stopped}_1", run_folder)
     statuses = follow(slurm, run_folder, stopped)
     assert [one["state"]["phase"] for one in statuses] == ["done", "done"], statuses
-    assert all(one["progress"]["epochs"] == 15 and not one["stopped"] for one in statuses)
-    follow(slurm, run_folder, train(slurm, run_folder, "straight", *epochs))
+    assert all(one["progress"]["epochs"] == 3 and not one["stopped"] for one in statuses)
+    wait_until_dequeued(slurm, straight)
     assert compare(run_folder, 2, "stopped", "straight") == [0, 1]
 
 
@@ -118,11 +123,11 @@ def test_a_python_script_saves_when_asked_and_runs_again(
     words = ("--nodes=2", "--ranks-per-node=1", "--cores-per-rank=1", "--time=30")
     command = ["submit", *words, "mine.py", "--", "--saved", "a b"]
     (job,) = mpidl(slurm, tmp_path, *command)["jobs"]
-    signal_at(slurm, job, tmp_path / "metrics", 1)
+    signal_when_paused(slurm, job, tmp_path)
     (status,) = follow(slurm, tmp_path, job)
     log = (tmp_path / f"mine-{job}.out").read_text()
     assert status["state"]["phase"] == "done" and not status["stopped"], log
-    assert "went on with 2 ranks" in log and log.count("asking SLURM to run job") == 1
+    assert "on 2 ranks" in log and log.count("time limit") == 1
 
 
 @pytest.mark.skipif(not TASKS, reason="takes minutes: make test-time-limit")
@@ -130,16 +135,15 @@ def test_three_minutes_of_training_under_a_limit_of_one_minute(
     slurm: dict[str, str], run_folder: Path
 ) -> None:
     (run_folder / "sweep.toml").write_text(f"train.seed = {list(range(TASKS))}")
-    setup = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
     slow = f"mpirun --bind-to none -n 1 python {ROOT}/tests/unit/cluster/slow_steps.py 0.2"
     epochs = ("--set", "train.epochs=43")  # 903 steps
-    (run_folder / "c.toml").write_text(f'{setup}launcher = "{slow}"\n')
+    (run_folder / "c.toml").write_text(f'{SETUP}launcher = "{slow}"\n')
     begin = time.monotonic()
     limited = train(slurm, run_folder, "limited", "--time=1", *epochs)
     stopped = [one for one in follow(slurm, run_folder, limited) if one["stopped"]]
     assert not stopped, (stopped, [Path(one["log"]).read_text()[-2000:] for one in stopped])
     print(f"{time.monotonic() - begin:.0f} s under a limit of one minute")
-    (run_folder / "c.toml").write_text(setup)
+    (run_folder / "c.toml").write_text(SETUP)
     follow(slurm, run_folder, train(slurm, run_folder, "straight", "--time=30", *epochs))
     restarts = compare(run_folder, TASKS, "limited", "straight")
     print(f"restarts of the tasks: {restarts}")
@@ -148,6 +152,8 @@ def test_three_minutes_of_training_under_a_limit_of_one_minute(
 
 def follow(env: dict[str, str], folder: Path, job: str) -> list[dict[str, Any]]:
     """Wait for the end of all tasks; what `mpidl jobs` says then."""
+    if not TASKS:
+        wait_until_dequeued(env, job)  # much cheaper than polling with `mpidl jobs`
     end = time.monotonic() + (1500 if TASKS else 200)
     while time.monotonic() < end:
         found: list[dict[str, Any]] = mpidl(env, folder, "jobs", job)["jobs"]

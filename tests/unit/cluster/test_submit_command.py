@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import threading
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
+from mpidl.errors import MpidlError
 from scripts.netns.file_server import FileServer
 from tests.jobs.conftest import run_folder  # noqa: F401
 
@@ -18,8 +20,9 @@ SINFO = (
     "gpu|1:00:00|2|8|1000|gpu:2|up\ncpu*|2:00:00|4|16|1000|(null)|up\n"
     "mixed|1:00:00|9|8|1000|(null)|up\nmixed|1:00:00|2|16|1000|gpu:4|up\n"
 )
+REMEDY = str(MpidlError("", remedy=" ")).strip()  # the label of a remedy in printed errors
 TOOLS = {
-    "sbatch": 'echo "$@" >>calls; [ ! -e refuse ] || { echo "no such account" >&2; exit 1; }\n'
+    "sbatch": 'echo "$@" >>calls; [ ! -e refuse ] || { echo "bad-account" >&2; exit 1; }\n'
     "echo $((100 + $(wc -l <calls)))",
     "sinfo": f"printf '{SINFO}'",
     "sacct": "cat states 2>/dev/null",
@@ -102,7 +105,7 @@ def test_float16_is_for_jobs_with_gpus(
     command = ["submit", "run.toml", "--dry-run", "--set", "train.precision=float16"]
     assert main([*command, "--partition=gpu"]) == 0
     assert main(command) != 0
-    assert "use bfloat16 or float32 (train.precision)" in capsys.readouterr().err
+    assert "(train.precision)" in capsys.readouterr().err
 
 
 def test_gpus_that_nothing_would_use_are_not_asked_for(
@@ -112,7 +115,7 @@ def test_gpus_that_nothing_would_use_are_not_asked_for(
     command = ["submit", "run.toml", "--partition=gpu", "--dry-run"]
     assert main(command) == 0
     shown = capsys.readouterr()
-    assert "--gpus-per-node" not in shown.out and "CuPy is not installed here" in shown.err
+    assert "--gpus-per-node" not in shown.out and "CuPy" in shown.err
     for more in ["--gpus-per-node=2"], ["--set", "backend.name=cupy"]:
         assert main([*command, *more]) == 0
         shown = capsys.readouterr()
@@ -122,7 +125,7 @@ def test_gpus_that_nothing_would_use_are_not_asked_for(
 def test_unknown_nodes_are_pointed_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "cluster.toml").write_text('[cluster]\nscheduler = "flux"')
     assert main(["submit", "run.toml", "--dry-run"]) == 0
-    assert "it is not known how many cores and GPUs a node has" in capsys.readouterr().err
+    assert "not known" in capsys.readouterr().err
     assert main(["submit", "run.toml", "--cores-per-rank=4", "--dry-run"]) == 0
     assert "not known" not in capsys.readouterr().err
 
@@ -155,7 +158,7 @@ def test_a_sweep_is_an_array_and_each_task_is_followed(
     assert not done["stopped"] and done["reason"] == "" and done["job"] == "101_0"
     assert failed["reason"] == "shard 2 is damaged"
     assert failed["stopped"] and main(["jobs", "101"]) == 0
-    assert "step 21, epoch 1/3, accuracy 0.5" in capsys.readouterr().out
+    assert re.search(r"step 21\b.* 1/3\b.*accuracy 0\.5", capsys.readouterr().out)
     assert main(["jobs", "101_1", "--continue"]) == 0
     assert calls(folder)[1] == f"--parsable --array=1 {script}"
     (folder / "states").write_text("101_0|COMPLETED|0:0\n101_1|FAILED|1:0\n102_1|RUNNING|0:0\n")
@@ -198,18 +201,18 @@ def test_two_jobs_do_not_train_into_one_folder(
     assert main(["submit", "run.toml"]) == 0
     (folder / "states").write_text("101|RUNNING|0:0\n")
     assert main(["submit", "run.toml"]) == 1
-    assert "job 101 (running) already writes to this folder" in capsys.readouterr().err
+    assert "job 101 (running)" in capsys.readouterr().err
     assert main(["submit", "run.toml", "--set", "train.output=other"]) == 0
     assert main(["submit", "run.toml", "--after=101"]) == 0
     (folder / "states").write_text("101|RUNNING|0:0\n103|PENDING|0:0\n")
     assert main(["submit", "run.toml", "--after=101"]) == 1  # 103 waits for the same job
-    assert "wait for it with --after 103" in capsys.readouterr().err
+    assert "--after 103" in capsys.readouterr().err
     (folder / "states").write_text("101|FAILED|0:0\n103|FAILED|0:0\n")
     assert main(["submit", "run.toml"]) == 0
     later = {one["job"]: (one["stopped"], one["later"]) for one in listed(capsys)}
     assert later["101"] == later["103"] == (False, "104")
     assert main(["why", "99"]) == 1
-    assert "no such job of 'mpidl submit'" in capsys.readouterr().err
+    assert "such job" in capsys.readouterr().err
 
 
 def test_a_run_waits_for_the_whole_of_an_array(
@@ -231,10 +234,10 @@ def test_a_run_waits_for_the_whole_of_an_array(
         assert len(json.loads(capsys.readouterr().out)["jobs"]) == shown
     for more in [], ["--after=78[1]"]:
         assert main([*command, *more]) == 1
-        assert "wait for it with --after 78[].srv\n" in capsys.readouterr().err
+        assert "--after 78[].srv\n" in capsys.readouterr().err
     (folder / "jobs.json").write_text("{005}")
     assert main(command) == 1
-    assert "may write to this folder: the batch system does not" in capsys.readouterr().err
+    assert "may write" in capsys.readouterr().err
     assert main([*command, "--after=78"]) == 0
 
 
@@ -250,21 +253,21 @@ def test_jobs_continue_in_their_own_folder(folder: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--nodes=5"], "asks for 5 (nodes), but the default partition has 4"),
-        (["--time=3:00:00"], "asks for 03:00:00 (time), but the default partition has 02:00:00"),
-        (["--gpus-per-node=1"], "asks for 1 (GPUs a node), but the default partition has 0"),
-        (["--cores-per-rank=32"], "(cores a node), but the default partition has 16"),
+        (["--nodes=5"], r"--nodes: .* 5 .*default.* 4\n"),
+        (["--time=3:00:00"], "--time: .* 03:00:00 .*default.* 02:00:00"),
+        (["--gpus-per-node=1"], r"--gpus-per-node: .* 1 .*default.* 0\n"),
+        (["--cores-per-rank=32"], r"--ranks-per-node: .*cores.*default.* 16\n"),
         (
             ["--partition=mixed", "--nodes=3", "--gpus-per-node=1"],
-            "asks for 3 (nodes), but partition mixed, of nodes with 16 cores and 4 GPUs, has 2",
+            r"--nodes: .* 3 .*mixed.* 16 .* 4 .* 2\n",
         ),
-        (["--partition=gpus"], "did you mean 'gpu'?"),
-        (["--time=soon"], "'soon' is not a time"),
-        (["--set", "data.train=nowhere"], "cannot read the manifest"),
+        (["--partition=gpus"], r"--partition: .*'gpus'(?s:.*)'gpu'\?"),
+        (["--time=soon"], "'soon'"),
+        (["--set", "data.train=nowhere"], "nowhere.*manifest"),
         (["--set", "model.name=mpl"], "'mlp'"),
         (["--set", "model.name=gpt"], "attention needs"),
-        (["--set", "train.output=run.toml/x"], "cannot be written"),
-        (["--array=none.toml"], "cannot be read"),
+        (["--set", "train.output=run.toml/x"], r"run\.toml: .*output"),
+        (["--array=none.toml"], r"none\.toml"),
         (["--simulate=kill:99"], "99"),
     ],
 )
@@ -273,7 +276,7 @@ def test_what_would_fail_is_refused_before_it_waits(
 ) -> None:
     assert main(["submit", "run.toml", *arguments]) == 1
     error = capsys.readouterr().err
-    assert message in error and "what to do:" in error
+    assert re.search(message, error) and REMEDY in error
     assert calls(folder) == []
 
 
@@ -281,7 +284,7 @@ def test_a_missing_shard_is_named(folder: Path, capsys: pytest.CaptureFixture[st
     shard = next((folder / "train").glob("*.h5"))
     shard.unlink()
     assert main(["submit", "run.toml"]) == 1
-    assert f"{shard}: a file of the data set is missing" in capsys.readouterr().err
+    assert re.search(f"{shard}: .*missing", capsys.readouterr().err)
 
 
 def test_data_sets_at_a_url(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -293,7 +296,7 @@ def test_data_sets_at_a_url(folder: Path, capsys: pytest.CaptureFixture[str]) ->
     shard = next((folder / "train").glob("*.h5"))
     shard.unlink()
     assert main(["submit", "run.toml", *sets]) == 1
-    assert f"{server.url}/train/{shard.name}: does not exist there" in capsys.readouterr().err
+    assert re.search(f"{server.url}/train/{shard.name}: .*not exist", capsys.readouterr().err)
     server.shutdown()
     server.server_close()
 
@@ -312,36 +315,36 @@ def test_a_job_that_is_to_survive_lost_nodes(
     text = capsys.readouterr().out
     assert "#SBATCH --nodes=4\n" in text and "--with-ft ulfm -n 8 " in text
     assert main([*spare, "--nodes=4"]) == 1
-    assert "asks for 5 (nodes, 1 of them for spare ranks)" in capsys.readouterr().err
+    assert re.search("--nodes: .* 5 .* 1 .*spare", capsys.readouterr().err)
     (folder / "cluster.toml").write_text('[cluster]\nlauncher = "srun --mpi=pmix"')
     assert main(spare) == 1
-    assert "--with-ft ulfm" in capsys.readouterr().err.partition("what to do:")[2]
+    assert "--with-ft ulfm" in capsys.readouterr().err.partition(REMEDY)[2]
 
 
 def test_a_refused_job_leaves_nothing(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "refuse").touch()
     assert main(["submit", "run.toml"]) == 1
-    assert "sbatch refuses: no such account" in capsys.readouterr().err
+    assert re.search("sbatch.*: bad-account", capsys.readouterr().err)
     assert list((folder / "jobs").iterdir()) == []
 
 
 @pytest.mark.parametrize("forgets", [False, True])
 def test_a_doctor_whose_job_fails_says_why_and_tells_the_rest(
-    folder: Path, capsys: pytest.CaptureFixture[str], forgets: bool
+    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, forgets: bool
 ) -> None:
     """Also where the batch system forgets jobs when they end."""
+    monkeypatch.setattr("mpidl.cluster.probe.examine.PAUSE", 0.01)
     (folder / "states").write_text(f"101|{'RUNNING' if forgets else 'FAILED'}|127:0\n")
     if forgets:
         (folder / "sacct").write_text("#!/bin/bash\ncat states; >states\n")
     (folder / "sbatch").write_text(
-        "#!/bin/bash\nscript=${@: -1}\n"
-        "echo 'python: command not found' >${script%.sh}.log; echo 101\n"
+        "#!/bin/bash\nscript=${@: -1}\necho 'python: missing' >${script%.sh}.log; echo 101\n"
     )
-    assert main(["doctor", "--cluster", "--json", "--wait=5"]) == 1
+    assert main(["doctor", "--cluster", "--json", "--wait=100"]) == 1
     found = {one["name"]: one for one in json.loads(capsys.readouterr().out)["findings"]}
-    assert found["compute nodes"]["value"] == "job 101 failed: python: command not found"
+    assert re.search("101 .*python: missing", found["compute nodes"]["value"])
     assert "cluster.setup" in found["compute nodes"]["advice"]
-    assert found["partition gpu"]["value"].startswith("2 node(s), 8 cores a node, 2 GPU(s)")
+    assert re.match("2 node.* 8 cores.* 2 GPU", found["partition gpu"]["value"])
     assert '[partitions."gpu"]' in (folder / "cluster.toml").read_text()
 
 

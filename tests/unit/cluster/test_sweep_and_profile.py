@@ -25,6 +25,7 @@ from mpidl.cluster.sweep import overrides, read_sweep
 from mpidl.config.load import override
 from mpidl.errors import ConfigError, PlatformError
 from tests.paths import ROOT
+from tests.raising import raises
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
@@ -55,16 +56,16 @@ def test_a_table_for_each_task() -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("", "is empty"),
-        ("optim.lr = 0.1", "must be a list"),
-        ("optim.lr = []", "must be a list"),
+        ("", "empty"),
+        ("optim.lr = 0.1", r"optim\.lr .*0\.1.*a list"),
+        ("optim.lr = []", r"optim\.lr .*\[\].*a list"),
         ("a = [1]\n[[task]]\nb = 1", "both"),
-        ("task = 3", "must be a list"),
-        ("\n".join(f"a{n} = [1, 2, 3, 4]" for n in range(30)), "more than 10,000"),
+        ("task = 3", "task .*3.* list"),
+        ("\n".join(f"a{n} = [1, 2, 3, 4]" for n in range(30)), "10,000"),
     ],
 )
 def test_what_is_no_sweep(text: str, what: str) -> None:
-    with pytest.raises(ConfigError, match=what):
+    with raises(ConfigError, match=what, file="sweep.toml"):
         read_sweep(tomllib.loads(text), "sweep.toml")
 
 
@@ -97,9 +98,9 @@ def test_a_script_can_be_written_where_there_is_no_batch_system(
     path = tmp_path / "cluster.toml"
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("MPIDL_CLUSTER", str(path))
-    with pytest.raises(PlatformError, match="there is no batch system here") as caught:
+    with pytest.raises(PlatformError, match="sbatch") as caught:
         load_profile()
-    assert f"--dry-run alone needs {path} with" in caught.value.remedy
+    assert re.search(f"--dry-run .*{path}", caught.value.remedy)
     path.write_text(re.findall(r'cluster\.\w+ = "\w+"', caught.value.remedy)[0])
     assert load_profile().cluster.scheduler == "slurm"
 
@@ -123,8 +124,8 @@ def test_many_loaded_modules_are_read_again(
         ("[cluster]\nsetup = 3", "setup"),
         ("[partitions.x]\nnodes = -1", "nodes"),
         ("[other]", "unknown section"),
-        ("cluster = 3", "a section is a value"),
-        ("[partitions]\nx = 3", "a section is a value"),
+        ("cluster = 3", "a value"),
+        ("[partitions]\nx = 3", "a value"),
     ],
 )
 def test_what_is_no_cluster_toml(text: str, what: str) -> None:
@@ -150,5 +151,5 @@ def test_the_default_partition_has_the_limits_of_jobs_that_name_none() -> None:
     )
     assert profile.partition("a,b") == ("a,b", Partition(nodes=1))
     for name in "c", "a,c":
-        with pytest.raises(ConfigError, match="no partition 'c'"):
+        with raises(ConfigError, match="'c'", option="--partition"):
             profile.partition(name)

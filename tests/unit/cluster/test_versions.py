@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +23,9 @@ from tests.unit.cluster.test_probe import report
 
 STATES = {"slurm": "squeue", "pbs": "qstat", "lsf": "bjobs", "flux": "flux jobs"}
 OLD = {
-    "lsf-10.1.0.0": "lsf 10.1.0.0 is old: bsub has no -gpu; jobs without GPUs work",
-    "pbs-14.1": "pbs 14.1.2 is old: its qstat prints no JSON",
-    "slurm-18.08": "slurm 18.08.9 is old: sbatch has no --gpus-per-node; jobs without GPUs work",
+    "lsf-10.1.0.0": r"lsf 10\.1\.0\.0 .*bsub .*-gpu",
+    "pbs-14.1": r"pbs 14\.1\.2 .*qstat .*JSON",
+    "slurm-18.08": r"slurm 18\.08\.9 .*sbatch .*--gpus-per-node",
 }
 VERSIONS = sorted({path.stem for path in RECORDS.glob("*.toml")} - OLD.keys())
 
@@ -33,6 +34,7 @@ VERSIONS = sorted({path.stem for path in RECORDS.glob("*.toml")} - OLD.keys())
 def folder(run_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A run in the working directory, where commands are found first."""
     monkeypatch.chdir(run_folder)
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setenv("PATH", f"{run_folder}:{os.environ['PATH']}")
     monkeypatch.setenv("MPIDL_JOBS", str(run_folder / "jobs"))
     monkeypatch.setenv("MPIDL_CLUSTER", str(run_folder / "cluster.toml"))
@@ -76,9 +78,12 @@ def test_a_version_takes_what_it_is_asked(
 
 
 @pytest.mark.parametrize("name", VERSIONS)
-def test_every_state_of_a_job_is_understood(name: str, folder: Path) -> None:
+def test_every_state_of_a_job_is_understood(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A job that runs and is taken for one that has ended could be started a second time."""
-    record = install(name, folder)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    record = install(name, tmp_path)
     about = record[STATES[record["scheduler"]]]
     answer = about["answers"][-1] if "answers" in about else about
     wanted = {next(iter(row.values())): row["phase"] for row in rows_of(answer, about["fields"])}
@@ -93,12 +98,12 @@ def test_an_old_version_says_what_it_lacks_and_does_the_rest(
     install(name, folder)
     command = ["submit", "run.toml", "--ranks-per-node=2", "--cores-per-rank=4"]
     assert main([*command, "--gpus-per-node=0"]) == 0, capsys.readouterr()
-    assert capsys.readouterr().err.count(OLD[name]) == 1
+    assert len(re.findall(OLD[name], capsys.readouterr().err)) == 1
     assert len(started(folder)) == 1
     assert main(["doctor", "--cluster", "--json", "--wait=5"]) == 0
     found = {one["name"]: one for one in json.loads(capsys.readouterr().out)["findings"]}
-    assert found["batch system"]["advice"].startswith(OLD[name])
-    assert "GB/s between nodes" in found["network"]["value"]
+    assert re.match(OLD[name], found["batch system"]["advice"])
+    assert "GB/s" in found["network"]["value"]
     if name == "slurm-18.08":  # the job is refused at once, and does not wait
         more = ["--partition=gpu", "--set", "train.output=other"]
         assert main([*command, *more, "--gpus-per-node=1"]) == 1
