@@ -157,6 +157,21 @@ def with_server(
     asyncio.run(run())
 
 
+async def until(condition: Callable[[], object]) -> None:
+    """Wait until a condition holds; the caller's timeout ends the wait."""
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+async def settle() -> None:
+    """Let ready tasks and callbacks run.
+
+    One long sleep is not enough: on a busy machine it can end after one iteration of the loop.
+    """
+    for _ in range(10):
+        await asyncio.sleep(0.001)
+
+
 def rows_of(count: int) -> np.ndarray:
     return np.arange(2 * count, dtype=np.float32).reshape(count, 2)
 

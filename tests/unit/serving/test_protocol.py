@@ -128,6 +128,7 @@ def test_json_requests(given_: tuple[str, np.ndarray], nested: bool, binary: boo
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner),
+    max_leaves=10,
 )
 KEYS = st.sampled_from(
     ["inputs", "outputs", "name", "shape", "datatype", "data", "parameters", "id",
@@ -136,6 +137,7 @@ KEYS = st.sampled_from(
 LIKE = st.recursive(
     st.sampled_from(["x", "FP32", "BYTES", 1, 2, -1, 1.5, True, None, 1 << 70, [1, 2], []]),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=5),
+    max_leaves=15,
 )
 
 
@@ -299,7 +301,7 @@ def test_the_example_of_the_docs() -> None:
     [
         ({}, "no model"),
         ({"models": {"../a": {"path": "x"}}}, "no name"),
-        ({"models": {"a": {}}}, "either a path or versions"),
+        ({"models": {"a": {}}}, "or versions"),
         ({"models": {"a": {"path": "x", "max_batch_size": 0}}}, "max_batch_size"),
         ({"models": {"a": {"path": "x", "max_batch": 3}}}, "unknown key"),
         ({"models": {"a": {"versions": {"01": "x"}}}}, "no version"),

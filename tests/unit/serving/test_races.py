@@ -12,12 +12,7 @@ import pytest
 from mpidl.serving.endpoints import channel
 from mpidl.serving.protocol.messages import Head, Kind, pack
 from tests.unit.serving.endpoints.test_channel import beside_channel, gone, put
-from tests.unit.serving.helpers import Made, rows_of, with_server
-
-
-async def until(condition: Any) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
+from tests.unit.serving.helpers import Made, rows_of, settle, until, with_server
 
 
 def test_a_stale_listing_does_not_answer_a_request_twice(
@@ -42,7 +37,7 @@ def test_a_stale_listing_does_not_answer_a_request_twice(
         made.transport.hold = False
         made.transport.release()
         await gone(request)
-        await asyncio.sleep(0.01)
+        await settle()
         resume.set()
         await gone(put(folder, "later", x=rows_of(1)))
 
@@ -80,7 +75,7 @@ def test_the_reply_to_a_canceled_call_frees_its_rank(tmp_path: Path) -> None:
         waiting = asyncio.create_task(made.infer((1, 2)))
         await until(lambda: len(made.repository.find("m").workload.batcher.queue))
         call.cancel()
-        await asyncio.sleep(0.01)
+        await settle()
         made.transport.hold = False
         made.transport.release()
         assert (await waiting)[0] == 200
@@ -90,8 +85,9 @@ def test_the_reply_to_a_canceled_call_frees_its_rank(tmp_path: Path) -> None:
 
 def test_draining_ends_when_the_last_request_expires(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
-        waiting = asyncio.create_task(made.infer((1, 2), timeout=300_000))
-        await until(lambda: made.repository.find("m").users)
+        waiting = asyncio.create_task(made.infer((1, 2), timeout=50_000))
+        while not made.repository.find("m").users:
+            await asyncio.sleep(0)
         assert await made.server.drain()
         assert (await waiting)[0] == 503
 

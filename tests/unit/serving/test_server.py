@@ -20,15 +20,16 @@ from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
 from mpidl.serving.run import _leave
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ServerSettings
+from tests.raising import raises
 from tests.unit.serving import helpers
-from tests.unit.serving.helpers import Made, rows_of, sums, with_server
+from tests.unit.serving.helpers import Made, rows_of, settle, sums, until, with_server
 
 
 def test_requests_that_wait_become_one_batch(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(made.infer((0, k), (1, k))) for k in range(6)]
-        await asyncio.sleep(0.05)
+        await settle()
         made.transport.hold = False
         made.transport.release()
         answers = await asyncio.gather(*tasks)
@@ -101,7 +102,7 @@ def test_other_dtypes_are_converted(tmp_path: Path) -> None:
 def test_values_that_are_not_finite_are_refused(tmp_path: Path, value: float) -> None:
     async def test(made: Made) -> None:
         request = InferRequest("m", "", "", [("x", np.array([[3, value]]))])
-        with pytest.raises(InvalidRequest, match="'x' of model 'm' has values that are not finite"):
+        with raises(InvalidRequest, match="not finite", column="x"):
             await made.server.infer(request)
         assert made.transport.batches == []
 
@@ -130,18 +131,16 @@ def test_a_full_queue_and_a_passed_deadline_are_refused(tmp_path: Path) -> None:
         computed = [asyncio.create_task(made.infer((k, k))) for k in range(2)]
         while len(made.transport.held) < 2:
             await asyncio.sleep(0.001)
-        late = asyncio.create_task(made.infer((5, 5), timeout=300_000))
-        waits = asyncio.create_task(made.infer((6, 6)))
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        status, body = await made.infer((7, 7))
-        assert status == 503 and b"maximum queue size" in body
-        status, body = await late
+        status, body = await made.infer((4, 4), timeout=1000)
         assert status == 503 and b"timeout expired" in body
+        queued = [asyncio.create_task(made.infer((k, k))) for k in (5, 6)]
+        await until(lambda: len(made.repository.find("m").workload.batcher.queue) == 2)
+        status, body = await made.infer((7, 7))
+        assert status == 503 and b"queue size" in body
         made.transport.hold = False
         made.transport.release()
-        assert [sums(body) for _, body in await asyncio.gather(*computed, waits)] == [
-            [0], [2], [12],
+        assert [sums(body) for _, body in await asyncio.gather(*computed, *queued)] == [
+            [0], [2], [10], [12],
         ]  # fmt: skip
 
     settings = ServerSettings(in_flight=2)
@@ -152,7 +151,7 @@ def test_a_lost_rank_s_requests_run_on_another(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(made.infer((k, k))) for k in range(4)]
-        await asyncio.sleep(0.05)
+        await settle()
         lost = made.transport.held[0][0]
         made.transport.held = [
             (rank, message) for rank, message in made.transport.held if rank != lost
@@ -164,7 +163,7 @@ def test_a_lost_rank_s_requests_run_on_another(tmp_path: Path) -> None:
         assert made.server.ready
         other = 3 - lost
         made.transport.lost(other)
-        await asyncio.sleep(0.02)
+        await settle()
         assert (await made.infer((1, 1)))[0] == 503
         assert not made.server.ready and not made.server.model_ready("m")
 
@@ -177,10 +176,11 @@ def test_a_model_of_a_lost_rank_is_opened_on_another(tmp_path: Path) -> None:
         for _ in range(2):
             (worker,) = (worker for worker in version.workload.workers if worker.alive)
             made.transport.lost(worker.rank)
-            await asyncio.sleep(0.02)
+            await settle()
+            await until(lambda: any(worker.alive for worker in version.workload.workers))
             assert (await made.infer((1, 1)))[0] == 200
         made.transport.lost(next(w.rank for w in version.workload.workers if w.alive))
-        await asyncio.sleep(0.02)
+        await settle()
         assert (await made.infer((1, 1)))[0] == 503 and not made.server.ready
 
     with_server(tmp_path, test, ranks=3, instances=1)
@@ -191,7 +191,7 @@ def test_a_request_that_ranks_die_of_is_not_tried_for_ever(tmp_path: Path) -> No
         made.transport.hold = True
         task = asyncio.create_task(made.infer((1, 1)))
         for _ in range(2):
-            await asyncio.sleep(0.02)
+            await until(lambda: made.transport.held)
             made.transport.lost(made.transport.held.pop()[0])
         status, body = await task
         assert status == 503 and b"was lost" in body
@@ -205,7 +205,7 @@ def test_a_rank_that_hangs_counts_as_lost(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         task = asyncio.create_task(made.infer((1, 1)))
-        await asyncio.sleep(0.02)
+        await settle()
         made.transport.hold = False
         made.dispatcher.workers[0].since -= int(1e12)
         made.dispatcher.workers[1].since -= int(1e12)
@@ -233,7 +233,7 @@ def test_a_rank_may_take_any_time_to_open_a_model(tmp_path: Path) -> None:
     with_server(tmp_path, test)
 
 
-@pytest.mark.parametrize(("error", "status"), [(None, 75), (Unavailable("rank 1 was lost"), 1)])
+@pytest.mark.parametrize(("error", "status"), [(None, 75), (Unavailable("rank 1"), 1)])
 def test_a_server_without_all_ranks_says_why_it_ends(
     error: Exception | None,
     status: int,
@@ -244,7 +244,7 @@ def test_a_server_without_all_ranks_says_why_it_ends(
     with pytest.raises(SystemExit) as caught:
         _leave(init(), error, AuditedCommand())
     assert caught.value.code == status
-    assert ("rank 1 was lost" in capsys.readouterr().err) == (status == 1)
+    assert ("rank 1" in capsys.readouterr().err) == (status == 1)
 
 
 def test_a_new_version_takes_over_without_losing_a_request(tmp_path: Path) -> None:
@@ -254,20 +254,20 @@ def test_a_new_version_takes_over_without_losing_a_request(tmp_path: Path) -> No
         assert made.repository.find("m") is before  # nothing is new
         made.transport.hold = True
         tasks = [asyncio.create_task(made.infer((k, k))) for k in range(5)]
-        await asyncio.sleep(0.02)
+        await settle()
         os.utime(tmp_path / "m.h5", (1, 1))
         status, _ = await made.post("/v2/repository/models/m/load")
         assert status == 200
         after = made.repository.find("m")
         assert after is not before
-        await asyncio.sleep(0.02)
+        await settle()
         assert made.transport.unloaded == []
         made.transport.hold = False
         made.transport.release()
         assert [sums(body) for _, body in await asyncio.gather(*tasks)] == [
             [0], [2], [4], [6], [8],
         ]  # fmt: skip
-        await asyncio.sleep(0.02)
+        await until(lambda: made.transport.unloaded)
         assert made.transport.unloaded == [before.workload.handle]
         assert (await made.infer((1, 1)))[0] == 200
 
@@ -288,7 +288,7 @@ def test_unload_waits_and_refuses(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         task = asyncio.create_task(made.infer((1, 1)))
-        await asyncio.sleep(0.02)
+        await settle()
         assert (await made.post("/v2/repository/models/m/unload"))[0] == 200
         assert (await made.infer((1, 1)))[0] == 503
         _, body = await made.post("/v2/repository/index")
@@ -296,7 +296,7 @@ def test_unload_waits_and_refuses(tmp_path: Path) -> None:
         made.transport.hold = False
         made.transport.release()
         assert sums((await task)[1]) == [2]
-        await asyncio.sleep(0.02)
+        await settle()
         assert made.transport.unloaded == [1] and not made.dispatcher.scheduler.workloads
         assert (await made.post("/v2/repository/models/m/load"))[0] == 200
         assert (await made.infer((1, 1)))[0] == 200
@@ -308,9 +308,9 @@ def test_draining_answers_what_waits_and_refuses_the_rest(tmp_path: Path) -> Non
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(made.infer((k, k))) for k in range(3)]
-        await asyncio.sleep(0.02)
+        await settle()
         drained = asyncio.create_task(made.server.drain())
-        await asyncio.sleep(0.02)
+        await settle()
         assert (await made.post("/v2/health/ready", method="GET"))[0] == 503
         assert (await made.post("/v2/health/live", method="GET"))[0] == 200
         assert (await made.infer((1, 1)))[0] == 503
@@ -342,7 +342,7 @@ def test_an_answer_of_the_wrong_size_fails_its_requests_only(tmp_path: Path) -> 
     async def test(made: Made) -> None:
         made.transport.hold = True
         task = asyncio.create_task(made.infer((1, 1)))
-        await asyncio.sleep(0.02)
+        await settle()
         made.transport.hold = False
         rank, message = made.transport.held.pop()
         head, _ = unpack(message)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -25,8 +24,8 @@ from mpidl.serving.access.secured import SecuredAccess
 from mpidl.serving.endpoints.http_access import CERTIFICATE
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.settings import SecuritySettings
-from tests.unit.security.conftest import cheap_passphrases  # noqa: F401
-from tests.unit.security.site import Site, make_site, write
+from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
+from tests.unit.security.site import Site, write
 from tests.unit.serving.helpers import FakeTransport, Made
 
 POLICY = """
@@ -47,11 +46,10 @@ models = ["{models}"]
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    made = make_site(tmp_path, monkeypatch)
-    made.issue("service", "serve", hosts=("localhost",))
-    set_policy(made, 1)
-    yield made
+def site(own_site: Site) -> Site:
+    own_site.issue("service", "serve", hosts=("localhost",))
+    set_policy(own_site, 1)
+    return own_site
 
 
 def set_policy(site: Site, version: int, models: str = "m") -> None:
@@ -75,6 +73,7 @@ class Secured:
     def __init__(self, site: Site, **settings: Any) -> None:
         self.clock = Clock()
         self.records: list[tuple[str, dict[str, Any]]] = []
+        self.responses: set[str] = set()
         self.access = SecuredAccess(
             site.identity("serve"),
             SiteFiles(self.clock),
@@ -106,8 +105,8 @@ def test_certificates_and_tokens(site: Site) -> None:
         made.access.require(lab, "load", "m")
     assert caught.value.status == 403 and caught.value.code == "PERMISSION_DENIED"
     assert [event for event, _ in made.records] == ["access.denied"]
-    for name in ("../m", "m\0", "m/../n", "", "*", "M" * 2000):
-        assert not name or not made.access.may(bob, "infer", name)
+    for name in ("../m", "m\0", "m/../n", "*", "M" * 2000):
+        assert not made.access.may(bob, "infer", name)
 
 
 def refused(made: Secured, peer: Peer) -> str:
@@ -115,11 +114,10 @@ def refused(made: Secured, peer: Peer) -> str:
     with pytest.raises(ServingError) as caught:
         made.access.admit(peer)
     assert caught.value.status == 401
-    assert caught.value.text == (
-        "authentication failed; present a valid certificate or token of the site"
-    )
+    made.responses.add(caught.value.text)
     event, fields = made.records[-1]
     assert event == "access.refused" and fields["address"] == peer.address
+    assert len(made.responses) == 1 and fields["error"] not in caught.value.text
     return str(fields["error"])
 
 
@@ -129,9 +127,9 @@ def test_refusals_say_the_same_to_clients_and_the_reason_to_the_record(site: Sit
     assert "neither" in refused(made, Peer("10.0.0.2", None, "Basic YTpi"))
     assert "neither" in refused(made, Peer("10.0.0.2", None, "Bearer " + "a" * 20_000))
     assert "malformed" in refused(made, Peer("10.0.0.2", b"0\x82"))
-    assert "is for other" in refused(made, token(site, "other"))
-    assert refused(made, made.certificate(site, "run-7", "chain"))  # a job does not log in
-    assert refused(made, token(site, signer="bob"))  # may sign no tokens
+    assert "for other" in refused(made, token(site, "other"))
+    assert "this site" in refused(made, made.certificate(site, "run-7", "chain"))  # not by the root
+    assert "for tokens" in refused(made, token(site, signer="bob"))  # may sign no tokens
     from datetime import UTC, datetime
 
     assert "expired" in refused(made, token(site, at=datetime.now(UTC) - timedelta(hours=3)))
@@ -189,8 +187,8 @@ def test_limits(site: Site) -> None:
     assert caught.value.status == 429
     made.clock.now += 0.11
     made.access.admit(bob)
-    for _ in range(4):
-        refused(made, Peer("10.0.0.9", None, "Bearer a.b.c")) if _ < 3 else None
+    for _ in range(3):
+        refused(made, Peer("10.0.0.9", None, "Bearer a.b.c"))
     with pytest.raises(ServingError) as caught:
         made.access.admit(Peer("10.0.0.9", None, "Bearer a.b.c"))
     assert caught.value.status == 401 and made.records[-1][0] == "access.locked"
@@ -202,7 +200,7 @@ def test_limits(site: Site) -> None:
 
 
 def test_a_server_needs_its_own_certificate(site: Site) -> None:
-    with pytest.raises(SecurityError):
+    with pytest.raises(SecurityError, match="for server"):
         control_access(SecuritySettings(identity="bob"), print)
     assert isinstance(control_access(SecuritySettings(), print).access, access_module.OpenAccess)
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.raising import raises
+
 pytest.importorskip("cryptography")
 import grpc
 
@@ -72,6 +74,6 @@ def test_what_is_not_right_changes_nothing(tls: ServerTls, own_site: Site) -> No
         tls.refresh(lambda fingerprint: pytest.fail("announced"))
     kept.rename(folder)
     write(folder / "tls.pem", (own_site.keys("ada") / "tls.pem").read_bytes())
-    with pytest.raises(MpidlError, match="not the key of its certificate"):
+    with raises(MpidlError, match="its certificate", file=folder / "tls.pem"):
         tls.refresh(lambda fingerprint: pytest.fail("announced"))
     assert tls.fingerprint == shown

@@ -39,6 +39,7 @@ from mpidl.serving.protocol.endpoint import Endpoint
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec
 from mpidl.serving.server import InferResponse
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
+from tests.raising import raises
 
 HERE = socket.gethostname()
 X, Y = TensorSpec("x", "FP32", (2, 3)), TensorSpec("y", "FP32", (2,))
@@ -96,7 +97,7 @@ def test_where_the_file_is(tmp_path: Path) -> None:
     assert endpoints.place_of(tmp_path / "models.toml") == tmp_path / "endpoint.json"
     assert endpoints.place_of(tmp_path) == tmp_path / "endpoint.json"
     assert endpoints.place_of(tmp_path / "a.json") == tmp_path / "a.json"
-    with pytest.raises(ConfigError, match="no such file or folder"):
+    with raises(ConfigError, file=tmp_path / "run"):
         endpoints.place_of(tmp_path / "run")
 
 
@@ -128,7 +129,7 @@ def test_a_table_is_read_as_the_training_data_were(tmp_path: Path) -> None:
 def test_a_file_that_lies_is_refused(changes: dict[str, Any], tmp_path: Path) -> None:
     path = tmp_path / "endpoint.json"
     path.write_bytes(msgspec.json.encode(msgspec.to_builtins(made()) | changes))
-    with pytest.raises(DataError, match=r"is no endpoint.json"):
+    with raises(DataError, match=r"endpoint\.json.*endpoint\.json", file=path):
         endpoints.read_endpoint(path)
 
 
@@ -160,7 +161,7 @@ def test_how_a_server_is_reached() -> None:
 def test_which_model() -> None:
     assert choose_model(["a"], None) == "a" and choose_model(["a"], "b") == "b"
     for models in ([], ["a", "b"]):
-        with pytest.raises(ConfigError, match="--model"):
+        with raises(ConfigError, option="--model"):
             choose_model(models, None)
 
 
@@ -180,21 +181,21 @@ def test_inputs_of_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arrays", "text"),
     [
-        ({"": np.zeros((4, 6))}, r"another shape: \[4, 6\], where 'x' takes \[n, 2, 3\]"),
-        ({"": np.zeros((0, 2, 3))}, "has no samples"),
-        ({"": np.zeros((1, 2, 3), np.complex64)}, "dtype complex64, where 'x' takes FP32"),
-        ({"": np.zeros((1, 2, 3), "S4")}, "elements of the dtype"),
-        ({"a": np.zeros(1), "b": np.zeros(1)}, "has no array 'x', only 'a', 'b'"),
+        ({"": np.zeros((4, 6))}, r"\[4, 6\].*'x' .*\[n, 2, 3\]"),
+        ({"": np.zeros((0, 2, 3))}, "no samples"),
+        ({"": np.zeros((1, 2, 3), np.complex64)}, "complex64.*'x' .*FP32"),
+        ({"": np.zeros((1, 2, 3), "S4")}, "dtype .S4"),
+        ({"a": np.zeros(1), "b": np.zeros(1)}, "array 'x'.*'a', 'b'"),
     ],
 )
 def test_inputs_that_do_not_fit(arrays: dict[str, Any], text: str) -> None:
-    with pytest.raises(DataError, match=text):
+    with raises(DataError, match=text, file="file.npz"):
         fit_inputs(arrays, MODEL, Path("file.npz"))
 
 
 def test_inputs_of_different_lengths() -> None:
     two = ModelDescription("m", (X, TensorSpec("z", "FP32", ())), (Y,), 4, 2)
-    with pytest.raises(DataError, match="different numbers of samples"):
+    with raises(DataError, match="different numbers", file="file.npz"):
         fit_inputs({"x": np.zeros((2, 2, 3)), "z": np.zeros(3)}, two, Path("file.npz"))
 
 
@@ -318,11 +319,11 @@ def test_a_server_that_starts_again_elsewhere_is_found(tmp_path: Path) -> None:
 
 
 def test_without_waiting_the_error_comes_at_once(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no server runs there"):
+    with raises(ConfigError, match="mpidl serve", file=tmp_path / "endpoint.json"):
         find_server(tmp_path / "endpoint.json", None, 0)
     with (
         http_server(lambda *a: (503, b"", None)) as port,
-        pytest.raises(PlatformError, match="does not take requests"),
+        pytest.raises(PlatformError, match="not ready"),
     ):
         find_server(tmp_path, ("127.0.0.1", port), 0)
 
@@ -330,9 +331,9 @@ def test_without_waiting_the_error_comes_at_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("status", "content", "kind", "text"),
     [
-        (400, b'{"error": "unexpected shape"}', ConfigError, "says: unexpected shape"),
+        (400, b'{"error": "unexpected shape"}', ConfigError, "unexpected shape"),
         (404, b"<html>", ConfigError, "HTTP status 404"),
-        (500, b'{"error": "rank 1"}', PlatformError, "says: rank 1"),
+        (500, b'{"error": "rank 1"}', PlatformError, "rank 1"),
         (200, b"{}", PlatformError, "Inference-Header-Content-Length is None"),
     ],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import re
 import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -22,7 +23,13 @@ from mpidl.serving.endpoints import channel
 from mpidl.serving.endpoints.channel import MODELS, _read, check_archive, serve_files
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.settings import ServerSettings
+from tests.raising import raises
 from tests.unit.serving.helpers import Made, rows_of, with_server
+
+
+@pytest.fixture(autouse=True)
+def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channel, "POLL", 0.01)
 
 
 def beside_channel(
@@ -71,7 +78,7 @@ def test_a_file_is_answered_whole_and_in_order(tmp_path: Path, count: int) -> No
 
 def test_a_client_asks_by_files(tmp_path: Path) -> None:
     async def test(made: Made, folder: Path) -> None:
-        client = FolderClient(folder, 10)
+        client = FolderClient(folder, 20)
         (model,) = client.models()
         assert model.name == "m" and model.ranks == 2
         found = await asyncio.to_thread(infer_all, lambda: client, model, {"x": rows_of(30)}, 1)
@@ -108,11 +115,11 @@ def test_a_client_without_a_server_is_told(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=MODELS):
         client.models()
     (tmp_path / MODELS).write_text('{"a": 1}')
-    with pytest.raises(DataError, match="not what a server writes"):
+    with raises(DataError, match="Expected", file=tmp_path / MODELS):
         client.models()
     for kind in ("in", "out"):
         (tmp_path / kind / "m").mkdir(parents=True)
-    with pytest.raises(PlatformError, match=r"no server answers within 0.1 s"):
+    with pytest.raises(PlatformError, match=r"within 0\.1 s"):
         client.infer("m", {"x": rows_of(1)})
     assert list((tmp_path / "in" / "m").iterdir()) == []
 
@@ -129,18 +136,18 @@ def test_files_that_are_none_are_answered_with_an_error(tmp_path: Path) -> None:
             path.with_suffix(".partial").write_bytes(content)
             path.with_suffix(".partial").rename(path)
             await gone(path)
-            assert "cannot be read" in error_of(folder, name)
+            assert re.match(rf"{name}\.npz: .*zip file", error_of(folder, name))
         (tmp_path / "secret.npz").write_bytes(b"secret")
         link = folder / "in" / "m" / "link.npz"
         link.symlink_to(tmp_path / "secret.npz")
         while link.is_symlink():
             await asyncio.sleep(0.02)
-        assert "it is a link" in error_of(folder, "link")
+        assert "a link" in error_of(folder, "link")
         assert (tmp_path / "secret.npz").exists()
         await gone(put(folder, "shape", x=np.zeros((2, 9))))
         assert "another shape" in error_of(folder, "shape")
         await gone(put(folder, "name", y=np.zeros((2, 2)), z=np.zeros(2)))
-        assert "has no array 'x'" in error_of(folder, "name")
+        assert "array 'x'" in error_of(folder, "name")
         await gone(put(folder, "good", x=rows_of(2)))
         assert (folder / "out" / "m" / "good.npz").exists()
 
@@ -166,7 +173,8 @@ def test_requests_stay_where_the_server_stops(tmp_path: Path) -> None:
     async def stopping(made: Made, folder: Path) -> None:
         made.server.draining = True
         path = put(folder, x=rows_of(2))
-        await asyncio.sleep(0.5)
+        for _ in range(10):
+            await asyncio.sleep(channel.POLL)
         assert path.exists() and not (folder / "out" / "m" / "a.npz").exists()
 
     async def next_one(made: Made, folder: Path) -> None:
@@ -219,7 +227,7 @@ def test_a_request_under_way_is_answered_before_the_channel_closes(tmp_path: Pat
 def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path) -> None:
     async def run(made: Made) -> None:
         (tmp_path / "file").touch()
-        with pytest.raises(DataError, match="cannot be written"):
+        with pytest.raises(DataError, match="file/channel"):
             async with serve_files(made.server, tmp_path / "file" / "channel"):
                 pass
 

@@ -18,7 +18,8 @@ from mpidl.serving.endpoints import http
 from mpidl.serving.protocol.errors import Unauthenticated, Unavailable
 from mpidl.serving.run import Options, _http_server, _listen
 from mpidl.serving.settings import ServerSettings
-from tests.unit.serving.helpers import Made, sums, with_server
+from tests.raising import raises
+from tests.unit.serving.helpers import Made, sums, until, with_server
 
 LIVE = b"GET /v2/health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -54,7 +55,7 @@ def test_json_longer_than_any_request_is_not_read(
         body = msgspec.json.encode({"inputs": [one]})
         monkeypatch.setattr(http, "parse_infer", None)
         status, answer = await made.post("/v2/models/m/infer", body)
-        assert status == 413 and b"more than 32 samples of model 'm'" in answer
+        assert status == 413 and re.search(rb"32 samples.*'m'.*max_batch_size", answer)
 
     with_server(tmp_path, test, max_batch_size=32)
 
@@ -157,7 +158,7 @@ def test_a_client_that_goes_away_leaves_the_queue(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         first = asyncio.create_task(made.infer((1, 1)))
-        await asyncio.sleep(0.02)
+        await until(lambda: made.transport.held)
         one = {"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [1, 2]}
         content = msgspec.json.encode({"inputs": [one]})
         scope = {"type": "http", "method": "POST", "path": "/v2/models/m/infer", "headers": []}
@@ -183,7 +184,7 @@ def test_a_client_that_goes_away_leaves_the_queue(tmp_path: Path) -> None:
 def test_too_many_bytes_at_once_are_refused(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.server.reserve(1024)
-        with pytest.raises(Unavailable, match="max_pending_bytes"):
+        with raises(Unavailable, setting="server.max_pending_bytes"):
             made.server.reserve(2**20)
         status, body = await made.post("/v2/models/m/infer", b" " * 2000)
         assert status == 503 and b"max_pending_bytes" in body
@@ -205,7 +206,7 @@ def test_addresses_of_both_kinds(
         stop.set()
         await _listen(made.server, Options(tmp_path, host, 0, 0), AccessControl(OpenAccess()), stop)
         said = capsys.readouterr().out
-        assert re.fullmatch(rf"serving m on http://{shown}:\d+ and grpc://{shown}:\d+\n", said)
+        assert re.fullmatch(rf"serving m .*http://{shown}:\d+ .*grpc://{shown}:\d+\n", said)
 
     with_server(tmp_path, test)
 

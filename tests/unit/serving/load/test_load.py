@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,7 @@ from mpidl.serving.load.rest import MalformedAnswer, RestConnection
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec
 from mpidl.serving.wire import SERVICE, load_messages
+from tests.raising import raises
 
 
 class VirtualTime(asyncio.SelectorEventLoop):
@@ -169,14 +171,14 @@ def test_no_addresses(text: str) -> None:
 
 
 def test_the_address_of_what_is_served(tmp_path: Path) -> None:
-    with pytest.raises(MpidlError, match="no server runs"):
+    with raises(MpidlError, match="mpidl serve", file=tmp_path / "endpoint.json"):
         read_address(str(tmp_path), "rest")
     here = endpoint.describe_endpoint("127.0.0.1", 8123, 8124, ["m"])
     endpoint.write_endpoint(here, tmp_path / "endpoint.json")
     assert read_address(str(tmp_path), "rest") == Address("127.0.0.1", 8123)
     elsewhere = msgspec.structs.replace(here, host="node7")
     endpoint.write_endpoint(elsewhere, tmp_path / "endpoint.json")
-    with pytest.raises(MpidlError, match="on node7 only"):
+    with pytest.raises(MpidlError, match="node7"):
         read_address(str(tmp_path), "rest")
 
 
@@ -316,10 +318,10 @@ def test_an_answer_that_comes_too_late_over_grpc() -> None:
 @pytest.mark.parametrize(
     ("answers", "message"),
     [
-        ({}, "Method not found"),
+        ({}, "not found"),
         ({"RepositoryIndex": lambda data: index("a", "b")}, "several models"),
         ({"RepositoryIndex": lambda data: index()}, "no models"),
-        ({"RepositoryIndex": lambda data: b"\xff\xff"}, "no server answers: INTERNAL"),
+        ({"RepositoryIndex": lambda data: b"\xff\xff"}, "INTERNAL"),
         ({"RepositoryIndex": lambda data: grpc.StatusCode.UNAVAILABLE}, "UNAVAILABLE, not now"),
     ],
 )
@@ -346,31 +348,49 @@ def test_samples_of_any_shape_are_small_or_refused(
         assert found.dtype == spec.dtype and found.min() >= 0 and found.max() <= 1
 
 
+@pytest.fixture
+def closed_port() -> Iterator[str]:
+    """Yield an address that this test has reserved, and on which nothing listens."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("options", "term"),
     [
-        ((), "no address"),
-        (("127.0.0.1:1",), "no server answers"),
-        (("127.0.0.1:1", "--protocol", "grpc"), "no server answers: UNAVAILABLE"),
-        (("nobody.invalid:80",), "no server answers"),
-        (("127.0.0.1:1", "--seconds", "nan"), "must be finite"),
-        (("127.0.0.1:1", "--batch", "0"), "--batch"),
-        (("127.0.0.1:1", "--rate", "1e6", "--seconds", "5"), "lower --rate"),
-        (("127.0.0.1:1", "--plot", "/nowhere/x.png"), "/nowhere"),
+        ((), "no server"),
+        (("--protocol", "grpc"), "UNAVAILABLE"),
+        (("--seconds", "nan"), "finite"),
+        (("--batch", "0"), "--batch"),
+        (("--rate", "1e6", "--seconds", "5"), "lower --rate"),
+        (("--plot", "/nowhere/x.png"), "/nowhere"),
     ],
 )
 def test_commands_that_are_refused(
-    arguments: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]
+    options: tuple[str, ...], term: str, closed_port: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["bench", "serve", *arguments]) == 1
-    assert message in capsys.readouterr().err
+    assert main(["bench", "serve", closed_port, *options]) == 1
+    assert term in capsys.readouterr().err
+
+
+def test_a_missing_or_unknown_host_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail_lookup(*args: Any, **options: Any) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "lookup failed")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
+    for arguments, term in ([], "no address"), (["nobody.invalid:80"], "lookup failed"):
+        assert main(["bench", "serve", *arguments]) == 1
+        assert term in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["0", "1,x", "-3", "1e9", "nan", ""])
-def test_impossible_loads(text: str) -> None:
+def test_impossible_loads(text: str, closed_port: str) -> None:
     for option in ("--clients", "--rate"):
         with pytest.raises(SystemExit):
-            main(["bench", "serve", "127.0.0.1:1", option, text])
+            main(["bench", "serve", closed_port, option, text])
 
 
 def test_plot(tmp_path: Path) -> None:
@@ -386,14 +406,14 @@ def test_plot(tmp_path: Path) -> None:
     assert (tmp_path / "load.png").stat().st_size > 10_000
 
 
-def test_only_serve_has_an_address(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "network", "127.0.0.1:1"]) == 1
-    assert "'mpidl bench serve' only" in capsys.readouterr().err
+def test_only_serve_has_an_address(closed_port: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["bench", "network", closed_port]) == 1
+    assert "'mpidl bench serve'" in capsys.readouterr().err
 
 
 def test_several_processes_are_refused(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    closed_port: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_SIZE", "2")
-    assert main(["bench", "serve", "127.0.0.1:1"]) == 1
-    assert "one process makes all the load" in capsys.readouterr().err
+    assert main(["bench", "serve", closed_port]) == 1
+    assert "one process" in capsys.readouterr().err

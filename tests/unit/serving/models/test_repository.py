@@ -16,7 +16,7 @@ from mpidl.serving import run
 from mpidl.serving.models.versions import find_versions
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack
 from mpidl.serving.settings import ModelSettings
-from tests.unit.serving.helpers import Made, with_server
+from tests.unit.serving.helpers import Made, settle, with_server
 
 
 @pytest.mark.parametrize("fails", ["on the second rank", "its tokenizer", "another version"])
@@ -43,7 +43,7 @@ def test_a_load_that_fails_leaves_nothing_on_the_ranks(tmp_path: Path, fails: st
         made.settings = replace(made.settings, models={"m": model})
         os.utime(tmp_path / "m.h5", (1, 1))
         assert (await made.post("/v2/repository/models/m/load"))[0] >= 500
-        await asyncio.sleep(0.02)
+        await settle()
         assert made.transport.unloaded == [2, 2]  # by both ranks
         assert len(made.dispatcher.scheduler.workloads) == 1
         assert (await made.infer((1, 1)))[0] == 200

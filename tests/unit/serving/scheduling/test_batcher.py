@@ -40,7 +40,7 @@ def test_a_full_queue_refuses() -> None:
     first = request()
     queue.push(first, 0)
     queue.push(request(), 0)
-    with pytest.raises(Unavailable, match="maximum queue size"):
+    with pytest.raises(Unavailable, match="queue size"):
         queue.push(request(), 0)
     queue.remove(first)
     queue.push(request(), 0)

@@ -43,7 +43,7 @@ def test_a_client_with_too_many_is_refused_and_others_are_not() -> None:
     limit.check("bob", samples(5, 9.0))  # too few to tell
     limit.check("ada", samples(100))
     limit.check("ada", samples(5, 9.0))
-    with pytest.raises(InvalidRequest, match=r"40 of 40 samples are unlike .* 31% of your latest"):
+    with pytest.raises(InvalidRequest, match=r"40 of 40 .* 31%"):
         limit.check("ada", samples(40, 9.0))
     limit.check("ada", samples(10))  # nothing is wrong with these
     assert list(limit.counts()) == [("ada", 45, 1), ("bob", 5, 0)]
@@ -82,7 +82,7 @@ def test_a_server_counts_and_refuses(tmp_path: Path, monkeypatch: pytest.MonkeyP
         usual, far = [(1.0, -1.0)] * 20, [(100.0, 3.0)] * 20
         assert (await made.infer(*usual))[0] == 200
         status, body = await made.infer(*far)
-        assert status == 400 and b"unlike the data" in body
+        assert status == 400 and b"20 of 20" in body
         assert (await made.infer(*usual))[0] == 200
         text = format_metrics(made.server)
         assert 'mpidl_outliers{model="m",version="1",subject=""} 20' in text

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -36,7 +37,7 @@ from mpidl.serving.server import InferRequest
 from mpidl.serving.workers import texts
 from mpidl.serving.workers.texts import TextWriter
 from tests.unit.serving import helpers
-from tests.unit.serving.helpers import FakeTransport, Made
+from tests.unit.serving.helpers import FakeTransport, Made, settle, until
 
 CONTEXT = 40
 
@@ -75,7 +76,7 @@ class Writers(FakeTransport):
             self.steps.append((rank, step))
             if self.broken:
                 self.writers[rank].reset()
-                self.received(rank, pack_object(done._replace(kind=Kind.FAILED), "a pass failed"))
+                self.received(rank, pack_object(done._replace(kind=Kind.FAILED), "step failed"))
             else:
                 self.received(rank, pack_object(done, self.writers[rank].step(step)))
         else:
@@ -249,10 +250,10 @@ def test_the_texts_of_a_lost_rank_go_on_elsewhere(tmp_path: Path, steps: int) ->
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(write(made, "ab" * k, max_tokens=15, seed=k)) for k in (1, 2)]
-        await asyncio.sleep(0.01)
+        await settle()
         for _ in range(steps):
             made.transport.release()
-            await asyncio.sleep(0.01)
+            await settle()
         assert len(made.transport.held) == 2
         lost = made.transport.held[0][0]
         made.transport.held = [
@@ -272,14 +273,14 @@ def test_texts_that_ranks_die_of_are_not_tried_for_ever(tmp_path: Path) -> None:
         made.transport.hold = True
         task = asyncio.create_task(write(made, "ab", max_tokens=15))
         for _ in range(2):
-            await asyncio.sleep(0.01)
+            await until(lambda: made.transport.held)
             made.transport.lost(made.transport.held.pop()[0])
         status, found = await task
         assert status == 503 and "lost" in found["error"]
         made.transport.hold = False
         assert (await write(made, "ab", max_tokens=5))[0] == 200
         made.transport.lost(next(w.rank for w in made.dispatcher.workers if w.alive))
-        await asyncio.sleep(0.01)
+        await settle()
         assert (await write(made, "ab", max_tokens=5))[0] == 503
 
     with_writers(tmp_path, test, ranks=3)
@@ -293,12 +294,12 @@ def test_a_step_that_fails_is_an_error_of_its_texts(tmp_path: Path) -> None:
         made.transport.hold = True
         task = asyncio.create_task(stream(made, "abc", max_tokens=15, seed=5))
         for _ in range(12):
-            await asyncio.sleep(0.01)
+            await until(lambda: made.transport.held)
             made.transport.release()
         made.transport.broken, made.transport.hold = True, False
         made.transport.release()
         status, events = await task
-        assert status == 200 and "a pass failed" in events[-1]["error"]
+        assert status == 200 and "step failed" in events[-1]["error"]
         made.transport.broken = False
         assert (await write(made, "ab", max_tokens=5))[0] == 200
 
@@ -338,7 +339,7 @@ def test_limits(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         tasks = [asyncio.create_task(write(made, "a", max_tokens=3)) for _ in range(2)]
-        await asyncio.sleep(0.01)
+        await settle()
         status, found = await write(made, "a", max_tokens=3)
         assert status == 503 and "limit: 2" in found["error"]
         made.transport.hold = False
@@ -383,7 +384,7 @@ def test_bad_requests(tmp_path: Path, tree: object) -> None:
 def test_a_model_that_writes_nothing(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         status, found = await write(made, "abc")
-        assert status == 400 and "writes no texts" in found["error"]
+        assert status == 400 and "use infer" in found["error"]
 
     helpers.with_server(tmp_path, test)
 
@@ -392,9 +393,9 @@ def test_draining_waits_for_texts(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
         task = asyncio.create_task(write(made, "ab", max_tokens=15, seed=1))
-        await asyncio.sleep(0.01)
+        await settle()
         draining = asyncio.create_task(made.server.drain())
-        await asyncio.sleep(0.01)
+        await settle()
         assert (await write(made, "ab"))[0] == 503 and not draining.done()
         made.transport.hold = False
         made.transport.release()
@@ -406,10 +407,8 @@ def test_draining_waits_for_texts(tmp_path: Path) -> None:
 
 @given(st.binary(max_size=200) | st.text().map(str.encode))
 def test_any_body_is_parsed_or_refused(body: bytes) -> None:
-    try:
-        parse_text(body, "m", "")
-    except InvalidRequest:
-        return
+    with suppress(InvalidRequest):
+        assert parse_text(body, "m", "").model == "m"
 
 
 NAMES = ["max_tokens", "temperature", "top_k", "top_p", "seed", "stop", "timeout", "stream"]
