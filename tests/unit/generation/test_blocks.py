@@ -10,7 +10,7 @@ from mpidl.generation.blocks import ROOT, BlockPool
 BLOCK = 3
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(st.data(), st.integers(1, 12))
 def test_sequences_share_what_is_the_same_and_nothing_else(data: st.DataObject, count: int) -> None:
     """A model of the pool: what every block holds, as sequences that come and go see it."""

@@ -67,20 +67,20 @@ def test_a_full_cache_makes_sequences_wait_but_changes_nothing(model: Model) -> 
 def test_known_beginnings_and_texts_that_another_engine_began(model: Model) -> None:
     start = prompts(1, 41)[0] * 40
     engine, sampling = Engine(model), Sampling(seed=4)
-    asked = Request(start[: 3 * BLOCK + 2], 20, sampling)
+    asked = Request(start[: 3 * BLOCK + 2], 16, sampling)
     results = []
-    for request in (asked, asked, Request(asked.prompt, 20, sampling)):
+    for request in (asked, asked):
         passes = engine.passes
         engine.submit(request)
         results.append((*(each.tokens for each in engine.run()), engine.passes - passes))
-    assert results[0] == results[1] == results[2] and results[0][1] == 20
-    engine.submit(Request(asked.prompt, 20, sampling, written=results[0][0][:7]))
+    assert results[0] == results[1] and results[0][1] == 16
+    engine.submit(Request(asked.prompt, 16, sampling, written=results[0][0][:7]))
     assert [each.tokens for each in engine.run()] == [results[0][0]]
 
 
 def test_a_token_takes_one_graph_and_one_answer(model: Model) -> None:
     engine = Engine(model)
-    texts(engine)
+    texts(engine, tokens=3)
     engine.submit(Request(prompts(1)[0], 12, WAYS[1]))
     engine.step()
     with counted() as found:

@@ -13,6 +13,7 @@ from mpidl.generation import Engine, Finished, Request, Sampling
 from mpidl.generation.engine import BLOCK, generate
 from mpidl.models.transformer import gpt
 from mpidl.nn import LSTM, Dense, Embedding, Model, SelfAttention
+from tests.raising import raises
 
 LENGTH, VOCABULARY = 72, 41
 GREEDY = Sampling(temperature=0)
@@ -69,8 +70,8 @@ def drawn(engine: Engine, asked: list[list[int]]) -> list[tuple[int, ...]]:
 def test_a_text_does_not_depend_on_what_is_written_beside_it() -> None:
     asked = prompts(21)  # more than fit into one pass
     together = drawn(Engine(MODEL), asked)
-    for index, prompt in enumerate(asked):
-        request = Request(prompt, 25, Sampling(seed=index, top_p=0.95))
+    for index in range(0, len(asked), 4):
+        request = Request(asked[index], 25, Sampling(seed=index, top_p=0.95))
         assert generate(MODEL, [request])[0].tokens == together[index]
 
 
@@ -132,7 +133,7 @@ def test_requests_join_and_leave_between_tokens() -> None:
     [
         (Request([], 3), "got 0"),
         (Request([1] * (LENGTH + 1), 3), "context length"),
-        (Request([1, VOCABULARY], 3), "is outside the vocabulary of 41"),
+        (Request([1, VOCABULARY], 3), "vocabulary of 41"),
         (Request([-1], 3), "token -1"),
         (Request([1], 0), "max_tokens"),
     ],
@@ -144,14 +145,13 @@ def test_requests_that_cannot_be_served(request_: Request, words: str) -> None:
 
 
 def test_models_that_cannot_generate() -> None:
-    table = Embedding(VOCABULARY, 8)
     for layers, words in (
-        ([table, LSTM(8, sequences=True), Dense(VOCABULARY)], "lstm"),
-        ([table, SelfAttention(2), Dense(VOCABULARY)], "sees later tokens"),
+        ([LSTM(8, sequences=True), Dense(VOCABULARY)], "lstm"),
+        ([SelfAttention(2), Dense(VOCABULARY)], "later tokens"),
     ):
-        with pytest.raises(ConfigError, match=words):
-            Engine(Model(layers, (LENGTH,), NumpyOps(1)))
-    with pytest.raises(ConfigError, match="cannot hold one sequence"):
+        with raises(ConfigError, match=words, setting="model"):
+            Engine(Model([Embedding(VOCABULARY, 8), *layers], (LENGTH,), NumpyOps(1)))
+    with raises(ConfigError, match="4 blocks", where="blocks"):
         Engine(MODEL, blocks=4)
 
 

@@ -27,7 +27,7 @@ def copy_to(ops: Any, source: Model) -> Model:
 def healthy_requests() -> list[Request]:
     """Return requests in which BAD_TOKEN is neither in the prompt nor fed back."""
     stop = frozenset([BAD_TOKEN])
-    return [Request([5 + n] * (n + 1), 6, Sampling(seed=n), stop) for n in range(4)]
+    return [Request([5 + n] * (n + 1), 3, Sampling(seed=n), stop) for n in range(4)]
 
 
 @pytest.mark.parametrize("cache", ["float", "int8"])

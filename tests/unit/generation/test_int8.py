@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.generation import Engine, Request, Sampling
+from mpidl.generation import Engine, Request, Sampling, measure
 from mpidl.generation.decoder import Cache, CacheKind
 from mpidl.generation.engine import generate
 from mpidl.generation.measure import perplexity, tokens_per_second
@@ -83,6 +85,10 @@ def test_a_broken_number_spoils_its_own_text_only() -> None:
     assert list(errors) == [0]
 
 
-def test_speed_counts_all_tokens() -> None:
+def test_speed_counts_all_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a clock by which each round takes two seconds."""
+    ticks = itertools.count(step=2)
+    monkeypatch.setattr(measure, "time", SimpleNamespace(perf_counter=lambda: next(ticks)))
+    monkeypatch.setattr(measure, "TOKENS", 3)
     rates = tokens_per_second([(MODEL, "float"), (SMALL, "int8")], [1, 2])
-    assert len(rates) == 2 and min(rates) > 1
+    assert rates == [measure.TEXTS * 3 / 2] * 2

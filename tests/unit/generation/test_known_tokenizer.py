@@ -10,6 +10,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.errors import ConfigError
 from mpidl.generation.text import Coder
+from tests.raising import raises
 
 
 def save(path: Path, words: str) -> Path:
@@ -27,6 +28,6 @@ def test_a_model_knows_its_tokenizer(tmp_path: Path) -> None:
     source = open_source([tmp_path / "a.txt"], window=2, tokenizer=str(own))
     known = source.metadata["tokens"]["reference"]
     assert Coder(3, own, known=known).encode("to be") == [1, 2]
-    with pytest.raises(ConfigError, match=r"are not the 3 tokens of .*b\.json"):
+    with raises(ConfigError, match="3 tokens", option="--tokenizer", file=other):
         Coder(3, other, known=known)
     assert Coder(3, other, known={}).encode("to be") == [2, 1]  # of an earlier release

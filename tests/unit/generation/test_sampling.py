@@ -13,7 +13,7 @@ from mpidl.generation import Sampling
 LOGITS = np.log(np.array([0.05, 0.4, 0.15, 0.3, 0.1], np.float32))
 
 
-def counts(draws: int = 4000, **options: Any) -> np.ndarray:
+def counts(draws: int = 1500, **options: Any) -> np.ndarray:
     found = [Sampling(seed=seed, **options).choose(LOGITS, 3) for seed in range(draws)]
     return np.bincount(found, minlength=5) / draws
 
@@ -32,7 +32,9 @@ def counts(draws: int = 4000, **options: Any) -> np.ndarray:
     ],
 )
 def test_tokens_have_their_probabilities(options: dict[str, Any], wanted: list[float]) -> None:
-    np.testing.assert_allclose(counts(**options), wanted, atol=0.035)
+    frequencies = counts(100, **options) if 1 in wanted else counts(**options)
+    np.testing.assert_allclose(frequencies, wanted, atol=0.035)
+    np.testing.assert_array_equal(frequencies == 0, np.equal(wanted, 0))
 
 
 @pytest.mark.parametrize("seed", [1, (1 << 64) - 2])

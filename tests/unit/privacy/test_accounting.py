@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from mpidl.privacy.accounting import Guarantee, Mechanism, calibrate
 from mpidl.privacy.noise import GaussianNoise
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.privacy.steps import PrivateSteps, check_resumed, prepare
+from tests.raising import raises
 
 BASE = Mechanism(clip=1.0, noise=1.0, sampling="poisson", samples=100_000, batch=1000, delta=1e-5)
 
@@ -71,9 +73,9 @@ def test_nothing_is_promised_where_the_noise_is_known() -> None:
 @pytest.mark.parametrize(
     ("tree", "message"),
     [
-        ({"epsilon": 3.0}, "nothing would be private"),
-        ({"clip": 1.0}, "none is set"),
-        ({"clip": 1.0, "epsilon": 3.0, "noise": 1.0}, "both are set"),
+        ({"epsilon": 3.0}, r"privacy\.epsilon .*clipped"),
+        ({"clip": 1.0}, "none"),
+        ({"clip": 1.0, "epsilon": 3.0, "noise": 1.0}, "both"),
         ({"clip": 1.0, "noise": 1.0, "delta": 1.0}, "delta"),
     ],
 )
@@ -109,7 +111,7 @@ def test_batch_norm_is_refused(context: Any) -> None:
     model = Model([Dense(4), BatchNorm(), Dense(2)], (3,), NumpyOps())
     private = prepare(PrivacyConfig(clip=1.0, noise=1.0), 100, 10, 10, context)
     assert private is not None
-    with pytest.raises(ConfigError, match="batch_norm1 normalizes over the batch"):
+    with raises(ConfigError, match="batch_norm1", setting="privacy.clip"):
         private.passes(model, CrossEntropy(model.ops), None)
 
 
@@ -123,12 +125,13 @@ def test_a_run_is_resumed_with_the_same_mechanism_only() -> None:
     check_resumed(saved, now(BASE), "")
     check_resumed(saved, now(replace(BASE, accountant="pld", delta=1e-7)), "")
     for before, here, message in (
-        (None, now(BASE), "not differentially private, but this one is"),
-        (saved, None, "private, but this one is not"),
-        (saved, now(replace(BASE, noise=0.5)), "noise was 1.0, now 0.5"),
+        (None, now(BASE), "not differentially"),
+        (saved, None, "is not$"),
+        (saved, now(replace(BASE, noise=0.5)), r"noise .*1\.0.* 0\.5"),
     ):
-        with pytest.raises(ConfigError, match=message):
+        with raises(ConfigError, setting="privacy") as caught:
             check_resumed(before, here, "")
+        assert re.search(message, caught.value.what)
 
 
 @pytest.mark.parametrize("sampling", ["poisson", "shuffle"])
@@ -145,5 +148,5 @@ def test_epsilon_is_what_the_library_says(sampling: Any) -> None:
 def test_a_shuffled_epoch_keeps_its_order() -> None:
     noise = GaussianNoise(0, 1.0)
     PrivateSteps(BASE, noise, 0).check_order("data.shuffle")
-    with pytest.raises(ConfigError, match="some samples would count twice"):
+    with raises(ConfigError, match=r"data\.shuffle", setting="privacy.sampling"):
         PrivateSteps(replace(BASE, sampling="shuffle"), noise, 0).check_order("data.shuffle")

@@ -1,4 +1,4 @@
-"""Chains of certificates that break one rule each, and the words with which they are refused."""
+"""Chains of certificates that break one rule each, and the key term of each rejection."""
 
 from __future__ import annotations
 
@@ -78,25 +78,25 @@ BOTH = x509.SubjectAlternativeName(
 )
 MAIL = x509.SubjectAlternativeName([*general_names(EVE, ()), x509.RFC822Name("eve@example.org")])
 HOST = x509.SubjectAlternativeName(general_names(EVE, ["portal.example.org"]))
-NOT_OURS = "not issued by this site"
+NOT_OURS = "this site"
 ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = {
     "no certificate": (lambda site: [], "login", "0 certificates"),
     "too many": (lambda site: [*by_root(site)] * 5, "login", "5 certificates"),
-    "expired": (lambda site: by_root(site, start=now() - 3 * HOUR), "login", "expired at"),
-    "not yet valid": (lambda site: by_root(site, start=now() + HOUR), "login", "not valid yet"),
+    "expired": (lambda site: by_root(site, start=now() - 3 * HOUR), "login", "expired"),
+    "not yet valid": (lambda site: by_root(site, start=now() + HOUR), "login", "valid yet"),
     "lives too long": (
         lambda site: by_root(site, lifetime=1000 * 24 * HOUR),
         "login",
-        "lives longer than a person",
+        "longer",
     ),
     "a job that lives too long": (
         lambda site: by_ada(site, lifetime=15 * 24 * HOUR),
         "job-rank",
-        "lives longer than a job",
+        "longer",
     ),
     "a forged root": (by_false_root, "login", NOT_OURS),
     "a forged signature": (false_signature, "login", NOT_OURS),
-    "another algorithm": (other_algorithm, "login", "not signed with Ed25519"),
+    "another algorithm": (other_algorithm, "login", "Ed25519"),
     "another issuer's name": (
         lambda site: by_root(site, issuer_name=EVE.distinguished),
         "login",
@@ -107,68 +107,68 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
             site, more=[(x509.AuthorityKeyIdentifier(b"x" * 20, None, None), False)]
         ),
         "login",
-        "names another key",
+        "another key",
     ),
     "of another site": (
         lambda site: by_root(site, Name("other.example.org", "person", "eve")),
         "login",
-        "is of the site other.example.org",
+        "other.example.org",
     ),
-    "a person issues": (lambda site: by_leaf(site, "bob", EVE), "login", "not allowed to issue"),
-    "a job issues": (lambda site: by_leaf(site, "run-7", JOB), "job-rank", "exceeds the length"),
+    "a person issues": (lambda site: by_leaf(site, "bob", EVE), "login", "not allowed"),
+    "a job issues": (lambda site: by_leaf(site, "run-7", JOB), "job-rank", "length"),
     "a job logs in": (
         lambda site: by_ada(site, more=[(LOGIN, True)]),
         "login",
-        "is not for login",
+        "not for",
     ),
     "a submitter issues for a person": (
         lambda site: by_ada(site, Name(SITE, "person", "ada"), purposes=["sign"]),
         "sign",
-        "for jobs only",
+        "jobs only",
     ),
     "a submitter issues for another's job": (
         lambda site: by_ada(site, Name(SITE, "job", "run-9", "bob")),
         "job-rank",
-        "not issued by that job's submitter",
+        "job's submitter",
     ),
     "a submitter issues for another site": (
         lambda site: by_ada(site, Name("other.org", "job", "run-9", "ada")),
         "job-rank",
-        "is of the site other.org",
+        "other.org",
     ),
     "the root issues for a job": (
         lambda site: by_root(site, JOB),
         "job-rank",
-        "not issued by that job's submitter",
+        "job's submitter",
     ),
-    "a path too long": (two_submitters, "job-rank", "exceeds the length of path"),
+    "a path too long": (two_submitters, "job-rank", "length"),
     "a submitter ranks": (
         lambda site: list(site.submit_issuer().chain),
         "job-rank",
-        "is an issuer's own",
+        "issuer's own",
     ),
     "an issuer's constraints": (
         lambda site: by_root(site, more=[(CA, True)]),
         "login",
-        "other basic constraints",
+        "basic constraints",
     ),
     "an issuer's key usage": (
         lambda site: by_root(site, more=[(ISSUES, True)]),
         "login",
-        "another key usage",
+        "key usage",
     ),
     "no constraints": (
         lambda site: by_root(site, drop=[x509.BasicConstraints]),
         "login",
-        "other basic constraints",
+        "basic constraints",
     ),
     "no key usage": (lambda site: by_root(site, drop=[x509.KeyUsage]), "login", "key usage"),
-    "no purpose": (no_extended, "login", "lacks an extension"),
-    "any purpose": (lambda site: by_root(site, more=[(ANY, True)]), "login", "is not for login"),
+    "no purpose": (no_extended, "login", "lacks"),
+    "any purpose": (lambda site: by_root(site, more=[(ANY, True)]), "login", "not for"),
     "purposes not critical": (
         lambda site: by_root(site, more=[(LOGIN, False)]),
         "login",
-        "should be critical",
+        "critical",
     ),
     "an unknown extension": (
         lambda site: by_root(site, more=[(x509.OCSPNoCheck(), False)]),
@@ -186,59 +186,59 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
     "no name": (
         lambda site: by_root(site, drop=[x509.SubjectAlternativeName]),
         "login",
-        "no name of mpidl",
+        "no name",
     ),
-    "two names": (lambda site: by_root(site, more=[(BOTH, False)]), "login", "no name of mpidl"),
+    "two names": (lambda site: by_root(site, more=[(BOTH, False)]), "login", "no name"),
     "names that differ": (
         lambda site: by_root(site, subject=Name(SITE, "person", "ada").distinguished),
         "login",
-        "two that differ",
+        "differ",
     ),
-    "a mail address": (lambda site: by_root(site, more=[(MAIL, False)]), "login", "may not have"),
+    "a mail address": (lambda site: by_root(site, more=[(MAIL, False)]), "login", "may not"),
     "a person with a host": (
         lambda site: by_root(site, more=[(HOST, False)]),
         "login",
-        "may not have",
+        "may not",
     ),
     "a name of the wrong form": (
         lambda site: by_root(site, Name(SITE, "person", "../ada")),
         "login",
-        "no name of mpidl",
+        "no name",
     ),
     "a person who ranks": (
         lambda site: by_root(site, purposes=["job-rank"]),
         "job-rank",
-        "is not for job-rank",
+        "not for job-rank",
     ),
     "a person who serves": (
         lambda site: by_root(site, purposes=["server"]),
         "server",
-        "is not for server",
+        "not for",
     ),
     "a key that agrees logs in": (
         lambda site: by_root(site, public=X25519PrivateKey.generate().public_key()),
         "login",
-        "cannot be used for login",
+        "used for",
     ),
     "a key that signs is sealed for": (
         lambda site: by_root(site, purposes=["seal"]),
         "seal",
-        "cannot be used for seal",
+        "used for",
     ),
     "a key for TLS signs tokens": (
         lambda site: by_root(site, Name(SITE, "service", "eve"), public=P256),
         "tokens",
-        "cannot be used for tokens",
+        "used for",
     ),
     "a key of another curve logs in": (
         lambda site: by_root(site, public=ec.generate_private_key(ec.SECP384R1()).public_key()),
         "login",
-        "cannot be used for login",
+        "used for",
     ),
     "a key for TLS in a job": (
         lambda site: by_ada(site, public=P256),
         "job-rank",
-        "cannot be used for job-rank",
+        "used for job-rank",
     ),
     "certificates in another order": (
         lambda site: by_ada(site)[::-1],

@@ -60,16 +60,16 @@ def test_changed_data_are_not(data: Path, strict: SecurityConfig) -> None:
     shard = sorted(data.glob("*.h5"))[1]
     content = shard.read_bytes()
     shard.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
-    refused(data, strict, "is damaged: its SHA-256")
+    refused(data, strict, "damaged.*SHA-256")
     # nor with a manifest that fits, nor with another signature file
     tree = json.loads((data / NAME).read_text())
     tree["shards"][1]["sha256"] = hashlib.sha256(shard.read_bytes()).hexdigest()
     (data / NAME).write_text(json.dumps(tree))
-    refused(data, strict, "has changed since it was signed")
+    refused(data, strict, "changed since")
     sign(data, load_signer(str(write_key(data.parent / "eve.pem", new_ec()))))
-    refused(data, strict, "with a key that is not trusted")
+    refused(data, strict, "not trusted")
     (data / "model.sig").unlink()
-    refused(data, strict, "is not signed")
+    refused(data, strict, "not signed")
 
 
 def test_a_signature_that_does_not_cover_all(
@@ -79,9 +79,9 @@ def test_a_signature_that_does_not_cover_all(
     shard.rename(tmp_path / "aside")
     sign(data, load_signer(str(key)))
     (tmp_path / "aside").rename(shard)
-    refused(data, strict, f"the signature does not cover {shard.name}")
+    refused(data, strict, f"cover {shard.name}")
     sign(data / NAME, load_signer(str(key)), data / "model.sig")
-    refused(data, strict, f"holds no SHA-256 of {NAME}")
+    refused(data, strict, f"no SHA-256 of {NAME}")
 
 
 def test_replaced_between_verification_and_use(
@@ -92,12 +92,12 @@ def test_replaced_between_verification_and_use(
     signed = admit_data(gate, [str(data)], context, verify=True)
     good = (data / NAME).read_text()
     (data / NAME).write_text(good.replace('"samples": 30', '"samples":  30'))
-    with Reader(data) as reader, pytest.raises(SecurityError, match="was replaced meanwhile"):
+    with Reader(data) as reader, pytest.raises(SecurityError, match="was replaced"):
         check_opened(reader, signed, context)
     (data / NAME).write_text(good)
     with Reader(data) as reader:
         check_opened(reader, signed, context)
-    with pytest.raises(ConfigError, match=r"data\.verify is false"):
+    with pytest.raises(ConfigError, match=r"data\.verify"):
         admit_data(gate, [str(data)], context, verify=False)
 
 
@@ -105,7 +105,7 @@ def test_files_in_place_need_checksums(
     tmp_path: Path, data: Path, key: Path, strict: SecurityConfig
 ) -> None:
     files = [str(path) for path in sorted(data.glob("*.h5"))]
-    for options, words in [([], "holds no SHA-256 of"), (["--checksum"], "")]:
+    for options, words in [([], "no SHA-256"), (["--checksum"], "")]:
         out = tmp_path / f"index{len(options)}"
         assert main(["index", *files, "--out", str(out), "--label", "label", *options]) == 0
         sign(out, load_signer(str(key)))
@@ -173,7 +173,7 @@ def test_the_settings_of_a_site_hold_before_a_run_begins(
     own = 'security.seal_for = ["zoe", "bob"]'
     config = run_within(tmp_path, monkeypatch, 'seal_for = ["bob", "ada"]', own)
     assert config.security.seal_for == ("zoe", "bob", "ada")
-    with pytest.raises(ConfigError, match="neither sealed nor signed") as caught:
+    with pytest.raises(ConfigError, match="sealed") as caught:
         run_within(tmp_path, monkeypatch, 'seal_for = ["bob"]', "checkpoint.memory_steps = 5")
     assert "MPIDL_SECURITY" in caught.value.where
 
@@ -198,14 +198,14 @@ def test_settings_of_a_site_that_are_refused(
     with pytest.raises(ConfigError):
         site_security()
     monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "none.toml"))
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match=r"none\.toml"):
         site_security()
 
 
 def test_weights_have_to_be_signed(tmp_path: Path, key: Path, strict: SecurityConfig) -> None:
     gate = Admission.of(strict)
     (tmp_path / "w.safetensors").write_bytes(b"1")
-    with pytest.raises(SecurityError, match="is not signed"), gate.file(tmp_path / "w.safetensors"):
+    with pytest.raises(SecurityError, match="not signed"), gate.file(tmp_path / "w.safetensors"):
         raise AssertionError("used before it was verified")
     sign(tmp_path / "w.safetensors", load_signer(str(key)))
     with gate.file(tmp_path / "w.safetensors"):

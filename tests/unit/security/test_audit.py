@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from mpidl.security.audit.log import AuditLog
 from mpidl.security.audit.record import Record, decode, encode
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
+from tests.raising import raises
 from tests.unit.security.certified import EXAMPLES, Authority
 from tests.unit.security.site import Site
 
@@ -54,6 +56,17 @@ def logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def problems(folder: Path, heads: Path | None = None) -> list[str]:
     return [str(one) for one in read_logs(folder, heads or folder, TRUSTED).findings]
+
+
+def has_finding(
+    folder: Path, line: int, term: str, heads: Path | None = None, *, first: bool = False
+) -> bool:
+    """Check that a finding (or the first finding) is at a line of log "a" and matches `term`."""
+    findings = read_logs(folder, heads or folder, TRUSTED).findings
+    return any(
+        (finding.log, finding.line) == ("a", line) and re.search(term, finding.what)
+        for finding in findings[: 1 if first else None]
+    )
 
 
 def change(path: Path, edit: Any) -> None:
@@ -98,7 +111,7 @@ def test_heads_of_other_users_need_not_be_readable(
     assert problems(folder) == []
     for path in folder.glob("a.*"):
         path.unlink()
-    assert any("the log is missing" in one for one in problems(folder))
+    assert has_finding(folder, 0, "log .*missing")
 
 
 def reseal(line: bytes, **changes: Any) -> bytes:
@@ -125,57 +138,64 @@ def remove_and_rewrite(lines: list[bytes]) -> None:
     rewrite(lines, 5)
 
 
-ATTACKS: dict[str, tuple[Any, str]] = {
+ATTACKS: dict[str, tuple[Any, int, str]] = {
     "altered": (
         lambda lines: lines.__setitem__(5, lines[5].replace(b"/runs/4", b"/runs/7")),
-        "a, line 6: the line was altered",
+        6,
+        "altered",
     ),
     "altered and sealed": (
         lambda lines: lines.__setitem__(5, reseal(lines[5], user="eve")),
-        "a, line 7: it does not follow from the line before, which was replaced",
+        7,
+        "replaced",
     ),
-    "altered and chained": (forge, "a, line 8: is not what was signed in head 2"),
+    "altered and chained": (forge, 8, "head 2"),
     "removed": (
         lambda lines: lines.__delitem__(5),
-        "a, line 6: record 6 stands in place of 5: lines before it were removed",
+        6,
+        "6 .*5.*removed",
     ),
-    "removed and chained": (remove_and_rewrite, "a, line 8: is not what was signed in head 2"),
+    "removed and chained": (remove_and_rewrite, 8, "head 2"),
     "reordered": (
         lambda lines: lines.__setitem__(slice(4, 6), [lines[5], lines[4]]),
-        "a, line 5: record 5 stands in place of 4",
+        5,
+        "5 .*4",
     ),
     "repeated": (
         lambda lines: lines.insert(5, lines[4]),
-        "a, line 6: record 4 comes again, or out of order",
+        6,
+        "4 .*again",
     ),
     "truncated": (
         lambda lines: lines.__delitem__(slice(7, None)),
-        "a, line 7: 1 record(s) are missing after this line: the log was cut",
+        7,
+        "^1 .*missing",
     ),
-    "empty": (lambda lines: lines.clear(), "a: 4 record(s) are missing after this line"),
+    "empty": (lambda lines: lines.clear(), 0, "^4 .*missing"),
     "added": (
         lambda lines: lines.append(
             reseal(lines[-1], number=11, previous=decode(lines[-1][:-1])[1])
         ),
-        "a, line 12: 1 record(s) from here on are not signed",
+        12,
+        "^1 .*not signed",
     ),
-    "no json": (lambda lines: lines.__setitem__(3, b"{}\n"), "a, line 4: the line is no record"),
+    "no json": (lambda lines: lines.__setitem__(3, b"{}\n"), 4, "no record"),
 }
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_attacks_are_found_and_located(folder: Path, attack: str) -> None:
-    edit, words = ATTACKS[attack]
+    edit, line, term = ATTACKS[attack]
     change(folder / "a.jsonl", edit)
-    assert any(one.startswith(words) for one in problems(folder)), problems(folder)
+    assert has_finding(folder, line, term), problems(folder)
 
 
 def test_lines_of_another_job(folder: Path) -> None:
     other = (folder / "b.jsonl").read_bytes().splitlines(keepends=True)
     change(folder / "a.jsonl", lambda lines: lines.__setitem__(5, other[5]))
-    assert problems(folder)[0] == "a, line 6: a line of another log, b, was put here"
+    assert has_finding(folder, 6, r"another log\b.*\bb\b", first=True)
     shutil.copy(folder / "b.jsonl", folder / "a.jsonl")
-    assert problems(folder)[0] == "a, line 1: a line of another log, b, was put here"
+    assert has_finding(folder, 1, r"another log\b.*\bb\b", first=True)
 
 
 def test_forged_heads(folder: Path) -> None:
@@ -183,24 +203,22 @@ def test_forged_heads(folder: Path) -> None:
     path = folder / "a.heads.jsonl"
     good = path.read_bytes()
     lines = good.splitlines(keepends=True)
-    for forged, words in [
-        ([lines[0], lines[2]], "a: head 2 does not follow from the one before"),
-        ([lines[1], lines[0], lines[2]], "a: head 1 does not follow"),
-        ((folder / "b.heads.jsonl").read_bytes().splitlines(True), "a: head 1 does not follow"),
-        ([b"{}\n"], "a: head 1 is not to be trusted: is no signature bundle"),
-        ([], "a: has no signed head"),
-        (lines[:2], "a, line 9: 3 record(s) from here on are not signed"),
+    for forged, line, term in [
+        ([lines[0], lines[2]], 0, "head 2 .*follow"),
+        ([lines[1], lines[0], lines[2]], 0, "head 1 .*follow"),
+        ((folder / "b.heads.jsonl").read_bytes().splitlines(True), 0, "head 1 .*follow"),
+        ([b"{}\n"], 0, "head 1 .*bundle"),
+        ([], 0, "signed head"),
+        (lines[:2], 9, "3 .*not signed"),
     ]:
         path.write_bytes(b"".join(forged))
-        assert any(one.startswith(words) for one in problems(folder)), words
+        assert has_finding(folder, line, term), problems(folder)
     path.unlink()
     forger = AuditLog(folder / "x", folder / "x", eve, every=4, name="a")
     forger.close()
     shutil.copy(folder / "x" / "a.jsonl", folder / "a.jsonl")
     shutil.copy(folder / "x" / "a.heads.jsonl", path)
-    assert "a: head 1 is not to be trusted: is signed with a key that is not trusted" in problems(
-        folder
-    )
+    assert has_finding(folder, 0, "head 1 .*key")
 
 
 def test_rollback(tmp_path: Path) -> None:
@@ -216,15 +234,14 @@ def test_rollback(tmp_path: Path) -> None:
     AuditLog(logs, heads, SIGNER, every=2, name="b").close()
     assert problems(logs, heads) == []
     shutil.copy(old / "a.jsonl", logs / "a.jsonl")
-    assert problems(logs, heads)[0].startswith("a, line 2: 2 record(s) are missing after this line")
+    assert has_finding(logs, 2, "^2 .*missing", heads, first=True)
     (heads / "a.heads.jsonl").write_bytes(saved)
-    found = problems(logs, heads)
-    assert "a, line 2: records are missing after this line: b has seen 8 record(s) of it" in found
+    assert has_finding(logs, 2, r"missing.*\bb\b.* 8 ", heads)
     (logs / "a.jsonl").unlink()
-    found = problems(logs, heads)
-    assert "a: the log is missing, its heads are there" in found
+    assert has_finding(logs, 0, "missing.*heads", heads)
     (heads / "a.heads.jsonl").unlink()
-    assert problems(logs, heads) == ["a: the log is missing: b has seen 8 record(s) of it"]
+    assert len(problems(logs, heads)) == 1
+    assert has_finding(logs, 0, r"missing.*\bb\b.* 8 ", heads)
 
 
 @pytest.mark.parametrize("file", ["a.jsonl", "a.heads.jsonl"])
@@ -282,13 +299,12 @@ def test_a_killed_job_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]
         file.write(b'{"mediaT')
     found = read_logs(tmp_path, tmp_path, TRUSTED).findings
     assert all(one.unfinished for one in found)
-    assert {str(one) for one in found} == {
-        "a: head 2 is torn",
-        "a, line 7: the last line is torn, 25 bytes of it are left out",
-        "a, line 5: 2 record(s) from here on are not signed",
-    }
+    assert len(found) == 3
+    assert has_finding(tmp_path, 0, "head 2 .*torn")
+    assert has_finding(tmp_path, 7, "torn.* 25 bytes")
+    assert has_finding(tmp_path, 5, "^2 .*not signed")
     log = write(tmp_path, "a", 1)
-    assert "25 bytes of a torn last line were left out" in capsys.readouterr().err
+    assert "25 bytes" in capsys.readouterr().err
     log.close()
     logs = read_logs(tmp_path, tmp_path, TRUSTED)
     assert logs.findings == []
@@ -298,7 +314,7 @@ def test_a_killed_job_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]
 
 def test_nothing_is_added_to_a_broken_log(folder: Path) -> None:
     change(folder / "a.jsonl", lambda lines: lines.__delitem__(3))
-    with pytest.raises(SecurityError, match="line 4: record 4 stands in place of 3"):
+    with raises(SecurityError, match=r"line 4: .*4 .*3", file=folder / "a.jsonl"):
         write(folder, "a")
 
 

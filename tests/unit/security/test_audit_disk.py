@@ -11,6 +11,7 @@ import pytest
 from mpidl.errors import DataError
 from mpidl.security.audit.folder import read_logs
 from mpidl.security.audit.log import AuditLog
+from tests.raising import raises
 from tests.unit.security.test_audit import SIGNER, TRUSTED, problems
 
 
@@ -26,7 +27,7 @@ def test_a_full_disk_does_not_make_an_honest_log_look_forged(
     resource.setrlimit(resource.RLIMIT_FSIZE, (most, limits[1]))
     try:
         for _ in range(2):
-            with pytest.raises(DataError, match="cannot be written"):
+            with raises(DataError, match="audit log", file=tmp_path / file):
                 log.add("checkpoint.saved")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)

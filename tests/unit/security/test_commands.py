@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -15,10 +16,12 @@ import pytest
 from mpidl.cli.keys import seconds
 from mpidl.cli.main import main
 from mpidl.cli.policy import DENIED
+from mpidl.errors import MpidlError, SecurityError
 from mpidl.security.identity.identity import load_identity
 from mpidl.security.policy.tokens import TokenVerifier
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
+REMEDY = str(MpidlError("", remedy=" ")).strip()  # the label of a remedy in printed errors
 Run = Callable[..., dict[str, Any]]
 
 
@@ -100,9 +103,7 @@ def elsewhere(own_site: Site, tmp_path: Path, mpidl: Run, go: Any) -> Path:
     mpidl("keys", "issue", "--request", tmp_path / "eve.request", "--out", answer)
     assert all(path.name.endswith("certificate.pem") for path in answer.iterdir())
     go(here)
-    assert (
-        "root certificate is missing" in mpidl("keys", "install", "eve", answer, status=1)["error"]
-    )
+    assert "root certificate" in mpidl("keys", "install", "eve", answer, status=1)["error"]
     (here / "site").mkdir()
     for name in ("root.pem", "revoked.crl"):
         (here / "site" / name).write_bytes((own_site.folder / "site" / name).read_bytes())
@@ -116,7 +117,7 @@ def test_a_request_goes_to_an_authority_and_back(
     assert mpidl("keys", "show", "eve")["identities"][0]["problem"] == ""
     mpidl("keys", "issue", "--job", "run-1", "--by", "eve")
     error = mpidl("keys", "install", "eve", own_site.keys("bob"), status=1)["error"]
-    assert "certificates of other keys" in error
+    assert "other keys" in error
     assert mpidl("keys", "show", "eve")["identities"][0]["problem"] == ""
 
 
@@ -130,11 +131,11 @@ def test_so_do_new_keys_while_the_old_ones_are_in_use(
     assert load_identity(eve).chain == old.chain
     go(own_site.folder)
     again = ("keys", "issue", "--request", asked, "--out", tmp_path / "b")
-    assert "a person has the name 'eve'" in mpidl(*again, status=1)["error"]
+    assert "name 'eve'" in mpidl(*again, status=1)["error"]
     mpidl(*again, "--replace")
     go(elsewhere)
     wrong = mpidl("keys", "install", "eve", tmp_path / "answer", status=1)
-    assert "certificates of other keys" in wrong["error"]
+    assert "other keys" in wrong["error"]
     mpidl("keys", "install", "eve", tmp_path / "b")
     new = load_identity(eve)
     assert new.key.public_key() != old.key.public_key()
@@ -145,10 +146,10 @@ def test_so_do_new_keys_while_the_old_ones_are_in_use(
 
 def test_what_ends_soon_is_said(own_site: Site, mpidl: Run) -> None:
     own_site.job("run-8")
-    assert "job:run-8 of ada ends in 23:" in mpidl("keys", "show", "run-8")["error"]
+    assert re.search("job:run-8 .*ends in 23:", mpidl("keys", "show", "run-8")["error"])
     assert "ends in" not in mpidl("keys", "show", "ada")["error"]
     own_site.authority.revoke(set(), days=3)
-    assert "list of revoked certificates ends in 2 days" in mpidl("keys", "show", "ada")["error"]
+    assert re.search("revoked .* 2 days", mpidl("keys", "show", "ada")["error"])
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o002, 0o077])
@@ -177,7 +178,7 @@ def test_rotation(own_site: Site, mpidl: Run) -> None:
     assert "was revoked" in mpidl("keys", "show", "run-7", status=1)["error"]
     assert mpidl("keys", "show", "ada")["identities"][0]["problem"] == ""
     error = mpidl("keys", "rotate", "run-7", status=1)["error"]
-    assert "a job are not rotated" in error
+    assert "not rotated" in error
 
 
 def test_tokens(own_site: Site, tmp_path: Path, mpidl: Run) -> None:
@@ -188,42 +189,40 @@ def test_tokens(own_site: Site, tmp_path: Path, mpidl: Run) -> None:
     assert text not in json.dumps(result) and file.stat().st_mode & 0o777 == 0o600
     subject = TokenVerifier(own_site.trust(), "serve").verify(text)
     assert (subject.name, subject.roles) == ("lab", ("client",))
-    assert "is not for tokens" in mpidl(*said, "--by", "bob", status=1)["error"]
-    assert (
-        "cannot be valid" in mpidl(*said, "--by", "portal", "--lifetime", "2d", status=1)["error"]
-    )
+    assert "for tokens" in mpidl(*said, "--by", "bob", status=1)["error"]
+    assert "2 days" in mpidl(*said, "--by", "portal", "--lifetime", "2d", status=1)["error"]
     mpidl("keys", "revoke", "--serial", subject.serial)
-    with pytest.raises(Exception, match="was revoked"):
+    with pytest.raises(SecurityError, match="was revoked"):
         TokenVerifier(own_site.trust(), "serve").verify(text)
 
 
 WRONG = [
-    (("init", "cluster.example.org"), "a root already"),
-    (("init", "No"), "no such name"),
+    (("init", "cluster.example.org"), "root already"),
+    (("init", "No"), "'No'"),
     (("issue", "--person", "ada"), "keys already"),
     (("issue", "--person", "eve", "--no-passphrase"), "always encrypted"),
-    (("issue", "--person", "eve", "--by", "ada"), "works with --job only"),
-    (("issue", "--person", "eve", "--lifetime", "9999d"), "no lifetime of a person"),
-    (("issue", "--person", "../eve"), "no such name"),
-    (("issue", "--job", "x"), "needs a submitter"),
-    (("issue", "--job", "x", "--by", "bob"), "no key to submit"),
-    (("issue", "--job", "x", "--by", "../bob"), "no keys of '../bob'"),
-    (("issue", "--job", "x", "--by", "ada", "--host", "a"), "a job has no hosts"),
-    (("issue", "--job", "../x", "--by", "ada"), "no such name"),
-    (("issue", "--request", "nothing", "--out", "x"), "does not exist"),
-    (("issue", "--request", "nothing"), "where should its certificates go"),
+    (("issue", "--person", "eve", "--by", "ada"), "--by"),
+    (("issue", "--person", "eve", "--lifetime", "9999d"), "lifetime of"),
+    (("issue", "--person", "../eve"), "'../eve'"),
+    (("issue", "--job", "x"), "a submitter"),
+    (("issue", "--job", "x", "--by", "bob"), "to submit"),
+    (("issue", "--job", "x", "--by", "../bob"), "keys of '../bob'"),
+    (("issue", "--job", "x", "--by", "ada", "--host", "a"), "no hosts"),
+    (("issue", "--job", "../x", "--by", "ada"), "'../x'"),
+    (("issue", "--request", "nothing", "--out", "x"), "not exist"),
+    (("issue", "--request", "nothing"), "--out"),
     (("request", "--person", "ada", "--out", "x"), "keys already"),
-    (("request", "--person", "Eve", "--out", "x"), "no such name"),
-    (("install", "ada", "nothing"), "does not exist"),
-    (("revoke", "eve"), "no certificate was issued to 'eve'"),
-    (("revoke", "../ada"), "no certificate was issued"),
-    (("revoke", "--serial", "xyz"), "no number of a certificate"),
-    (("revoke", "--list-days", "1000"), "cannot hold for"),
-    (("rotate", "ada", "--revoke", "--list-days", "0"), "cannot hold for"),
-    (("renew-root", "--list-days", "nan"), "cannot hold for"),
-    (("rotate", "eve"), "no keys of 'eve'"),
-    (("rotate", "ada", "--revoke", "--out", "x"), "revoked where the authority is"),
-    (("show", "eve"), "no keys of 'eve'"),
+    (("request", "--person", "Eve", "--out", "x"), "'Eve'"),
+    (("install", "ada", "nothing"), "not exist"),
+    (("revoke", "eve"), "issued to 'eve'"),
+    (("revoke", "../ada"), "issued to '../ada'"),
+    (("revoke", "--serial", "xyz"), "--serial: 'xyz'"),
+    (("revoke", "--list-days", "1000"), "--list-days"),
+    (("rotate", "ada", "--revoke", "--list-days", "0"), "--list-days"),
+    (("renew-root", "--list-days", "nan"), "--list-days"),
+    (("rotate", "eve"), "keys of 'eve'"),
+    (("rotate", "ada", "--revoke", "--out", "x"), "--revoke:"),
+    (("show", "eve"), "keys of 'eve'"),
 ]
 
 
@@ -234,7 +233,7 @@ def test_nothing_is_made_before_its_arguments_are_checked(empty: Path, mpidl: Ru
     mpidl("keys", "init", "lab.example.org")
     mpidl("keys", "request", "--node", "n1", "--no-passphrase", "--out", empty / "asked")
     command = ["keys", "issue", "--request", empty / "asked", "--out"]
-    assert "is no folder" in mpidl(*command, empty / "asked", status=1)["error"]
+    assert "no folder" in mpidl(*command, empty / "asked", status=1)["error"]
     mpidl(*command, empty / "answer")
 
 
@@ -246,7 +245,7 @@ def test_wrong_commands_have_a_remedy(
     site.trust()  # remembers the number of the list
     before = sorted(site.folder.rglob("*"))
     error = mpidl("keys", *words, status=1)["error"]
-    assert text in error and "what to do:" in error and "Traceback" not in error
+    assert text in error and REMEDY in error and "Traceback" not in error
     assert sorted(site.folder.rglob("*")) == before
 
 
@@ -259,7 +258,7 @@ def test_times_have_units(text: str, value: int) -> None:
 def test_other_times_are_refused(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["keys", "rotate", "ada", f"--lifetime={text}"])
-    assert "is not a time" in capsys.readouterr().err
+    assert f"--lifetime: {text!r}" in capsys.readouterr().err
 
 
 POLICY = """version = 1
@@ -277,19 +276,19 @@ def test_policies_are_explained_and_signed(own_site: Site, tmp_path: Path, mpidl
     path.write_text(POLICY)
     path.chmod(0o644)
     asked = ("policy", "check", "person:ada", "read", "/project/ct/a")
-    assert "is not signed" in mpidl(*asked, status=1)["error"]
+    assert "not signed" in mpidl(*asked, status=1)["error"]
     assert mpidl(*asked, "--draft", path)["allowed"]
     mpidl("policy", "sign", path)
-    assert mpidl(*asked)["reason"] == "grant 1 (role researcher)"
+    assert mpidl(*asked)["reason"].startswith("grant 1 ")
     denied = mpidl("policy", "check", "person:bob", "train", status=DENIED)
-    assert denied["reason"] == "no grant has that subject"
+    assert "no grant" in denied["reason"]
     assert mpidl("policy", "check", "job:run-7", "train", "--submitter", "ada")["allowed"]
     assert (
-        "no name of a data set"
+        "'/project/ct/../x'"
         in mpidl("policy", "check", "person:ada", "read", "/project/ct/../x", status=1)["error"]
     )
     for words in (("ada", "train"), ("person:ada", "read"), ("person:ada", "train", "x")):
-        assert "what to do:" in mpidl("policy", "check", *words, status=1)["error"]
+        assert REMEDY in mpidl("policy", "check", *words, status=1)["error"]
     (tmp_path / "link").symlink_to(tmp_path / "secret")
     (tmp_path / "secret").mkdir()
     asked = ("policy", "check", "person:ada", "read", tmp_path / "link")
@@ -301,7 +300,7 @@ def test_they_are_for_one_process(
     site: Site, mpidl: Run, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
-    assert "is for one process, but 2 were started" in mpidl(*words, status=1)["error"]
+    assert "one process" in mpidl(*words, status=1)["error"]
 
 
 def test_without_the_library_it_says_what_to_install(own_site: Site) -> None:
@@ -317,19 +316,20 @@ sys.exit(main(["policy", "check", "person:ada", "train", "--draft", sys.argv[1]]
 """
     command = [sys.executable, "-c", text, str(path)]
     found = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert found.stdout.splitlines() == ["1 1", "person:ada may train: grant 1 (role researcher)"]
+    statuses, decision = found.stdout.splitlines()
+    assert statuses == "1 1" and re.match("person:ada .*train.* 1 .*researcher", decision)
     assert found.stderr.count("pip install 'cryptography>=") == 2
 
 
 def test_people_read_the_same(own_site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["keys", "show"]) == 0
     out = capsys.readouterr().out
-    assert "site cluster.example.org: root until" in out and "person:ada: valid until" in out
+    assert re.search(r"cluster\.example\.org: root", out) and "person:ada: valid" in out
     path = own_site.folder / "draft.toml"
     path.write_text(POLICY)
     words = ["person:ada", "train", "--draft", str(path), "--at", "2026-01-01T00:00+00:00"]
     assert main(["policy", "check", *words]) == 0
-    assert "person:ada may train: grant 1 (role researcher)" in capsys.readouterr().out
+    assert re.match("person:ada .*train.* 1 .*researcher", capsys.readouterr().out)
     with pytest.raises(SystemExit):
         main(["policy", "check", *words[:-1], "2026-01-01T00:00"])
-    assert "has no time zone" in capsys.readouterr().err
+    assert "time zone" in capsys.readouterr().err

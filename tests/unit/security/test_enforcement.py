@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -47,9 +48,9 @@ def test_a_job_may_do_what_is_granted(own_site: Site, tmp_path: Path) -> None:
     made.require_data(tmp_path / "project" / "ct")
     (tmp_path / "project" / "link").symlink_to(tmp_path / "other")
     for folder in (tmp_path / "other", tmp_path / "project" / "link", tmp_path / "project" / ".."):
-        with pytest.raises(SecurityError, match="may not read"):
+        with pytest.raises(SecurityError, match="not read"):
             made.require_data(folder)
-    with pytest.raises(SecurityError, match="may not audit"):
+    with pytest.raises(SecurityError, match="not audit"):
         made.require("audit")
     with pytest.raises(MpidlError):
         made.require_data(tmp_path / "nothing")
@@ -59,11 +60,11 @@ def test_a_job_may_do_what_is_granted(own_site: Site, tmp_path: Path) -> None:
 
 def test_others_may_not(own_site: Site, tmp_path: Path) -> None:
     set_policy(own_site, tmp_path)
-    with pytest.raises(SecurityError, match="may not train"):
+    with pytest.raises(SecurityError, match="not train"):
         gate(own_site, "bob").require("train")
     own_site.issue("person", "carl", submit=True)
     own_site.job("run-8", by="carl")
-    with pytest.raises(SecurityError, match="submitted by ada"):
+    with pytest.raises(SecurityError, match="by ada"):
         gate(own_site, "run-8").require("train")
     with pytest.raises(MpidlError):
         gate(own_site, "nobody").require("train")
@@ -141,7 +142,7 @@ def test_commands_ask_before_they_begin(
 ) -> None:
     before = listed(member)
     assert main([*words]) == 1
-    assert f"person:bob may not {right}" in capsys.readouterr().err
+    assert re.search(f"person:bob .*not {right}", capsys.readouterr().err)
     assert listed(member) == before
     if right != "audit":  # to look at the log is no event
         records = read_logs(member / "audit", member / "audit", None).records

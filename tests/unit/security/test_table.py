@@ -1,11 +1,12 @@
 """Every attempt is refused for its reason; docs/evidence/reliability.md has them and the audit log.
 
-`python -m tests.unit.security.test_table` prints the table.
+`python -m tests.unit.security.test_table` prints the table, with the key term of each reason.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -78,7 +79,7 @@ def row(site: Site, attempt: str, patch: pytest.MonkeyPatch) -> str:
     with pytest.raises(MpidlError) as caught:
         meet(site, act, command)
     assert caught.value.remedy or command == "audit"
-    line, said = "none: `mpidl audit verify` finds it", str(caught.value)
+    line, said = "none: `mpidl audit verify` finds it", caught.value.what
     for action, fields in log.records:
         if fields.get("decision") in ("denied", "failed"):
             line = f"`{action}`, {fields['decision']}"
@@ -92,14 +93,24 @@ def row(site: Site, attempt: str, patch: pytest.MonkeyPatch) -> str:
 def test_attempts_are_refused_and_recorded(
     own_site: Site, monkeypatch: pytest.MonkeyPatch, attempt: str
 ) -> None:
-    assert row(own_site, attempt, monkeypatch) in PAGE.read_text().splitlines(), (
-        "python -m tests.unit.security.test_table prints the table"
-    )
+    _, term, record = cells(row(own_site, attempt, monkeypatch))
+    reason, documented = documented_rows()[attempt]
+    assert term in reason and record == documented
+
+
+def cells(line: str) -> list[str]:
+    return line.strip("| ").split(" | ")
+
+
+@cache
+def documented_rows() -> dict[str, list[str]]:
+    """Return the reason and the audit record that the page lists for each attempt."""
+    table = PAGE.read_text().partition(HEADING)[2].partition("\n\n")[0]
+    return {attempt: rest for attempt, *rest in map(cells, table.splitlines())}
 
 
 def test_the_table_of_the_page_has_no_other_rows() -> None:
-    table = PAGE.read_text().partition(HEADING)[2].partition("\n\n")[0]
-    assert len(table.splitlines()) == len(TABLE) > 40
+    assert documented_rows().keys() == TABLE.keys() and len(TABLE) > 40
 
 
 HEADING = "| attempt | refused with | audit log |\n| --- | --- | --- |\n"

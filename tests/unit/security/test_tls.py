@@ -90,7 +90,7 @@ def dump_der(certificate: Any) -> bytes:
 def test_a_job_cannot_log_in(site: Site, tmp_path: Path) -> None:
     """OpenSSL refuses its certificate already: it is not for clients."""
     found = meet(site, tmp_path, "run-7", HOST)
-    assert any("unsuitable certificate purpose" in str(each) for each in found)
+    assert any("certificate purpose" in str(each) for each in found)
 
 
 def test_a_server_of_another_name_is_refused(site: Site, tmp_path: Path) -> None:

@@ -86,7 +86,7 @@ def test_a_site_of_an_earlier_release_gets_one(
     mpidl("keys", "rotate", "portal")
     path = own_site.folder / "site" / CERTIFICATE
     assert mpidl("keys", "show")["browser_root"] == str(path)
-    assert main(["keys", "show"]) == 0 and f"an import of {path}" in capsys.readouterr().out
+    assert main(["keys", "show"]) == 0 and str(path) in capsys.readouterr().out
     check_as_browsers_do(own_site)
     assert meets(own_site, own_site.folder / "site" / "root.pem")
 

@@ -18,6 +18,7 @@ from mpidl.security.authority import authority, enrolment, requests
 from mpidl.security.identity import jws
 from mpidl.security.identity.identity import load_published
 from mpidl.security.identity.key_pair import load_certificates
+from tests.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, flips, retired_keys
 
 
@@ -77,7 +78,7 @@ def test_a_request_is_signed_with_the_key_that_it_asks_for() -> None:
     content = json.dumps({"kind": "person", "name": "eve", "key": asked.key}).encode()
     requests.read_request(jws.sign(requests.TYPE, content, keys["key"]).encode(), "file")
     other = jws.sign(requests.TYPE, content, Ed25519PrivateKey.generate())
-    with pytest.raises(SecurityError, match="signature is wrong"):
+    with raises(SecurityError, match="signature", file="file"):
         requests.read_request(other.encode(), "file")
 
 
@@ -103,7 +104,7 @@ def test_requests_have_types_and_limits(change: dict[str, Any]) -> None:
     key = Ed25519PrivateKey.generate()
     said = {"kind": "person", "name": "eve", "key": key.public_key().public_bytes_raw().hex()}
     content = json.dumps(said | change).encode()
-    with pytest.raises(SecurityError, match="is malformed"):
+    with raises(SecurityError, match="malformed", file="file"):
         requests.read_request(jws.sign(requests.TYPE, content, key).encode(), "file")
 
 
@@ -127,11 +128,11 @@ def test_anything_else_is_refused_with_our_error(content: bytes) -> None:
 @pytest.mark.parametrize(
     ("kind", "name", "text"),
     [
-        ("person", "ada", "a person has the name"),
-        ("service", "ada", "a person has the name"),
-        ("person", "portal", "a service has the name"),
-        ("person", "../eve", "no such name"),
-        ("person", "Eve", "no such name"),
+        ("person", "ada", "a person"),
+        ("service", "ada", "a person"),
+        ("person", "portal", "a service"),
+        ("person", "../eve", "'../eve'"),
+        ("person", "Eve", "'Eve'"),
     ],
 )
 def test_names_are_unique_and_plain(site: Site, kind: str, name: str, text: str) -> None:
@@ -143,23 +144,23 @@ def test_a_name_is_free_again_for_its_kind_when_all_is_revoked(own_site: Site) -
     issued = own_site.authority.issued("bob")
     own_site.authority.revoke({each.serial_number for each in issued})
     enrolment.certify(own_site.authority, request("person", "bob")[1])
-    with pytest.raises(ConfigError, match="a person has the name"):
+    with raises(ConfigError, match="a person", file=own_site.authority.folder):
         enrolment.certify(own_site.authority, request("service", "bob")[1])
 
 
 def test_hosts_are_of_servers(site: Site) -> None:
-    with pytest.raises(ConfigError, match="has 1 hosts"):
+    with pytest.raises(ConfigError, match="1 hosts"):
         enrolment.certify(site.authority, request("person", "eve", hosts=("a",))[1])
-    with pytest.raises(ConfigError, match="neither the name nor the address"):
+    with pytest.raises(ConfigError, match=r"'\*'.*host"):
         enrolment.certify(site.authority, request("node", "eve", hosts=("*",))[1])
-    with pytest.raises(ConfigError, match="cannot be for tokens"):
+    with pytest.raises(ConfigError, match="for tokens"):
         enrolment.certify(site.authority, request("node", "eve", tokens=True)[1])
 
 
 def test_nothing_is_issued_by_halves(own_site: Site) -> None:
     with pytest.raises(ConfigError):
         enrolment.certify(own_site.authority, request("node", "eve", hosts=("*",))[1])
-    with pytest.raises(ConfigError, match="no certificate was issued"):
+    with raises(ConfigError, match="'eve'", file=own_site.authority.folder):
         own_site.authority.issued("eve")
     assert not (own_site.folder / "site" / "certificates" / "eve").exists()
 
@@ -181,18 +182,18 @@ def test_a_job_has_keys_of_its_own_for_a_day(own_site: Site) -> None:
 
 def test_only_who_submits_issues_for_jobs(own_site: Site) -> None:
     for name in ("bob", "portal", "run-7"):
-        with pytest.raises(ConfigError, match="no key to submit jobs"):
+        with raises(ConfigError, match="to submit", file=own_site.keys(name)):
             own_site.job("run-8", by=name)
     with pytest.raises(ConfigError, match="keys already"):
         own_site.job("run-7")
-    with pytest.raises(ConfigError, match="no lifetime of a job"):
+    with pytest.raises(ConfigError, match="lifetime"):
         own_site.job("run-8", lifetime=timedelta(days=15))
-    with pytest.raises(ConfigError, match="no such name"):
+    with pytest.raises(ConfigError, match="'run/8'"):
         own_site.job("run/8")
     (own_site.keys("ada") / "submit.pem").write_bytes(
         (own_site.keys("ada") / "key.pem").read_bytes()
     )
-    with pytest.raises(SecurityError, match="not the key of its certificate"):
+    with raises(SecurityError, match="its certificate", file=own_site.keys("ada") / "submit.pem"):
         own_site.job("run-8")
 
 
@@ -250,12 +251,12 @@ def test_certificates_of_other_keys_are_not_installed(own_site: Site, tmp_path: 
     other = enrolment.certify(own_site.authority, request("person", "eva")[1])
     more = chains | {"x": chains["certificate"]}
     for wrong in (other, {"certificate": chains["certificate"]}, more, {}):
-        with pytest.raises(SecurityError, match="certificates of other keys"):
+        with raises(SecurityError, match="other keys", file=tmp_path):
             enrolment.check_answer(folder, wrong, tmp_path)
 
 
 def test_a_site_has_one_root(own_site: Site) -> None:
-    with pytest.raises(ConfigError, match="a root already"):
+    with pytest.raises(ConfigError, match="root already"):
         authority.create(own_site.authority.name, PASSPHRASE, timedelta(days=1), 30)
 
 
@@ -263,14 +264,14 @@ def test_an_authority_needs_its_passphrase_and_its_key(own_site: Site) -> None:
     opened = authority.open_authority()
     assert opened.root == own_site.authority.root
     assert "key=" not in repr(opened)
-    with pytest.raises(SecurityError, match="passphrase is wrong"):
+    with pytest.raises(SecurityError, match=r"passphrase .*wrong"):
         authority.open_authority(b"wrong")
     key = own_site.folder / "keys" / ".authority" / "root-key.pem"
     key.write_bytes((own_site.keys("ada") / "key.pem").read_bytes())
-    with pytest.raises(SecurityError, match="not the key of its certificate"):
+    with raises(SecurityError, match="its certificate", file=key):
         authority.open_authority()
     key.unlink()
-    with pytest.raises(ConfigError, match="no authority on this machine"):
+    with raises(ConfigError, match="no authority", file=key.parent):
         authority.open_authority()
 
 

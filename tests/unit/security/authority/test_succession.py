@@ -15,6 +15,7 @@ from mpidl.security.identity.validation import check_path
 from mpidl.security.policy.signed_policy import load_policy, sign_policy
 from mpidl.security.policy.tokens import TokenVerifier, make_token
 from mpidl.security.signing.trusted import TrustedSigners
+from tests.raising import raises
 from tests.unit.security.policy.test_tokens import HOUR
 from tests.unit.security.site import PASSPHRASE, Site, flips, now, write
 from tests.unit.security.test_commands import POLICY, Run, mpidl  # noqa: F401 (a fixture)
@@ -36,7 +37,7 @@ def test_certificates_of_both_roots_are_valid_until_the_former_ends(own_site: Si
         assert trust.verify(who.chain, purpose).name == who.name
     assert TokenVerifier(trust, "serve").verify(token, now()).name == "lab"
     assert TrustedSigners.load(["site"]).site == trust
-    with pytest.raises(SecurityError, match="not issued by this site"):
+    with pytest.raises(SecurityError, match="this site"):
         old.verify(eve.chain, "login")
 
     site.authority.revoke({ada.chain[0].serial_number})
@@ -47,7 +48,7 @@ def test_certificates_of_both_roots_are_valid_until_the_former_ends(own_site: Si
     write(site.folder / "site" / FILE, kept)  # put back by somebody: the list knows better
     trust = site.trust()
     assert trust.roots == (trust.root,) and trust.verify(eve.chain, "login")
-    with pytest.raises(SecurityError, match="not issued by this site"):
+    with pytest.raises(SecurityError, match="this site"):
         trust.verify(job.chain, "job-rank")
 
 
@@ -60,9 +61,8 @@ def test_a_root_that_has_a_successor_cannot_be_put_back(own_site: Site) -> None:
     site.trust()
     for path, content in before.items():
         write(path, content)
-    with pytest.raises(SecurityError, match=r"was rolled back") as caught:
+    with raises(SecurityError, match="rolled back", file=folder / "root.pem"):
         site.trust()
-    assert caught.value.where.endswith("root.pem")
 
 
 def test_nobody_else_can_name_a_former_root(own_site: Site) -> None:
@@ -81,7 +81,7 @@ def test_nobody_else_can_name_a_former_root(own_site: Site) -> None:
     from mpidl.security.identity.former import TYPE
 
     write(path, jws.sign(TYPE, first.root.public_bytes(Encoding.DER), first.key).encode())
-    with pytest.raises(SecurityError, match="signature is wrong"):
+    with raises(SecurityError, match="signature", file=path):
         site.trust()
 
 
@@ -106,9 +106,9 @@ def test_the_command_signs_the_policy_anew(own_site: Site, mpidl: Run) -> None:
     mpidl("keys", "rotate", "ada")
     mpidl("keys", "renew-root", "--end-former")
     mpidl("keys", "show", "ada")
-    assert "was not issued" in mpidl("keys", "show", "bob", status=1)["error"]
+    assert "not issued" in mpidl("keys", "show", "bob", status=1)["error"]
     write(path, POLICY.encode() + b"# more\n")
-    assert "changed after it was signed" in mpidl("keys", "renew-root", status=1)["error"]
+    assert "changed" in mpidl("keys", "renew-root", status=1)["error"]
 
 
 def test_an_agent_is_asked_once_for_each_key(
@@ -128,7 +128,7 @@ def test_an_agent_is_asked_once_for_each_key(
 def test_an_agent_that_fails_is_no_passphrase(command: str, monkeypatch: Any) -> None:
     monkeypatch.delenv("MPIDL_PASSPHRASE_FILE", raising=False)
     monkeypatch.setenv("MPIDL_PASSPHRASE_COMMAND", command)
-    with pytest.raises(SecurityError, match="the command for the passphrase of ada failed"):
+    with raises(SecurityError, match="ada failed", where="MPIDL_PASSPHRASE_COMMAND"):
         keystore.ask_passphrase("ada")
 
 
@@ -139,7 +139,7 @@ def test_the_audit_log_is_for_those_who_may_read_it(
     grant = '\n[[grants]]\nrole = "operator"\nsubjects = ["person:bob"]\n'
     write(path, b'version = 9\nsite = "cluster.example.org"\n' + grant.encode())
     sign_policy(path, own_site.authority)
-    for who, said in (("bob", "holds no audit log"), ("ada", "may not audit")):
+    for who, said in (("bob", "no audit"), ("ada", "not audit")):
         settings = tmp_path / f"{who}.toml"
         settings.write_text(f'[security]\nenforce_policy = true\nidentity = "{who}"\n')
         monkeypatch.setenv("MPIDL_SECURITY", str(settings))

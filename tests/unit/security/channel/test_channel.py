@@ -13,6 +13,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.channel.credentials import load_credentials
 from mpidl.security.channel.encrypted_ranks import EncryptedRanks
 from mpidl.security.channel.session import MemoryPool, Outbox
+from tests.raising import raises
 from tests.unit.security.site import Site
 
 TREE: dict[str, Any] = {"data": {"train": "t", "test": "t"}}
@@ -64,17 +65,17 @@ def test_the_certificate_of_a_job_and_no_other(
     own_site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site = own_site
-    with pytest.raises(SecurityError, match="none is named"):
+    with raises(SecurityError, setting="security.channel.certificate"):
         load_credentials()
     site.job("c1")
     found = load_credentials("c1")
     assert found.job.endswith("ada/c1") and found.verify(found.chain) == found.job
     monkeypatch.setenv("MPIDL_JOB_CERTIFICATE", str(site.keys("c1")))
     assert load_credentials().job == found.job
-    with pytest.raises(SecurityError):
+    with pytest.raises(SecurityError, match="job-rank"):
         load_credentials("ada")  # a person is no rank
     (site.keys("c1") / "key.pem").chmod(0o640)
-    with pytest.raises(SecurityError):
+    with pytest.raises(SecurityError, match="chmod 600"):
         load_credentials("c1")
 
 

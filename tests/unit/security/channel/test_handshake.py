@@ -86,7 +86,7 @@ def test_if_all_see_the_same_changed_hello_the_one_who_sent_it_refuses() -> None
     ranks = greet()
     hellos = [one.hello for one in ranks]
     hellos[1] = edited(hellos[1], share=os.urandom(32))
-    with pytest.raises(SecurityError, match="came back changed"):
+    with pytest.raises(SecurityError, match="own hello"):
         ranks[1].sign(hellos)
 
 
@@ -102,7 +102,7 @@ PLACES = {
 def test_a_rank_that_stands_elsewhere_is_refused(place: str) -> None:
     ranks = greet(rank1=PLACES[place])
     hellos = [one.hello for one in ranks]
-    with pytest.raises(SecurityError, match="rank 1 is not trusted"):
+    with pytest.raises(SecurityError, match=r"rank 1 .*trusted"):
         ranks[0].sign(hellos)
 
 
@@ -146,7 +146,7 @@ def test_signatures_of_others_and_of_earlier_are_refused(change: Any) -> None:
 
 def test_a_certificate_of_another_site_or_job_is_refused() -> None:
     for other, reason in (
-        (credentials(issuer="another site"), "not of this site"),
+        (credentials(issuer="another site"), "this site"),
         (credentials("job-2"), "another job"),
     ):
         intruder = Handshake(other, Participant(1, 2))
@@ -165,14 +165,14 @@ def test_a_hello_of_another_show_is_no_use() -> None:
     today = greet()
     hellos = [today[0].hello, before[1].hello, today[2].hello]
     signatures = [today[0].sign(hellos), signature, today[2].sign(hellos)]
-    with pytest.raises(SecurityError, match="signature is not genuine"):
+    with pytest.raises(SecurityError, match=r"rank 1 .*signature"):
         today[0].finish(signatures)
 
 
 def test_a_rank_cannot_be_another_one_with_the_same_hello() -> None:
     ranks = greet()
     hellos = [ranks[0].hello, edited(ranks[0].hello, rank=1), ranks[2].hello]
-    with pytest.raises(SecurityError, match="same fresh number"):
+    with pytest.raises(SecurityError, match="fresh number"):
         ranks[0].sign(hellos)
 
 
@@ -193,7 +193,7 @@ def test_every_flipped_bit_is_noticed() -> None:
         changed = bytearray(hellos[1] + signatures[1])
         changed[position // 8] ^= 1 << position % 8
         one = ranks[0]
-        with pytest.raises(SecurityError, match=r"not trusted|not of this site"):
+        with pytest.raises(SecurityError, match=r"not trusted|this site"):
             one.sign([hellos[0], bytes(changed[:-64])])
             one.finish([signatures[0], bytes(changed[-64:])])
     one.sign(hellos)

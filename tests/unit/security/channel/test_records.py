@@ -89,15 +89,18 @@ def test_keys_refuse_what_does_not_fit() -> None:
         aead.make_key("null", SECRET, sealing=True)
     with pytest.raises(SecurityError):
         aead.make_key(AES, b"short", sealing=True)
-    if aead._Compiled is not None:
-        with pytest.raises(ValueError, match="Key"):
-            aead._Compiled("null", SECRET, True)
-        key = aead._Compiled(AES, SECRET, True)
-        for nonce, room in ((bytes(11), 26), (bytes(12), 25), (bytes(12), 27)):
-            with pytest.raises(ValueError, match="other lengths"):
-                key.run(nonce, b"", bytes(10), bytearray(room))
-        with pytest.raises(BufferError):
-            key.run(bytes(12), b"", bytes(10), bytes(26))
+
+
+@pytest.mark.skipif(aead._Compiled is None, reason="the C kernels are not built")
+def test_the_compiled_cipher_rejects_wrong_arguments() -> None:
+    with pytest.raises(ValueError, match="Key"):
+        aead._Compiled("null", SECRET, True)
+    key = aead._Compiled(AES, SECRET, True)
+    for nonce, room in ((bytes(11), 26), (bytes(12), 25), (bytes(12), 27)):
+        with pytest.raises(ValueError, match="other lengths"):
+            key.run(nonce, b"", bytes(10), bytearray(room))
+    with pytest.raises(BufferError):
+        key.run(bytes(12), b"", bytes(10), bytes(26))
 
 
 def both(suite: str = AES, limits: KeyLimits | None = None) -> tuple[Sender, Receiver]:

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.security.identity import keystore
 from mpidl.security.identity.identity import load_identity, load_published
+from tests.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
 GENERATE = {
@@ -58,7 +59,7 @@ def test_keys_are_in_no_text_of_an_identity(site: Site) -> None:
 @pytest.mark.parametrize("name", ["key.pem", "sealing.pem"])
 def test_keys_that_others_can_read_are_refused(copy: Path, mode: int, name: str) -> None:
     (copy / name).chmod(mode)
-    with pytest.raises(SecurityError, match="others can read it") as caught:
+    with raises(SecurityError, match="can read", file=copy / name) as caught:
         load_all(copy)
     assert "chmod 600" in caught.value.remedy
 
@@ -67,20 +68,20 @@ def test_keys_that_others_can_read_are_refused(copy: Path, mode: int, name: str)
 def test_links_are_refused(copy: Path, tmp_path: Path, name: str) -> None:
     (copy / name).rename(tmp_path / name)
     (copy / name).symlink_to(tmp_path / name)
-    with pytest.raises(SecurityError, match="is a symbolic link"):
+    with raises(SecurityError, match="symbolic link", file=copy / name):
         load_all(copy)
 
 
 def test_folders_that_others_can_write_are_refused(copy: Path) -> None:
     copy.chmod(0o770)
-    with pytest.raises(SecurityError, match="others can replace it"):
+    with pytest.raises(SecurityError, match="can replace"):
         load_all(copy)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_keys_of_another_user_are_refused(copy: Path) -> None:
     os.chown(copy / "key.pem", 1234, 1234)
-    with pytest.raises(SecurityError, match="of another user"):
+    with raises(SecurityError, match="another user", file=copy / "key.pem"):
         load_all(copy)
 
 
@@ -88,20 +89,20 @@ def test_keys_of_another_user_are_refused(copy: Path) -> None:
 def test_what_is_no_file_is_refused_at_once(copy: Path, make: Any) -> None:
     (copy / "key.pem").unlink()
     make(copy / "key.pem", 0o600)
-    with pytest.raises(MpidlError, match=r"no regular file|Is a directory"):
+    with pytest.raises(MpidlError, match=r"regular file|a directory"):
         load_all(copy)
 
 
 @pytest.mark.parametrize("passphrase", [b"", b"wrong", PASSPHRASE + b" ", PASSPHRASE[:-1]])
 def test_a_wrong_passphrase_is_refused(copy: Path, passphrase: bytes) -> None:
-    with pytest.raises(SecurityError, match="the passphrase is wrong") as caught:
+    with raises(SecurityError, match=r"passphrase .*wrong", file=copy / "key.pem") as caught:
         load_all(copy, passphrase)
     assert PASSPHRASE.decode() not in str(caught.value)
 
 
 def test_without_anybody_to_ask_it_says_so(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MPIDL_PASSPHRASE_FILE")
-    with pytest.raises(SecurityError, match="cannot be asked for"):
+    with raises(SecurityError, match="terminal", where="passphrase"):
         load_identity(site.keys("ada"))
     load_identity(site.keys("run-7"))  # of a job: not encrypted
 
@@ -111,19 +112,19 @@ def test_passphrases_come_from_files_of_their_owner(
 ) -> None:
     file = tmp_path / "passphrase"
     monkeypatch.setenv("MPIDL_PASSPHRASE_FILE", str(file))
-    with pytest.raises(DataError, match="does not exist"):
+    with pytest.raises(DataError, match="not exist"):
         keystore.ask_passphrase("x")
     write(file, b"short\n")
     assert keystore.ask_passphrase("x") == b"short"
-    with pytest.raises(SecurityError, match="less than 12"):
+    with pytest.raises(SecurityError, match="12 characters"):
         keystore.ask_passphrase("x", new=True)
     write(file, b"x" * 2000)
-    with pytest.raises(SecurityError, match="more than 1024 bytes"):
+    with raises(SecurityError, match="1024 bytes", file=file):
         keystore.ask_passphrase("x")
     write(file, PASSPHRASE)
     assert keystore.ask_passphrase("x", new=True) == PASSPHRASE
     file.chmod(0o644)
-    with pytest.raises(SecurityError, match="others can read it"):
+    with raises(SecurityError, match="chmod 600", file=file):
         keystore.ask_passphrase("x")
 
 
@@ -133,7 +134,7 @@ def test_passphrases_are_typed_twice_when_they_are_new(monkeypatch: pytest.Monke
     typed = ["long enough, really", "long enough, really", "one", "another", "once"]
     monkeypatch.setattr(keystore.getpass, "getpass", lambda prompt: typed.pop(0))
     assert keystore.ask_passphrase("x", new=True) == b"long enough, really"
-    with pytest.raises(SecurityError, match="the two differ"):
+    with raises(SecurityError, match="differ", where="passphrase"):
         keystore.ask_passphrase("x", new=True)
     assert keystore.ask_passphrase("x") == b"once" and typed == []
 
@@ -178,7 +179,7 @@ def test_other_keys_are_refused(tmp_path: Path) -> None:
     )
     for content in (other, b"", b"x", keystore.ENCRYPTED, b"\xff" * 100):
         write(tmp_path / "key.pem", content)
-        with pytest.raises(SecurityError, match="is damaged"):
+        with raises(SecurityError, match="damaged", file=tmp_path / "key.pem"):
             keystore.load_key(tmp_path / "key.pem", PASSPHRASE)
 
 
@@ -186,7 +187,7 @@ def test_the_key_of_another_certificate_is_refused(site: Site, copy: Path) -> No
     for name in ("key.pem", "sealing.pem"):
         kept = (copy / name).read_bytes()
         write(copy / name, (site.keys("bob") / name).read_bytes())
-        with pytest.raises(SecurityError, match="not the key of its certificate"):
+        with raises(SecurityError, match="its certificate", file=copy / name):
             load_all(copy)
         write(copy / name, kept)
 
@@ -194,13 +195,13 @@ def test_the_key_of_another_certificate_is_refused(site: Site, copy: Path) -> No
 def test_a_signing_key_in_place_of_a_sealing_key_is_refused(copy: Path) -> None:
     write(copy / "sealing.pem", (copy / "key.pem").read_bytes())
     write(copy / "sealing-certificate.pem", (copy / "certificate.pem").read_bytes())
-    with pytest.raises(SecurityError, match="not the key of its certificate"):
+    with raises(SecurityError, match="its certificate", file=copy / "sealing.pem"):
         load_all(copy)
 
 
 @pytest.mark.parametrize("name", ["", "nobody", "../ada", "ada/../bob", "/etc"])
 def test_published_certificates_are_found_by_names_only(site: Site, name: str) -> None:
-    with pytest.raises(SecurityError, match="there is no sealing-certificate"):
+    with raises(SecurityError, match="sealing-certificate", file=site.folder / "site"):
         load_published(name)
 
 
@@ -209,7 +210,7 @@ def test_published_certificates_of_somebody_else_are_refused(own_site: Site) -> 
     folder = own_site.folder / "site" / "certificates"
     name = "sealing-certificate.pem"
     (folder / "ada" / name).write_bytes((folder / "bob" / name).read_bytes())
-    with pytest.raises(SecurityError, match="is of person:bob, not of ada"):
+    with raises(SecurityError, match=r"person:bob.* ada", file=folder / "ada" / name):
         load_published("ada")
 
 
@@ -219,7 +220,7 @@ def test_retired_keys_that_are_none_are_refused(copy: Path) -> None:
     write(copy / "retired" / "1.pem", (copy / "sealing.pem").read_bytes())
     assert list(retired_keys(copy)) == ["1"]
     write(copy / "retired" / "2.pem", (copy / "key.pem").read_bytes())
-    with pytest.raises(SecurityError, match="is not an X25519 key"):
+    with raises(SecurityError, match="X25519", file=copy / "retired" / "2.pem"):
         retired_keys(copy)
 
 

@@ -16,11 +16,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mpidl.errors import ConfigError, SecurityError
+from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.security.identity import revocation
 from mpidl.security.identity.certificates import SKEW, make_root
 from mpidl.security.identity.names import Name
 from mpidl.security.identity.revocation import Seen, load_list, make_list
+from tests.raising import raises
 from tests.unit.security.site import Site, flips, now
 
 DAY = timedelta(days=1)
@@ -29,6 +30,7 @@ DAY = timedelta(days=1)
 def refused(site: Site, name: str, purpose: Any = "sign") -> str:
     with pytest.raises(SecurityError) as caught:
         site.trust().verify(site.identity(name).chain, purpose)
+    assert caught.value.where.startswith("certificate ")
     return caught.value.what
 
 
@@ -38,26 +40,26 @@ def serials(site: Site, name: str) -> set[int]:
 
 def test_revoked_certificates_are_refused(own_site: Site) -> None:
     assert own_site.authority.revoke(serials(own_site, "bob")) == 2
-    assert refused(own_site, "bob") == "was revoked"
+    assert "revoked" in refused(own_site, "bob")
     own_site.trust().verify(own_site.identity("ada").chain, "sign")
     own_site.authority.revoke(set())  # a new list forgets nobody
-    assert refused(own_site, "bob") == "was revoked"
+    assert "revoked" in refused(own_site, "bob")
 
 
 def test_a_job_falls_with_its_submitter_or_alone(own_site: Site) -> None:
     own_site.job("run-8")
     own_site.authority.revoke({own_site.identity("run-8").chain[0].serial_number})
-    assert refused(own_site, "run-8", "job-rank") == "was revoked"
+    assert "revoked" in refused(own_site, "run-8", "job-rank")
     own_site.trust().verify(own_site.identity("run-7").chain, "job-rank")
     own_site.authority.revoke(serials(own_site, "ada"))
-    assert refused(own_site, "run-7", "job-rank") == "was revoked"
+    assert "revoked" in refused(own_site, "run-7", "job-rank")
 
 
 def test_a_stale_list_is_refused(own_site: Site) -> None:
     own_site.authority.revoke(set(), days=2)
     trust, chain = own_site.trust(), own_site.identity("ada").chain
     trust.verify(chain, "sign", now=now() + 2 * DAY)
-    with pytest.raises(SecurityError, match="is stale"):
+    with pytest.raises(SecurityError, match="stale"):
         trust.verify(chain, "sign", now(), now=now() + 2 * DAY + SKEW + timedelta(minutes=1))
 
 
@@ -78,7 +80,7 @@ def test_a_list_from_the_future_is_refused(own_site: Site) -> None:
     chain = own_site.identity("ada").chain
     trust = own_site.trust()
     trust.verify(chain, "sign", now(), now=trust.revocations.made - SKEW)
-    with pytest.raises(SecurityError, match="from the future"):
+    with pytest.raises(SecurityError, match="future"):
         trust.verify(chain, "sign", now(), now=now() - timedelta(hours=1))
 
 
@@ -89,14 +91,14 @@ def test_an_old_list_put_back_is_refused(own_site: Site) -> None:
     own_site.authority.revoke(serials(own_site, "bob"))
     own_site.trust()
     path.write_bytes(old)
-    with pytest.raises(SecurityError, match="was rolled back: it has number 1, and 2"):
+    with raises(SecurityError, match=r"rolled back.* 1\b.* 2\b", file=path):
         own_site.trust()
 
 
 @pytest.mark.parametrize("name", ["root.pem", "revoked.crl"])
 def test_without_a_root_or_a_list_nobody_is_trusted(own_site: Site, name: str) -> None:
     (own_site.folder / "site" / name).unlink()
-    with pytest.raises(Exception, match=r"certificate is missing|does not exist"):
+    with pytest.raises((SecurityError, DataError), match=r"missing|not exist"):
         own_site.trust()
 
 
@@ -104,11 +106,11 @@ def test_without_a_root_or_a_list_nobody_is_trusted(own_site: Site, name: str) -
 def test_files_that_others_can_write_are_refused(own_site: Site, name: str) -> None:
     path = own_site.folder / "site" / name
     path.chmod(0o664)
-    with pytest.raises(SecurityError, match="others can change it"):
+    with raises(SecurityError, match="can change", file=path):
         own_site.trust()
     path.chmod(0o644)
     path.parent.chmod(0o777)
-    with pytest.raises(SecurityError, match="others can replace it"):
+    with pytest.raises(SecurityError, match="can replace"):
         own_site.trust()
 
 
@@ -116,7 +118,7 @@ def test_no_bit_of_a_list_can_change(site: Site) -> None:
     content = (site.folder / "site" / "revoked.crl").read_bytes()
     load_list(content, site.authority.root, "file")
     for changed in flips(content):
-        with pytest.raises(SecurityError, match="was changed"):
+        with raises(SecurityError, match="was changed", file="file"):
             load_list(changed, site.authority.root, "file")
 
 
@@ -125,7 +127,7 @@ def test_only_the_root_signs_lists(site: Site) -> None:
     forged = make_list(root, key, 9, {}, DAY)
     other = make_root(Name("other.org", "site"), key, DAY)
     for content in (forged, make_list(other, key, 9, {}, DAY)):
-        with pytest.raises(SecurityError, match="no list of revoked certificates"):
+        with raises(SecurityError, match="signed", file="file"):
             load_list(content, root, "file")
 
 
@@ -189,7 +191,7 @@ def test_numbers_that_are_seen_at_the_same_time_are_not_lost(tmp_path: Path) -> 
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(see, range(1, 21)))
-    with pytest.raises(SecurityError, match="20 was seen"):
+    with pytest.raises(SecurityError, match=r"rolled back.* 19\b.* 20\b"):
         Seen(tmp_path / "seen.json", "root").check("revoked", 19, "file")
 
 
@@ -204,7 +206,7 @@ def test_the_record_of_an_authority_is_no_list_of_others(own_site: Site) -> None
         b'{"revoked": {"g": 1}}',
     ):
         path.write_bytes(content)
-        with pytest.raises(SecurityError, match="restore it from a backup"):
+        with raises(SecurityError, match="backup", file=path):
             own_site.authority.revoke(set())
 
 
@@ -218,7 +220,7 @@ def test_numbers_that_were_seen_only_grow(tmp_path: Path) -> None:
         seen.check("revoked", 2, "file")
     assert seen.file.stat().st_mode & 0o777 == 0o600
     seen.file.write_bytes(b'{"revoked:root": "3"}')
-    with pytest.raises(SecurityError, match="is damaged"):
+    with raises(SecurityError, match="damaged", file=seen.file):
         seen.check("revoked", 4, "file")
 
 
@@ -229,7 +231,7 @@ def test_a_number_that_cannot_be_kept_is_an_error(
         raise OSError(errno.EROFS, "read-only")
 
     monkeypatch.setattr(revocation, "write_private", fail)
-    with pytest.raises(SecurityError, match="cannot be kept"):
+    with raises(SecurityError, match="kept", file=tmp_path / "seen.json"):
         Seen(tmp_path / "seen.json", "root").check("revoked", 1, "file")
 
 

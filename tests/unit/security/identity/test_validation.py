@@ -49,12 +49,18 @@ def test_identities_are_what_they_are_issued_for(site: Site, name: str, purpose:
     assert subject.submitter == ("ada" if name == "run-7" else "")
 
 
-@pytest.mark.parametrize("name", ["ada", "portal", "node7", "run-7"])
-@pytest.mark.parametrize("purpose", PURPOSES)
+@pytest.mark.parametrize(
+    ("purpose", "name"),
+    [
+        (purpose, name)
+        for purpose in PURPOSES
+        for name in ("ada", "portal", "node7", "run-7")
+        if (name, purpose) not in ALLOWED
+    ],
+)
 def test_and_for_nothing_else(site: Site, name: str, purpose: Any) -> None:
-    if (name, purpose) not in ALLOWED:
-        with pytest.raises(SecurityError, match=f"is not for {purpose}"):
-            site.trust().verify(site.identity(name).chain, purpose)
+    with pytest.raises(SecurityError, match=f"not for {purpose}"):
+        site.trust().verify(site.identity(name).chain, purpose)
 
 
 @pytest.mark.parametrize("name", ["ada", "portal", "run-7"])
@@ -62,7 +68,7 @@ def test_sealing_certificates_are_for_sealing_only(site: Site, name: str) -> Non
     chain = site.identity(name).sealing_chain
     assert site.trust().verify(chain, "seal").name == name
     for purpose in set(PURPOSES) - {"seal"}:
-        with pytest.raises(SecurityError, match="is not for"):
+        with pytest.raises(SecurityError, match=f"not for {purpose}"):
             site.trust().verify(chain, purpose)
 
 
@@ -76,7 +82,7 @@ def test_keys_for_tls_are_for_nothing_else(site: Site, name: str, purposes: set[
         if purpose in purposes:
             assert site.trust().verify(chain, purpose).name == name
         else:
-            with pytest.raises(SecurityError, match="is not for"):
+            with pytest.raises(SecurityError, match=f"not for {purpose}"):
                 site.trust().verify(chain, purpose)
     assert bool(chain) == bool(purposes)
 
@@ -156,11 +162,11 @@ def test_no_bit_of_its_content_can_change(site: Site) -> None:
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"lifetime": 15 * 24 * HOUR}, "no lifetime"),
-        ({"lifetime": -HOUR}, "no lifetime"),
-        ({"purposes": ["login"]}, "cannot be for login"),
-        ({"purposes": []}, "cannot be for nothing"),
-        ({"hosts": ["node7"]}, "has 1 hosts"),
+        ({"lifetime": 15 * 24 * HOUR}, "lifetime"),
+        ({"lifetime": -HOUR}, "lifetime"),
+        ({"purposes": ["login"]}, "for login"),
+        ({"purposes": []}, "for nothing"),
+        ({"hosts": ["node7"]}, "1 hosts"),
     ],
 )
 def test_what_would_be_refused_is_not_issued(site: Site, change: dict[str, Any], text: str) -> None:
@@ -193,7 +199,7 @@ def test_names_come_back(site: str, kind: Any, name: str, submitter: str) -> Non
     assert parse_uri(made.uri + "/") is None and parse_uri(made.uri.upper()) is None
 
 
-@given(text=st.text() | st.from_regex(r"spiffe://[a-z./-]{0,30}", fullmatch=True))
+@given(text=st.text() | st.text("abcz./-", max_size=30).map("spiffe://".__add__))
 def test_uris_have_one_spelling(text: str) -> None:
     found = parse_uri(text)
     assert found is None or found.uri == text

@@ -11,6 +11,7 @@ import pytest
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.security.policy.access import PAUSE, SiteFiles, open_access
 from mpidl.security.policy.signed_policy import sign_policy
+from tests.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site
 
 POLICY = """version = {version}
@@ -35,17 +36,17 @@ def test_who_is_granted_may_and_others_may_not(own_site: Site, name: str) -> Non
     kind = own_site.identity(name).kind
     sign(own_site, f"{kind}:{name}")
     require = open_access(own_site.keys(name), PASSPHRASE)
-    assert require("read", "/project/ct/a").reason == "grant 1 (role researcher)"
+    assert require("read", "/project/ct/a").reason.startswith("grant 1 ")
     for right, thing in (("read", "/project/mr/a"), ("keys", ""), ("load", "m")):
-        with pytest.raises(SecurityError, match=rf"{kind}:{name}.* may not {right}"):
+        with pytest.raises(SecurityError, match=rf"{kind}:{name}.* not {right}"):
             require(right, thing)
-    with pytest.raises(SecurityError, match="person:bob may not train"):
+    with pytest.raises(SecurityError, match=r"person:bob .*not train"):
         open_access(own_site.keys("bob"), PASSPHRASE)("train")
 
 
 def test_without_a_valid_identity_nothing_is_asked(own_site: Site) -> None:
     sign(own_site, "person:*")
-    with pytest.raises(DataError, match="does not exist"):
+    with pytest.raises(DataError, match="not exist"):
         open_access(own_site.keys("nobody"), PASSPHRASE)
     revoked = {each.serial_number for each in own_site.authority.issued("ada")}
     own_site.authority.revoke(revoked)
@@ -59,7 +60,7 @@ def test_an_issuer_stands_for_nobody(own_site: Site, tmp_path: Path) -> None:
     folder.mkdir(mode=0o700)
     for old, new in (("submit.pem", "key.pem"), ("submit-certificate.pem", "certificate.pem")):
         (own_site.keys("ada") / old).rename(folder / new)
-    with pytest.raises(ConfigError, match="does not identify a subject"):
+    with raises(ConfigError, match="identify", file=folder):
         open_access(folder, PASSPHRASE)
 
 
@@ -96,12 +97,12 @@ def test_a_spoiled_file_stops_it_until_it_is_mended(own_site: Site, files: Any) 
     path.write_bytes(good.replace(b"ada", b"eve"))
     files.now[0] += PAUSE
     for _ in range(2):
-        with pytest.raises(SecurityError, match="changed after it was signed"):
+        with raises(SecurityError, match="was changed", file=path):
             files.load()
     path.write_bytes(good)
     os.utime(path)
     assert files.load()[1].rules.version == 1
     path.unlink()
     files.now[0] += PAUSE
-    with pytest.raises(DataError, match="does not exist"):
+    with pytest.raises(DataError, match="not exist"):
         files.load()

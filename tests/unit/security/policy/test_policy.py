@@ -17,6 +17,7 @@ from mpidl.security.policy.objects import check_object, check_pattern, data_obje
 from mpidl.security.policy.policy import MOST_BYTES, OBJECTS, RIGHTS, ROLES, Policy, parse_policy
 from mpidl.security.policy.signed_policy import load_policy, sign_policy, signature_file
 from tests.paths import ROOT
+from tests.raising import raises
 from tests.unit.security.site import Site, flips
 
 SITE = "cluster.example.org"
@@ -45,7 +46,7 @@ def test_nothing_is_allowed_that_is_not_granted(right: str) -> None:
     name = "x" if right in OBJECTS else ""
     for text in ("", grant(subjects="person:bob"), grant("client", "job:*")):
         decision = policy(text).check(ADA, right, name)
-        assert not decision.allowed and decision.reason == "no grant has that subject"
+        assert not decision.allowed and "no grant" in decision.reason
 
 
 @pytest.mark.parametrize("role", ROLES)
@@ -60,16 +61,15 @@ def test_the_usual_roles(role: str, right: str) -> None:
 def test_a_decision_is_explained() -> None:
     text = grant("client") + grant(more='data = ["/data/ct/**"]')
     rules = policy(text)
-    assert str(rules.check(ADA, "read", "/data/ct/a")) == (
-        "person:ada may read /data/ct/a: grant 2 (role researcher)"
-    )
+    granted = str(rules.check(ADA, "read", "/data/ct/a"))
+    assert re.search(r"person:ada .* /data/ct/a.*grant 2 .*researcher", granted)
+    assert " not " not in granted
     lacks = rules.check(ADA, "read", "/data/mr/a")
     assert not lacks.allowed
-    assert lacks.reason == (
-        "grant 1 (role client): the role has no right 'read'; "
-        "grant 2 (role researcher): /data/mr/a is not among /data/ct/**"
-    )
-    with pytest.raises(SecurityError, match="may not read /data/mr/a") as caught:
+    first, second = lacks.reason.split("; ")
+    assert re.search(r"grant 1 .*client.*'read'", first)
+    assert re.search(r"grant 2 .*/data/mr/a .*/data/ct/\*\*", second)
+    with pytest.raises(SecurityError, match="not read /data/mr/a") as caught:
         rules.require(ADA, "read", "/data/mr/a")
     assert "version 1" in caught.value.where
     assert rules.require(ADA, "train").allowed
@@ -150,8 +150,8 @@ def test_grants_narrow_roles_and_never_widen_them() -> None:
 BAD = {
     "an unknown role": (grant("rsearcher"), "researcher"),
     "an unknown right": ('[roles.x]\nrights = ["reed /a"]\n', "read"),
-    "a right without its object": ('[roles.x]\nrights = ["read"]\n', "needs the name"),
-    "an object too many": ('[roles.x]\nrights = ["train /a"]\n', "has no object"),
+    "a right without its object": ('[roles.x]\nrights = ["read"]\n', "'read' needs"),
+    "an object too many": ('[roles.x]\nrights = ["train /a"]\n', "no object"),
     "no rights": ("[roles.x]\nrights = []\n", "rights"),
     "a key twice": (grant(more='role = "admin"'), "no policy"),
     "a table twice": ('[roles.x]\nrights=["train"]\n[roles.x]\nrights=["keys"]\n', "no policy"),
@@ -175,12 +175,12 @@ BAD = {
     "a date": (grant(more="since = 2026-01-01"), "since"),
     "an end before the start": (
         grant(more="since = 2026-01-02T00:00:00Z\nuntil = 2026-01-01T00:00:00Z"),
-        "ends before it begins",
+        "ends before",
     ),
     "an hour that is none": (grant(more='hours = "8:00-18:00"'), "hours"),
     "hour 24": (grant(more='hours = "08:00-24:00"'), "hours"),
     "a day that is none": (grant(more='days = ["Mon"]'), "days"),
-    "a submitter that is none": (grant(more='submitters = ["A B"]'), "matches no possible subject"),
+    "a submitter that is none": (grant(more='submitters = ["A B"]'), "'A B'"),
     "a role's name that is none": ('[roles."A b"]\nrights = ["train"]\n', "roles"),
     "deep nesting": ("x = " + "[" * 5000 + "]" * 5000, "no policy"),
     "too large": ("#" * MOST_BYTES, "no policy"),
@@ -192,7 +192,7 @@ def test_bad_policies_are_refused_as_a_whole(case: str) -> None:
     text, word = BAD[case]
     with pytest.raises(ConfigError) as caught:
         policy(text)
-    assert word in str(caught.value) and "policy.toml" in caught.value.where
+    assert word in str(caught.value) and caught.value.file == "policy.toml"
 
 
 @pytest.mark.parametrize("head", ["", "version = 0\nsite = 'a'", "version = 1", "version = 1.5"])
@@ -295,7 +295,7 @@ def test_a_data_set_is_where_its_links_lead(tmp_path: Path) -> None:
     (tmp_path / "open" / "ct").symlink_to(real)
     assert data_object(tmp_path / "open" / "ct") == str(real.resolve())
     assert data_object(tmp_path / "open" / ".." / "secret" / "ct") == str(real.resolve())
-    with pytest.raises(DataError, match="does not exist"):
+    with pytest.raises(DataError, match="not exist"):
         data_object(tmp_path / "nothing")
 
 
@@ -308,12 +308,12 @@ def written(site: Site, text: str = "", version: int = 1) -> Path:
 
 def test_a_signed_policy_is_believed_and_a_changed_one_is_not(own_site: Site) -> None:
     path, trust = written(own_site), own_site.trust()
-    with pytest.raises(SecurityError, match="is not signed"):
+    with raises(SecurityError, match="not signed", file=path):
         load_policy(trust)
     sign_policy(path, own_site.authority)
     assert load_policy(trust).check(ADA, "train").allowed
     path.write_text(path.read_text().replace("ada", "eve"))
-    with pytest.raises(SecurityError, match="changed after it was signed"):
+    with raises(SecurityError, match="was changed", file=path):
         load_policy(trust)
 
 
@@ -326,14 +326,14 @@ def test_an_old_policy_put_back_is_refused(own_site: Site) -> None:
     load_policy(trust)
     path.write_bytes(old[0])
     signature_file(path).write_bytes(old[1])
-    with pytest.raises(SecurityError, match="was rolled back"):
+    with raises(SecurityError, match="rolled back", file=path):
         load_policy(trust)
 
 
 def test_a_policy_of_another_site_is_refused(own_site: Site) -> None:
     path = written(own_site)
     path.write_text(path.read_text().replace(SITE, "other.org"))
-    with pytest.raises(SecurityError, match=r"is of the site other\.org"):
+    with raises(SecurityError, match=r"other\.org", file=path):
         sign_policy(path, own_site.authority)
 
 
@@ -353,7 +353,7 @@ def test_a_policy_that_others_can_write_is_refused(own_site: Site) -> None:
     path = written(own_site)
     sign_policy(path, own_site.authority)
     path.chmod(0o666)
-    with pytest.raises(SecurityError, match="others can change it"):
+    with raises(SecurityError, match="can change", file=path):
         load_policy(own_site.trust())
 
 
@@ -364,7 +364,7 @@ def test_a_policy_that_others_can_write_is_refused(own_site: Site) -> None:
 def test_any_other_signature_is_refused(own_site: Site, content: bytes) -> None:
     path = written(own_site)
     signature_file(path).write_bytes(content)
-    with pytest.raises(SecurityError, match="is malformed"):
+    with raises(SecurityError, match="malformed", file=signature_file(path)):
         load_policy(own_site.trust())
 
 

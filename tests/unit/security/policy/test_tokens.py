@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -55,16 +56,16 @@ def test_a_token_says_whom_it_names(site: Site) -> None:
 
 
 def test_it_is_for_one_audience(site: Site) -> None:
-    assert refused(site, token(site, audience="other")) == "is for other, not for serve"
+    assert re.search("other.*serve", refused(site, token(site, audience="other")))
 
 
 def test_it_expires_and_begins(site: Site) -> None:
     start, second = now(), timedelta(seconds=1)
     text, end = token(site, at=start), start + HOUR + SKEW
     verifier(site).verify(text, end - second)
-    assert refused(site, text, end + second) == "has expired"
-    assert "is not valid yet" in refused(site, text, start - SKEW - 2 * second)
-    assert refused(site, claims(site, iat=int(now().timestamp()) + 300)) == "is not valid yet"
+    assert "expired" in refused(site, text, end + second)
+    assert "yet" in refused(site, text, start - SKEW - 2 * second)
+    assert "yet" in refused(site, claims(site, iat=int(now().timestamp()) + 300))
 
 
 def test_a_token_that_was_accepted_is_not_forever(
@@ -75,26 +76,26 @@ def test_a_token_that_was_accepted_is_not_forever(
     with monkeypatch.context() as patch:  # nothing is verified again
         patch.setattr(jws, "parse", None)
         assert checked.verify(text, now()) is first
-        with pytest.raises(SecurityError, match="has expired"):
+        with pytest.raises(SecurityError, match="expired"):
             checked.verify(text, now() + 2 * HOUR)
-        with pytest.raises(SecurityError, match="is not valid yet"):
+        with pytest.raises(SecurityError, match="yet"):
             checked.verify(text, now() - HOUR)
-    with pytest.raises(SecurityError, match="is stale"):
+    with pytest.raises(SecurityError, match="stale"):
         checked.verify(text, now() + timedelta(days=40))
     monkeypatch.setattr(tokens, "MOST_KNOWN", 3)
     for _ in range(5):
         checked.verify(token(own_site), now())
     assert len(checked.known) <= 3
     own_site.authority.revoke({int(first.serial, 16)})
-    assert refused(own_site, text) == "was revoked"
+    assert "was revoked" in refused(own_site, text)
 
 
 @pytest.mark.parametrize("lifetime", [LONGEST + HOUR, -HOUR, timedelta(0)])
 def test_it_is_short_lived(site: Site, lifetime: timedelta) -> None:
-    with pytest.raises(ConfigError, match="cannot be valid"):
+    with pytest.raises(ConfigError, match="valid for"):
         token(site, lifetime=lifetime)
     forged = claims(site, exp=int((now() + lifetime).timestamp()))
-    assert refused(site, forged) == "is valid for longer than a token may be"
+    assert "longer" in refused(site, forged)
 
 
 @pytest.mark.parametrize(
@@ -108,24 +109,24 @@ def test_it_is_short_lived(site: Site, lifetime: timedelta) -> None:
     ],
 )
 def test_impossible_tokens_are_not_made(site: Site, change: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match="no such token is possible"):
+    with pytest.raises(ConfigError, match="such token"):
         token(site, **change)
 
 
 @pytest.mark.parametrize("name", ["ada", "bob", "run-7", "node7"])
 def test_only_who_may_sign_tokens_does(site: Site, name: str) -> None:
     """A person, a job or a node signs one with their own, valid certificate."""
-    assert refused(site, token(site, signer=site.identity(name))) == "is not for tokens"
+    assert "for tokens" in refused(site, token(site, signer=site.identity(name)))
 
 
 def test_it_can_be_revoked_as_certificates_are(own_site: Site) -> None:
     text, other = token(own_site), token(own_site)
     serial = verifier(own_site).verify(text, now()).serial
     own_site.authority.revoke({int(serial, 16)})
-    assert refused(own_site, text) == "was revoked"
+    assert "was revoked" in refused(own_site, text)
     verifier(own_site).verify(other)
     own_site.authority.revoke({own_site.identity("portal").chain[0].serial_number})
-    assert refused(own_site, other) == "was revoked"
+    assert "was revoked" in refused(own_site, other)
 
 
 def claims(site: Site, drop: str = "", **changes: Any) -> str:
@@ -234,7 +235,7 @@ def test_another_key_signs(site: Site) -> None:
     text = token(site)
     body = base64.urlsafe_b64decode(text.split(".")[1] + "==")
     forged = jws.sign(TYPE, body, Ed25519PrivateKey.generate(), portal.chain)
-    assert "its signature is wrong" in refused(site, forged)
+    assert "signature" in refused(site, forged)
     head, body_text, _ = text.split(".")
     for false in (
         f"{head}.{body_text}.",

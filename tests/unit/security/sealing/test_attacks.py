@@ -17,6 +17,7 @@ from mpidl.security.sealing.files import seal_file
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
 from mpidl.security.sealing.keys import envelope_for
 from mpidl.security.sealing.writer import SealedWriter
+from tests.raising import raises
 
 
 def test_a_write_that_failed_does_not_use_up_a_nonce_twice(
@@ -71,7 +72,7 @@ def test_a_file_is_judged_once_it_is_open(
         return opened(name, *args, **options)
 
     monkeypatch.setattr(hdf5.h5py, "File", late)
-    with pytest.raises(SecurityError, match="is not sealed"):
+    with raises(SecurityError, match="not sealed", file=path):
         hdf5.open_file(path)
 
 
@@ -80,5 +81,5 @@ def test_what_cannot_be_reduced_in_secret_is_refused() -> None:
     from mpidl.security.channel.comm import SecureComm
 
     ranks = object.__new__(SecureComm)
-    with pytest.raises(SecurityError, match="no encrypted Allreduce with that operation"):
+    with raises(SecurityError, match="Allreduce", setting="security.channel"):
         ranks.Allreduce(np.ones(1), np.ones(1), mpi.load().PROD)

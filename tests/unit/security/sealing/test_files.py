@@ -25,6 +25,7 @@ from mpidl.security.sealing.format import (
     encode_header,
 )
 from mpidl.security.sealing.reader import SealedFile
+from tests.raising import raises
 from tests.unit.security.sealing.identities import make_identity, write_private
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))
@@ -144,7 +145,7 @@ def test_a_changed_header_is_refused(sealed: Path, change: dict[str, object]) ->
     raw = sealed.read_bytes()
     forged = msgspec.structs.replace(decode_header(raw[:ROOM], sealed), **change)
     sealed.write_bytes(encode_header(forged) + raw[ROOM - MAC :])
-    with pytest.raises(DataError, match=r"header is damaged|is truncated"):
+    with raises(DataError, match=r"header.* damaged|truncated", file=sealed):
         SealedFile(sealed)
 
 
@@ -155,7 +156,7 @@ def test_a_recipient_cannot_be_added_without_the_key(sealed: Path, keys: Path) -
     own = sealing_keys.envelope_for(["mallory"]).recipients
     forged = msgspec.structs.replace(header, recipients=(*header.recipients, *own))
     sealed.write_bytes(encode_header(forged) + raw[ROOM - MAC :])
-    with pytest.raises(DataError, match="header is damaged"):
+    with raises(DataError, match=r"header.* damaged", file=sealed):
         SealedFile(sealed)
 
 
@@ -174,7 +175,7 @@ def test_only_recipients_can_open(
     make_identity(tmp_path / "others", "mallory")
     for folder in (tmp_path / "others", tmp_path / "nowhere"):
         only(monkeypatch, folder)
-        with pytest.raises(SecurityError, match="sealed for alice, bob"):
+        with raises(SecurityError, match="alice, bob", file=sealed):
             content(sealed)
 
 
@@ -191,19 +192,19 @@ def test_recipients_change_without_a_touch_of_the_data(
         only(monkeypatch, keys / name)
         assert content(sealed) == CONTENT
     only(monkeypatch, keys / "bob")
-    with pytest.raises(SecurityError, match="sealed for alice, carol"):
+    with raises(SecurityError, match="alice, carol", file=sealed):
         content(sealed)
     only(monkeypatch, keys)
     sealed.write_bytes(before)
-    with pytest.raises(SecurityError, match="an earlier header was put back"):
+    with raises(SecurityError, match="earlier header", file=sealed):
         content(sealed)
 
 
 def test_recipients_that_cannot_be(sealed: Path, keys: Path) -> None:
     before = sealed.read_bytes()
-    with pytest.raises(SecurityError, match="1 to 32 different recipients"):
+    with pytest.raises(SecurityError, match="1 to 32"):
         sealing.rewrap(sealed, remove=["alice", "bob"])
-    with pytest.raises(SecurityError, match="no sealing-certificate of 'nobody'"):
+    with pytest.raises(SecurityError, match=r"sealing-certificate.*'nobody'"):
         sealing.rewrap(sealed, add=["nobody"])
     assert sealed.read_bytes() == before
 
@@ -246,7 +247,7 @@ def test_an_interrupted_change_of_recipients_is_completed(
         patch.setattr(os, "pwrite", torn)
         with pytest.raises(KeyboardInterrupt):
             sealing.rewrap(sealed, remove=["bob"])
-    with pytest.raises(DataError, match="header is damaged"):
+    with raises(DataError, match=r"header.* damaged", file=sealed):
         content(sealed)
     make_identity(keys, "carol")
     assert sealing.rewrap(sealed, add=["carol"]) == ("alice", "carol")
@@ -276,7 +277,7 @@ def test_sealed_files_can_be_required(sealed: Path, tmp_path: Path) -> None:
     assert sealed_file.read_bytes(tmp_path / "plain") == b"not sealed"
     sealed_file.require(True)
     assert sealed_file.read_bytes(sealed) == CONTENT
-    with pytest.raises(SecurityError, match="is not sealed"):
+    with raises(SecurityError, match="not sealed", file=tmp_path / "plain"):
         sealed_file.read_bytes(tmp_path / "plain")
 
 
@@ -288,13 +289,13 @@ def test_keys_that_others_can_read_are_refused(
     for mode in (0o640, 0o604, 0o660):
         key.chmod(mode)
         sealing_keys.forget()
-        with pytest.raises(SecurityError, match="others can read it"):
+        with raises(SecurityError, match="chmod 600", file=key):
             content(sealed)
     key.chmod(0o600)
     key.rename(tmp_path / "elsewhere")
     key.symlink_to(tmp_path / "elsewhere")
     sealing_keys.forget()
-    with pytest.raises(SecurityError, match="is a symbolic link"):
+    with raises(SecurityError, match="symbolic link", file=key):
         content(sealed)
 
 
@@ -308,9 +309,11 @@ def test_keys_with_a_passphrase(
         write_private(tmp_path / "passphrase", given)
         monkeypatch.setenv("MPIDL_PASSPHRASE_FILE", str(tmp_path / "passphrase"))
         if found is None:
-            with pytest.raises(SecurityError) as caught:
+            with raises(
+                SecurityError, match=r"passphrase .*wrong", file=keys / "dora" / "sealing.pem"
+            ) as caught:
                 content(path)
-            assert "wrong" not in caught.value.where and "secret" not in str(caught.value)
+            assert "secret" not in str(caught.value)
         else:
             assert content(path) == found
 
@@ -318,11 +321,11 @@ def test_keys_with_a_passphrase(
 def test_certificates_must_be_valid_and_of_the_right_kind(tmp_path: Path, keys: Path) -> None:
     for name, days in (("expired", 0), ("early", 2)):
         make_identity(keys, name, days=days)
-        with pytest.raises(SecurityError, match="is not valid now"):
+        with raises(SecurityError, match="not valid", file=keys / name / "sealing-certificate.pem"):
             sealing_keys.find_recipient(name)
     for name, text in (("text.pem", b"no certificate"), ("empty.pem", b"")):
         (tmp_path / name).write_bytes(text)
-        with pytest.raises(SecurityError, match="holds no certificates"):
+        with raises(SecurityError, match="no certificates", file=tmp_path / name):
             sealing_keys.find_recipient(str(tmp_path / name))
 
 
@@ -331,7 +334,7 @@ def test_a_key_that_is_not_that_of_its_certificate_is_refused(
 ) -> None:
     (keys / "bob" / "sealing.pem").replace(keys / "alice" / "sealing.pem")
     only(monkeypatch, keys / "alice")
-    with pytest.raises(SecurityError, match="is not the key of its certificate"):
+    with raises(SecurityError, match="its certificate", file=keys / "alice" / "sealing.pem"):
         content(sealed)
 
 
@@ -352,7 +355,7 @@ def test_keys_of_before_open_what_is_sealed_for_them(
     before.rename(keys.parent / "before")
     new = make_identity(keys, "alice")
     only(monkeypatch, new)
-    with pytest.raises(SecurityError, match="sealed for alice, bob"):
+    with raises(SecurityError, match="alice, bob", file=sealed):
         content(sealed)
     (new / "retired").mkdir()
     (keys.parent / "before" / "sealing.pem").rename(new / "retired" / "1.pem")

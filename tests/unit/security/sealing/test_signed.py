@@ -17,6 +17,7 @@ from mpidl.security.section import SecurityConfig
 from mpidl.security.signing.files import sign
 from mpidl.security.signing.signer import load_signer
 from tests.jobs.conftest import blobs, write
+from tests.raising import raises
 from tests.unit.security.certified import new_ec, write_key
 
 
@@ -43,7 +44,7 @@ def test_signed_before_or_after_it_was_sealed(
     with open_signed(data, init(), strict, driver="posix") as reader:
         assert len(reader.read([(0, 11)])["image"]) == 11
     (data / NAME).write_bytes((other / NAME).read_bytes())
-    with pytest.raises(SecurityError, match="has changed since it was signed"):
+    with raises(SecurityError, match="changed", file=data / NAME):
         open_signed(data, init(), strict, driver="posix")
 
 
@@ -56,5 +57,5 @@ def test_a_file_is_what_was_read_whoever_replaces_it(keys: Path, tmp_path: Path)
     path.write_bytes(b"plain")
     assert sealed_file.unseal_bytes(stored, path) == b"secret" * 10_000
     sealed_file.require(True)
-    with pytest.raises(SecurityError, match="is not sealed"):
+    with raises(SecurityError, match="not sealed", file=path):
         sealed_file.read_bytes(path)

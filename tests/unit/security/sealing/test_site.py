@@ -41,6 +41,6 @@ def test_people_of_the_site(site: Site, tmp_path: Path, monkeypatch: pytest.Monk
     (tmp_path / "keys" / "mallory" / "sealing-certificate.pem").write_bytes(
         (site.keys("alice") / "sealing-certificate.pem").read_bytes()
     )
-    with pytest.raises(SecurityError, match="is of alice, not of mallory"):
+    with pytest.raises(SecurityError, match=r"alice.* mallory"):
         sealing_keys.find_recipient("mallory")
     sealing_keys.forget()

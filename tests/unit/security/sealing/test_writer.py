@@ -129,7 +129,7 @@ def test_too_many_segments_written_again(
     writer = SealedWriter(tmp_path / "file", sealing_keys.envelope_for(["alice"]))
     writer.start()
     writer.write(bytes(10 * SEGMENT), 0)
-    with pytest.raises(OSError, match="more than 3 segments"):
+    with pytest.raises(OSError, match="3 segments"):
         for number in range(1, 9):
             writer.write(b"x", number * SEGMENT)
     writer.close()
@@ -166,7 +166,7 @@ def test_headers_from_outside(header: bytes, data: st.DataObject) -> None:
     try:
         found = decode_header(bytes(raw[:cut]), "a file")
     except DataError as error:
-        assert error.where == "a file" and error.remedy
+        assert error.file == "a file" and error.remedy
         return
     assert len(encode_header(found)) == ROOM - 32 and found.stored < 1 << 47
 

@@ -19,6 +19,7 @@ from mpidl.security.signing import files as signing
 from mpidl.security.signing.envelope import IN_TOTO, Envelope
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
+from tests.raising import raises
 from tests.unit.security.certified import EXAMPLES, Authority, new_ec, write_identity, write_key
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
@@ -85,7 +86,7 @@ def test_we_verify_what_model_signing_signs(model: Path, tmp_path: Path, kind: s
     content = bytearray((model / "a.bin").read_bytes())
     content[7000] ^= 1
     (model / "a.bin").write_bytes(content)
-    with pytest.raises(SecurityError, match="has changed since it was signed"):
+    with pytest.raises(SecurityError, match="changed since"):
         signing.verify(path, trusted, tmp_path / "m.sig")
 
 
@@ -98,30 +99,29 @@ def test_what_differs_is_named(model: Path, signer: Signer, trusted: TrustedSign
         "sub-z",
     }
     (model / "sub" / "x").write_bytes(b"1")
-    with pytest.raises(SecurityError, match="was not there when") as caught:
+    with raises(SecurityError, match="not there", file=model / "sub" / "x"):
         signing.verify(model, trusted)
-    assert caught.value.where == str(model / "sub" / "x")
     (model / "sub" / "x").rename(model / "sub" / "deep" / "empty2")
     (model / "sub" / "deep" / "empty2").unlink()
     (model / "a.bin").unlink()
-    with pytest.raises(SecurityError, match="is missing now"):
+    with raises(SecurityError, match="missing", file=model / "a.bin"):
         signing.verify(model, trusted)
-    (model / "a.bin").symlink_to("/etc/hostname")
-    with pytest.raises(SecurityError, match="is a link"):
+    (model / "a.bin").symlink_to(model / "sub-z")
+    with raises(SecurityError, match="link", file=model / "a.bin"):
         signing.verify(model, trusted)
-    with pytest.raises(SecurityError, match="is a link"):
+    with raises(SecurityError, match="link", file=model / "a.bin"):
         signing.sign(model, signer)
 
 
 def test_unsigned_and_replaced(tmp_path: Path, signer: Signer, trusted: TrustedSigners) -> None:
     path = tmp_path / "step-1.h5"
     path.write_bytes(b"1")
-    with pytest.raises(SecurityError, match=r"is not signed: there is no step-1\.h5\.sig"):
+    with raises(SecurityError, match=r"step-1\.h5\.sig", file=path):
         signing.verify(path, trusted)
     signing.sign(path, signer)
     with signing.admitted(path, trusted):
         pass
-    with pytest.raises(SecurityError, match="replaced or changed"), signing.admitted(path, trusted):
+    with pytest.raises(SecurityError, match="was replaced"), signing.admitted(path, trusted):
         path.with_name("new").write_bytes(b"2")
         path.with_name("new").replace(path)
     with pytest.raises(SecurityError, match="has changed"), signing.admitted(path, trusted):
@@ -190,7 +190,7 @@ def test_a_name_that_comes_twice(tmp_path: Path, signer: Signer) -> None:
     Envelope.decode(text.encode(), "x")
     for name in ("payload", "sig", "keyid", "mediaType"):
         twice = text.replace(f'"{name}":', f'"{name}":"","{name}":', 1)
-        with pytest.raises(SecurityError, match="no signature bundle"):
+        with raises(SecurityError, match="bundle", file="x"):
             Envelope.decode(twice.encode(), "x")
 
 
@@ -201,7 +201,7 @@ def test_payloads_are_checked_after_their_signature(tmp_path: Path, signer: Sign
     tree = json.loads(describe(tmp_path / "f", signature=tmp_path / "f.sig"))
     for change, words in [
         (lambda t: t["predicate"]["resources"].append(t["predicate"]["resources"][0]), "twice"),
-        (lambda t: t["predicate"]["resources"][0].update(digest="0" * 64), "do not agree"),
+        (lambda t: t["predicate"]["resources"][0].update(digest="0" * 64), "digests"),
         (lambda t: t.update(predicateType="other"), "no statement"),
         (lambda t: t["predicate"]["serialization"].update(hash_type="md5"), "no statement"),
         (lambda t: t["predicate"]["serialization"].update(shard_size=0), "no statement"),
@@ -221,7 +221,7 @@ def test_a_signature_of_something_else(
     envelope = Envelope.decode(signature.read_bytes().strip(), "x")
     other = signer.sign(envelope.payload, "application/json")
     signature.write_bytes(other.encode())
-    with pytest.raises(SecurityError, match="of something else"):
+    with raises(SecurityError, match="something else", file=signature):
         signing.verify(path, trusted)
 
 
@@ -237,7 +237,7 @@ def test_commands(
     assert main(["verify", str(model), "--trusted", root, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["signatory"] == "ada"
     assert main(["verify", str(model)]) == 1
-    assert "no trusted signer is named" in capsys.readouterr().err
+    assert "--trusted" in capsys.readouterr().err
     site = tmp_path / "security.toml"
     site.write_text(f'[security]\ntrusted = ["{root}"]\nidentity = "ada"\n')
     monkeypatch.setenv("MPIDL_SECURITY", str(site))
@@ -245,12 +245,12 @@ def test_commands(
     assert main(["verify", str(model / "a.bin")]) == 0
     (model / "a.bin").write_bytes(b"other")
     assert main(["verify", str(model / "a.bin")]) == 1
-    assert "has changed since it was signed" in capsys.readouterr().err
+    assert "changed since" in capsys.readouterr().err
     site.write_text("[security]\nrequire_signatures = true\n")
     assert main(["verify", str(model)]) == 1
-    assert "security.trusted is empty" in capsys.readouterr().err
+    assert "security.trusted is" in capsys.readouterr().err
     site.write_text("trusted = []\n")
-    with pytest.raises(MpidlError, match="has to be one section"):
+    with pytest.raises(MpidlError, match="one section"):
         from mpidl.security.section import site_security
 
         site_security()

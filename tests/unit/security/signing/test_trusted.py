@@ -23,6 +23,7 @@ from mpidl.security.identity.keystore import load_key
 from mpidl.security.signing import files as signing
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
+from tests.raising import raises
 from tests.unit.security.certified import (
     START,
     Authority,
@@ -60,7 +61,7 @@ def test_certificates_both_ways(model: Path, tmp_path: Path, root: str) -> None:
         found = signing.verify(model, TrustedSigners.load([pem]), tmp_path / name)
         assert found.signatory.name == "ada"
         other = Authority().write(tmp_path / "other.pem")
-        with pytest.raises(SecurityError, match="does not lead to a root"):
+        with raises(SecurityError, match="a root", file=tmp_path / name):
             signing.verify(model, TrustedSigners.load([other]), tmp_path / name)
 
 
@@ -80,7 +81,7 @@ def test_chains_that_are_refused(tmp_path: Path) -> None:
     # no authority; too long a path; not for signing; outside of its authority's life
     middle_key = ed25519.Ed25519PrivateKey.generate()
     for options, words in [
-        ({}, "not that of an authority"),
+        ({}, "an authority"),
         ({"ca": True, "path_length": 0}, ""),
         ({"ca": True, "days": 0.5}, "expired at"),
     ]:
@@ -95,7 +96,7 @@ def test_chains_that_are_refused(tmp_path: Path) -> None:
             sub = Authority("sub", middle_key)
             sub.certificate = middle.issue("sub", middle_key.public_key(), ca=True)
             refuse(
-                "exceeds the length of path",
+                "length",
                 sub.issue("eve", key.public_key()),
                 sub.certificate,
                 middle.certificate,
@@ -113,29 +114,29 @@ def test_leaves_that_are_refused(tmp_path: Path) -> None:
         with pytest.raises(SecurityError, match=words):
             signing.verify(tmp_path / "f", TrustedSigners.load(trust or [pem]))
 
-    refuse("not one for signing", root.issue("ada", key.public_key(), signs=False))
-    refuse("does not lead to a root", good, Authority("site").certificate)
-    refuse("its signature is wrong", root.issue("ada", new_ec().public_key()))
+    refuse("for signing", root.issue("ada", key.public_key(), signs=False))
+    refuse("a root", good, Authority("site").certificate)
+    refuse("signature .*wrong", root.issue("ada", new_ec().public_key()))
     rsa_key = rsa.generate_private_key(65537, 2048).public_key()
-    refuse("kind of key", root.issue("ada", rsa_key))
+    refuse("kind .*key", root.issue("ada", rsa_key))
     crl = tmp_path / "revoked.crl"
     crl.write_bytes(root.revoke(good))
     refuse("was revoked", good, trust=[pem, crl])
     crl.write_bytes(Authority("site").revoke(good))
-    with pytest.raises(SecurityError, match="no trusted root has signed"):
+    with raises(SecurityError, match="revocation list", file=crl):
         TrustedSigners.load([pem, crl])
 
 
 def test_keys_that_others_can_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_key(tmp_path / "k.pem", new_ec())
     path.chmod(0o640)
-    with pytest.raises(SecurityError, match="others can read it"):
+    with raises(SecurityError, match="chmod 600", file=path):
         load_signer(str(path))
     path.chmod(0o600)
     (tmp_path / "link.pem").symlink_to(path)
-    with pytest.raises(SecurityError, match="is a symbolic link"):
+    with raises(SecurityError, match="symbolic link", file=tmp_path / "link.pem"):
         load_signer(str(tmp_path / "link.pem"))
-    with pytest.raises(ConfigError, match="no identity of that name"):
+    with raises(ConfigError, match="identity", file="nobody"):
         load_signer("nobody")
     for name, variable in [("job", "MPIDL_JOB_CERTIFICATE"), ("eve", "LOGNAME")]:
         write_identity(tmp_path / "keys" / name, Authority(), name)
@@ -173,12 +174,12 @@ def test_keys_that_cannot_be_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"open sesame")
     )
     write_private(tmp_path / "locked.pem", locked)
-    with pytest.raises(SecurityError, match="cannot be asked for"):
+    with raises(SecurityError, match="terminal", where="passphrase"):
         load_signer(str(tmp_path / "locked.pem"))
     monkeypatch.setenv(
         "MPIDL_PASSPHRASE_FILE", str(write_private(tmp_path / "wrong", b"Open Sesame\n"))
     )
-    with pytest.raises(SecurityError, match="passphrase is wrong") as caught:
+    with raises(SecurityError, match=r"passphrase .*wrong", file=tmp_path / "locked.pem") as caught:
         load_signer(str(tmp_path / "locked.pem"))
     assert "Sesame" not in str(caught.value)
     monkeypatch.setenv(
@@ -208,7 +209,7 @@ def test_everybody_in_the_site(site: Site, model: Path, tmp_path: Path) -> None:
     key = load_key(site.keys("node7") / "key.pem", PASSPHRASE)
     node = Signer(key, load_certificates(site.keys("node7") / "certificate.pem"))
     signing.sign(model, node, tmp_path / "node.sig")
-    with pytest.raises(SecurityError, match="is not for sign"):
+    with raises(SecurityError, match="for sign", file=tmp_path / "node.sig"):
         signing.verify(model, trusted, tmp_path / "node.sig")
 
 
@@ -222,7 +223,7 @@ def test_a_key_with_certificates_is_trusted_by_itself(site: Site, tmp_path: Path
         (tmp_path / f"{name}.pub").write_bytes(pem)
     found = signing.verify(tmp_path / "f", TrustedSigners.load([tmp_path / "ada.pub"]))
     assert found.signatory.name.startswith("key ")
-    with pytest.raises(SecurityError, match="does not lead to a root"):
+    with pytest.raises(SecurityError, match="a root"):
         signing.verify(tmp_path / "f", TrustedSigners.load([tmp_path / "bob.pub"]))
 
 
