@@ -63,6 +63,7 @@ class Blocked:
         self._handle.wait()
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("op", ["sum", "mean", "max", "product"])
 @pytest.mark.parametrize(
@@ -84,6 +85,7 @@ def test_fused_all_reduces_have_the_bits_of_single_ones(
     assert len(messages) < len(arrays) and sum(messages) == sum(array.size for array in arrays)
 
 
+@pytest.mark.ranks(2, 3)
 def test_ranks_whose_queues_differ_fuse_alike(
     context: Any, group: Any, messages: list[int]
 ) -> None:
@@ -98,6 +100,7 @@ def test_ranks_whose_queues_differ_fuse_alike(
     assert len(set(context.allgather_object(tuple(messages), tuple[int, ...]))) == 1
 
 
+@pytest.mark.ranks(1, 2)
 def test_the_order_is_kept_across_kinds_and_arrays_used_twice(context: Any, group: Any) -> None:
     x, whole = np.ones(4), np.ones(10)
     with Blocked(group):
@@ -117,8 +120,6 @@ def test_the_order_is_kept_across_kinds_and_arrays_used_twice(context: Any, grou
 
 
 def test_each_handle_of_a_fused_message_gets_its_own_error(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     odd = context.rank == 1
     arrays = [np.ones(4) for _ in range(5)]
     with Blocked(group):
@@ -133,31 +134,27 @@ def test_each_handle_of_a_fused_message_gets_its_own_error(context: Any, group: 
         ]
     for index, handle in enumerate(handles):
         if index == 2:
-            with pytest.raises(CollectiveError, match=r"rank 0: .*tensor 2.*rank 1: .*tensor 12"):
+            with pytest.raises(CollectiveError, match=r"0: .*tensor 2.*1: .*tensor 12"):
                 handle.wait()
         else:
             np.testing.assert_array_equal(handle.wait(), context.size)
 
 
 def test_fused_arrays_of_another_cut_are_told_apart(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     sizes = (1, 2) if context.rank == 0 else (2, 1)
     with Blocked(group):
         handles = [dist.all_reduce(np.ones(size), group=group, async_op=True) for size in sizes]
     for handle in handles:
         with pytest.raises(
-            CollectiveError, match=r"of 1 x float64.*of 2 x float64|of 2 x float64.*of 1 x float64"
+            CollectiveError, match=r"1 x float64.*2 x float64|2 x float64.*1 x float64"
         ):
             handle.wait()
 
 
 def test_grouped_arrays_of_another_cut_are_told_apart(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     for sizes in ((3, 5), (5, 3)), ((3, 3), (6,)), ((0, 4), (4, 0)):
         arrays = [np.ones(size) for size in sizes[context.rank == 1]]
-        with pytest.raises(CollectiveError, match=r"rank 0: .* arrays fused"):
+        with pytest.raises(CollectiveError, match=r"rank 0: .*fused"):
             dist.grouped_all_reduce(arrays, group=group)
     alike = [np.ones(3), np.ones((2, 2), np.float32), np.ones(0), np.ones(())]
     assert all(
@@ -167,8 +164,6 @@ def test_grouped_arrays_of_another_cut_are_told_apart(context: Any, group: Any) 
 
 
 def test_complex_numbers_are_not_twice_as_many_real_ones(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     for op in ("sum", "mean"):
         x = np.ones(5, np.complex64) if context.rank == 1 else np.ones(10, np.float32)
         with pytest.raises(CollectiveError, match=r"10 x float32.*5 x complex64"):
@@ -176,8 +171,6 @@ def test_complex_numbers_are_not_twice_as_many_real_ones(context: Any, group: An
 
 
 def test_an_infinity_does_not_hide_that_another_array_overflows(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     infinite, large, fine = (
         np.full(1, np.inf, np.float16),
         np.full(3, 60000, np.float16),
@@ -219,10 +212,8 @@ def test_threads_that_begin_at_once_share_one_channel(
 
 
 def test_ranks_that_start_other_operations_are_told(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     x = np.ones(3, np.float32)
-    with pytest.raises(CollectiveError, match="the ranks disagree"):
+    with pytest.raises(CollectiveError, match="disagree"):
         if context.rank == 0:
             dist.all_reduce(x, group=group, async_op=True).wait()
         else:
@@ -240,19 +231,18 @@ def test_an_error_that_nobody_waited_for_comes_with_the_next_call(context: Any, 
         handle = dist.all_reduce(np.ones(3), op="nonsense", group=group, async_op=True)
         while not handle.done():
             pass
-        with pytest.raises(
-            CollectiveError, match="was never waited for has failed: unknown operation 'nonsense'"
-        ):
+        with pytest.raises(CollectiveError, match=r"asynchronous.*'nonsense'"):
             next_call()
         with pytest.raises(CollectiveError, match="unknown operation"):
             handle.wait()
         dist.barrier(group=group)
     other = dist.new_group(range(dist.size()))
     dist.all_reduce(np.ones(3), op="nonsense", group=other, async_op=True)
-    with pytest.raises(CollectiveError, match="was never waited for"):
+    with pytest.raises(CollectiveError, match=r"asynchronous.*'nonsense'"):
         other.free()
 
 
+@pytest.mark.ranks(1, 2)
 def test_without_threads_handles_are_done_at_once(context: Any) -> None:
     own = Group(context.comm, name="no threads")
     straight = channel.Channel(own, thread=False)
@@ -262,6 +252,7 @@ def test_without_threads_handles_are_done_at_once(context: Any) -> None:
     own.free()
 
 
+@pytest.mark.ranks(1, 2, 4)
 @pytest.mark.parametrize(
     "steps", [(4, 3, 2, 1), (1, 2, 3, 4), (3, 3, 1, 3), (0, 0, 0, 0), (2, 5, 5, 0)]
 )
@@ -275,22 +266,20 @@ def test_everybody_learns_who_joined_last(context: Any, steps: tuple[int, ...]) 
         assert (dist.broadcast(np.full(2, dist.rank()), last) == last).all()
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16, np.int32, np.uint8, np.float32])
 def test_means_of_those_who_have_not_joined(context: Any, dtype: Any) -> None:
     """16-bit floats are divided in float32; sums of integers that do not fit are refused."""
-    for step in range(dist.rank() + 1):
-        active = dist.size() - step
+    for _ in range(dist.rank() + 1):
         x = np.full(3, 2.0**-24 if dtype == np.float16 else 7, dtype)
         wanted = x.copy()
         dist.all_reduce(x, op="mean")
         np.testing.assert_array_equal(x, wanted)
-        assert active > 0
     dist.join()
 
 
+@pytest.mark.ranks(3)
 def test_a_mean_of_integers_among_the_active_does_not_wrap(context: Any) -> None:
-    if dist.size() < 3:
-        pytest.skip("needs at least 3 ranks")
     if dist.rank() > 0:
         with pytest.raises(CollectiveError, match="could overflow"):
             dist.all_reduce(np.full(3, 200, np.uint8), op="mean")

@@ -11,34 +11,37 @@ from mpidl.backend.select import ChosenBackend
 from mpidl.collectives import backend
 from mpidl.errors import BackendError, ConfigError
 from mpidl.nn import Dense, Model
-from tests.standin import fake_cupy
+from tests.raising import raises
+from tests.ranks.gpus import fresh_gpus
 
 pytestmark = pytest.mark.mpi
+NO_GPU = ChosenBackend("numpy", "CuPy finds no GPU", "ask for one")
 
 
 @pytest.fixture
 def last_differs(context: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """last_differs(CHOICE): what the last rank finds; the others have a GPU."""
-    fake_cupy.install()
 
     def differ(choice: ChosenBackend) -> None:
         own = choice if context.rank == context.size - 1 else ChosenBackend("cupy")
         monkeypatch.setattr(backend, "choose", lambda name, local_rank: own)
 
-    return differ
+    with fresh_gpus():
+        yield differ
 
 
+@pytest.mark.ranks(1, 2)
 def test_a_rank_without_a_gpu_is_named_once(
     context: Any, last_differs: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    last_differs(ChosenBackend("numpy", "CuPy finds no GPU", "ask for one"))
+    last_differs(NO_GPU)
     last = context.rank == context.size - 1
     assert backend.create_ops_together("auto", context).name == ("numpy" if last else "cupy")
     said = capsys.readouterr().err
     where = f"rank {context.size - 1}: " if context.size > 1 else ""
-    line = f"mpidl: note: computing on the CPU: {where}CuPy finds no GPU; ask for one\n"
-    assert said == (line if context.is_root else "")
-    with pytest.raises(BackendError, match=f"{where}CuPy finds no GPU"):
+    assert len(said.splitlines()) == context.is_root
+    assert (f"{where}{NO_GPU.problem}" in said and NO_GPU.remedy in said) == context.is_root
+    with pytest.raises(BackendError, match=f"{where}{NO_GPU.problem}"):
         backend.create_ops_together("cupy", context)
 
 
@@ -50,13 +53,9 @@ def test_a_way_that_one_gpu_leaves_aside_is_taken_by_none(context: Any, last_dif
 
 def test_parts_of_a_model_have_activations_of_one_type(context: Any, last_differs: Any) -> None:
     """In bfloat16 GPUs have 16 bits, and CPUs 32."""
-    last_differs(ChosenBackend("numpy", "CuPy finds no GPU", "ask for one"))
+    last_differs(NO_GPU)
     ops = backend.create_ops_together("auto", context)
     model = Model([Dense(3)], (4,), ops, compute_dtype="bfloat16")
-    if context.size == 1:
-        check_same_activations(model, context)
-        return
-    with pytest.raises(
-        ConfigError, match=f"bfloat16 on rank 0, but float32 on rank {context.size - 1}"
-    ):
+    check_same_activations(model, context.alone())
+    with raises(ConfigError, "bfloat16 .*rank 0.*float32 .*rank 1", setting="train.precision"):
         check_same_activations(model, context)

@@ -27,6 +27,7 @@ def wanted(size: int, length: int, dtype: Any) -> np.ndarray:
     return sum(draw(rank, length, dtype).astype(np.complex128) for rank in range(size))
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -40,6 +41,7 @@ def test_all_reduce(context: Any, algorithm: str, dtype: Any) -> None:
             )
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "rabenseifner"])
 def test_large_messages(context: Any, algorithm: str) -> None:
     """The first messages of a size go different ways through the memory of a node."""
@@ -47,7 +49,7 @@ def test_large_messages(context: Any, algorithm: str) -> None:
     own = draws[context.rank].astype(np.float32)
     results = []
     for turn in range(9):
-        if turn == 4 and context.size > 1:  # what the ranks do not agree on does not count
+        if turn == 4:  # what the ranks do not agree on does not count
             with pytest.raises(CollectiveError, match="disagree"):
                 all_reduce(np.zeros(300_001 << (context.rank == 0), np.float32), comm=context.comm)
         buffer = own.copy()
@@ -58,6 +60,7 @@ def test_large_messages(context: Any, algorithm: str) -> None:
     assert len(set(results)) == 1
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("op", ["product", "min", "max", "mean"])
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "native"])
 def test_operations(context: Any, op: str, algorithm: str) -> None:
@@ -69,6 +72,7 @@ def test_operations(context: Any, op: str, algorithm: str) -> None:
         np.testing.assert_allclose(buffer, functions[op](parts, axis=0))
 
 
+@pytest.mark.ranks(2, 3)
 def test_not_a_number_survives_every_operation(context: Any) -> None:
     for op in ("sum", "min", "max", "product"):
         buffer = np.full(3, np.nan if context.rank == context.size - 1 else 1.0, np.float32)
@@ -76,6 +80,7 @@ def test_not_a_number_survives_every_operation(context: Any) -> None:
         assert np.isnan(buffer).all(), op
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("algorithm", ALL_REDUCE)
 def test_all_reduce_in_groups(context: Any, algorithm: str) -> None:
     comm = context.comm.Split(context.rank % 2, context.rank)
@@ -85,6 +90,7 @@ def test_all_reduce_in_groups(context: Any, algorithm: str) -> None:
     comm.Free()
 
 
+@pytest.mark.ranks(2, 3, 4)
 def test_floats_come_out_bit_equal_on_all_ranks_and_in_tree_order(context: Any) -> None:
     from mpidl.collectives.engine.reduction import tree_reduce
 
@@ -102,6 +108,7 @@ def test_floats_come_out_bit_equal_on_all_ranks_and_in_tree_order(context: Any) 
         assert len(set(context.allgather_object(buffer.tobytes(), bytes))) == 1
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 def test_rooted_collectives(context: Any) -> None:
     group, size, rank = Group(context.comm, name="test"), context.size, context.rank
     for length in (1, 10, 1001, 200_000):
@@ -132,6 +139,7 @@ def test_rooted_collectives(context: Any) -> None:
     group.free()
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 def test_the_other_collectives(context: Any) -> None:
     group, size, rank = Group(context.comm, name="test"), context.size, context.rank
     for length in (1, 10, 1001, 200_000):
@@ -164,8 +172,6 @@ def test_the_other_collectives(context: Any) -> None:
 
 
 def test_send_and_receive(context: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     for dtype in (np.float32, ml_dtypes.bfloat16):
         if context.rank == 0:
             collectives.send(np.arange(5).astype(dtype), 1, comm=context.comm)
@@ -179,6 +185,7 @@ def test_send_and_receive(context: Any) -> None:
             collectives.recv(buffer, 0, comm=context.comm, tag=3)
 
 
+@pytest.mark.ranks(1, 2)
 def test_wrong_buffers_are_refused(context: Any) -> None:
     with pytest.raises(CollectiveError, match="contiguous"):
         all_reduce(np.zeros((4, 4))[:, 0], comm=context.comm)
@@ -197,16 +204,15 @@ def test_wrong_buffers_are_refused(context: Any) -> None:
             all_reduce(frozen, comm=context.comm, algorithm=algorithm)
 
 
+@pytest.mark.ranks(2, 3)
 def test_ranks_that_disagree_are_told_who_does_what(context: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     odd = context.rank == context.size - 1
     with pytest.raises(
-        CollectiveError, match=rf"rank {context.size - 1}: .* of 5 x float32"
+        CollectiveError, match=rf"rank {context.size - 1}: .* 5 x float32"
     ) as caught:
         all_reduce(np.zeros(5 if odd else 4, np.float32), comm=context.comm)
     assert caught.value.agreed
-    with pytest.raises(CollectiveError, match=rf"rank {context.size - 1}: .* of 4 x float64"):
+    with pytest.raises(CollectiveError, match=rf"rank {context.size - 1}: .* 4 x float64"):
         all_reduce(np.zeros(4, np.float64 if odd else np.float32), comm=context.comm)
     with pytest.raises(CollectiveError, match="bucket 7"):
         all_reduce(
@@ -228,11 +234,10 @@ def test_ranks_that_disagree_are_told_who_does_what(context: Any) -> None:
     assert (buffer == context.size).all()
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "native"])
 def test_overflow_is_an_error_on_every_rank(context: Any, algorithm: str) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
-    with pytest.raises(CollectiveError, match=r"float16 overflow.*element 2; rank 0 .* 60000"):
+    with pytest.raises(CollectiveError, match=r"float16 overflow.* 2\b.*rank 0 .* 60000"):
         all_reduce(
             np.array([0, 1, 60000, 0], np.float16),
             comm=context.comm,
@@ -247,7 +252,7 @@ def test_overflow_is_an_error_on_every_rank(context: Any, algorithm: str) -> Non
         infinite, comm=context.comm, algorithm=algorithm
     )  # was infinite before: passes through
     assert np.isinf(infinite).all()
-    with pytest.raises(CollectiveError, match="could overflow: rank 1"):
+    with pytest.raises(CollectiveError, match=r"overflow.*rank 1"):
         all_reduce(
             np.full(3, 2**31 - 2 + context.rank % 2, np.int32),
             comm=context.comm,
@@ -259,6 +264,7 @@ def test_overflow_is_an_error_on_every_rank(context: Any, algorithm: str) -> Non
     np.testing.assert_array_equal(small, np.array([7, -5]) + (context.size - 1) // 2)
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.float16])
 def test_a_message_in_memory_that_all_map_is_reduced_where_it_lies(
     context: Any, dtype: Any

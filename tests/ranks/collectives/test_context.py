@@ -14,6 +14,7 @@ from mpidl.errors import DataError, MpidlError
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(1, 2)
 def test_ranks_and_nodes(context: Any) -> None:
     assert context.allgather_object(context.rank, int) == list(range(context.size))
     assert context.nodes == 1 and context.node == 0
@@ -21,6 +22,7 @@ def test_ranks_and_nodes(context: Any) -> None:
     assert context.local_size == context.size and context.threads >= 1
 
 
+@pytest.mark.ranks(2, 3)
 def test_clocks_are_compared_with_that_of_rank_0(context: Any) -> None:
     def clock() -> float:
         return time.monotonic() + 100 * context.rank
@@ -30,6 +32,7 @@ def test_clocks_are_compared_with_that_of_rank_0(context: Any) -> None:
     assert clock_offset(context, []) == (0.0, 0.0)
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_an_error_on_the_last_rank_is_raised_on_all(context: Any) -> None:
     with pytest.raises(DataError, match="broken") as caught, context.fail_together("testing"):
         if context.rank == context.size - 1:
@@ -62,6 +65,7 @@ def test_on_root_shares_the_error(context: Any) -> None:
         context.on_root(fail, "testing")
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("step", [1 << 30, 7])
 def test_arrays_of_all_ranks_are_joined_in_place(context: Any, step: int, monkeypatch: Any) -> None:
     """Of any lengths, in messages of any size, also where a rank has another dtype."""

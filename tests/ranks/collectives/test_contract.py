@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -77,6 +78,7 @@ def on_arrays(comm: Any) -> dict[str, Call]:
     }
 
 
+@pytest.mark.ranks(1, 2)
 def test_what_is_no_array_of_numbers_is_refused(context: Any) -> None:
     swapped = np.arange(4 * dist.size()).astype(np.dtype("f4").newbyteorder())
     wrong: dict[str, Any] = {
@@ -119,11 +121,11 @@ def test_wrong_ranks_and_tags_are_refused(context: Any) -> None:
             collectives.gather,
             collectives.scatter,
         ):
-            with pytest.raises(CollectiveError, match="choose 0 to"):
+            with pytest.raises(CollectiveError, match=re.escape(f"rank {root!r}")):
                 function(x, comm=comm, root=root)
         others = (dist.reduce, dist.broadcast, dist.scatter, dist.gather, dist.broadcast_object)
         for function in (*others, lambda x, root: dist.broadcast_parameters({"w": x}, root)):
-            with pytest.raises(CollectiveError, match="choose 0 to"):
+            with pytest.raises(CollectiveError, match=re.escape(f"rank {root!r}")):
                 function(x, root)
     for to in (-1, size, None, dist.rank()):
         for function in (collectives.send, collectives.recv):
@@ -131,7 +133,7 @@ def test_wrong_ranks_and_tags_are_refused(context: Any) -> None:
                 function(x, to, comm=comm)
     for tag in (-1, 2**31 - 1, None, "1", 1.5):
         for function in (dist.send, dist.recv):
-            with pytest.raises(CollectiveError, match=r"tag|this rank itself"):
+            with pytest.raises(CollectiveError, match="tag"):
                 function(x, (dist.rank() + 1) % size, tag=tag)
 
 
@@ -142,18 +144,18 @@ def test_wrong_operations_groups_and_handles_are_refused(context: Any) -> None:
             with pytest.raises(CollectiveError, match="unknown operation"):
                 function(x, comm=comm, op=op)
     for members in (None, 3, [], [0, 0], [size], [-1], ["0"], [0.5]):
-        with pytest.raises(CollectiveError, match="cannot make a group"):
+        with pytest.raises(CollectiveError, match=re.escape(f"ranks {members!r}")):
             dist.new_group(members)
     for given in (None, 3, np.zeros(3)):
-        with pytest.raises(CollectiveError, match="needs a handle"):
+        with pytest.raises(CollectiveError, match=f"handle.*{type(given).__name__}"):
             dist.synchronize(given)
-        with pytest.raises(CollectiveError, match="needs a list"):
+        with pytest.raises(CollectiveError, match=f"list.*{type(given).__name__}"):
             dist.grouped_all_reduce(given)
         with pytest.raises(CollectiveError, match="communicator"):
             collectives.all_reduce(x, comm=given)
-    with pytest.raises(CollectiveError, match="group is a Group"):
+    with pytest.raises(CollectiveError, match=r"Group(?s:.*)new_group"):
         dist.all_reduce(x, group=collectives.get_group(comm))
-    with pytest.raises(CollectiveError, match="cannot broadcast the parameters"):
+    with pytest.raises(CollectiveError, match=r"parameters.*NoneType"):
         dist.broadcast_parameters(None)
     freed = dist.new_group(range(size))
     freed.free()
@@ -161,6 +163,7 @@ def test_wrong_operations_groups_and_handles_are_refused(context: Any) -> None:
         dist.all_reduce(x, group=freed)
 
 
+@pytest.mark.ranks(1, 2)
 def test_an_array_without_axes_is_an_array(context: Any) -> None:
     x = np.array(1.0)
     dist.all_reduce(x)
@@ -171,6 +174,7 @@ def test_an_array_without_axes_is_an_array(context: Any) -> None:
         dist.scatter(x)
 
 
+@pytest.mark.ranks(1, 2)
 def test_what_only_the_root_brings_is_refused_on_all_ranks(context: Any) -> None:
     for value in (
         None,
@@ -186,14 +190,12 @@ def test_what_only_the_root_brings_is_refused_on_all_ranks(context: Any) -> None
     last = dist.rank() == dist.size() - 1
     with pytest.raises(CollectiveError, match=rf"rank {dist.size() - 1}: .*pickled"):
         dist.all_gather_object((lambda: 0) if last else 3)
-    with pytest.raises(CollectiveError, match="w"):
+    with pytest.raises(CollectiveError, match=r"\bw\b"):
         dist.broadcast_parameters({"w": [1] if last else np.zeros(3), "v": np.zeros(2)})
     assert dist.all_gather_object(dist.rank()) == list(range(dist.size()))
 
 
 def test_ranks_that_want_another_operation_are_told(context: Any, group: Group) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     group.guard = "on" if group.fast is None else "auto"
     for one, other in (("sum", "mean"), ("max", "min"), ("mean", "sum")):
         for length in (3, 100_000, 3_000_000):
@@ -212,15 +214,14 @@ def test_ranks_that_want_another_operation_are_told(context: Any, group: Group) 
     assert (x == context.size).all()
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("what", ["reduce", "broadcast", "gather", "scatter"])
 def test_ranks_with_another_root_are_told(context: Any, group: Group, what: str) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     mine = int(context.rank == context.size - 1)
     for length in (context.size, 100_000):
         with pytest.raises(
             CollectiveError,
-            match=rf"rank 0: {what} \(sum, root 0\).*rank {context.size - 1}: .*root 1",
+            match=rf"0: {what} \(sum, root 0\).* {context.size - 1}: .*root 1",
         ):
             getattr(collectives, what)(np.ones(length), comm=group, root=mine)
         with pytest.raises(CollectiveError, match="root 1"):
@@ -246,8 +247,6 @@ def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
     from mpidl.collectives.engine.reduction import NUMBERS, call_hash
     from mpidl.comm.monitoring.activity import CollectiveCall
 
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     x, number = np.ones(3), NUMBERS[np.dtype(np.float64).num]
     tag = message_tag(3, number, call_hash(CollectiveCall("all_reduce", None, "sum")))
     if context.rank == 0:
@@ -259,6 +258,7 @@ def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
         np.testing.assert_array_equal(x, 100)
 
 
+@pytest.mark.ranks(1, 3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
@@ -296,6 +296,7 @@ def test_a_mean_of_16_bit_floats_is_divided_before_its_one_rounding(
     )
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_mean_has_the_bits_of_sum_and_division(context: Any, group: Group) -> None:
     for dtype in (np.float32, np.float64, np.complex64):
         for length in (5, 50_000, 3_000_001):

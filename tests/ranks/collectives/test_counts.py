@@ -66,6 +66,7 @@ def test_the_limit_is_one_that_fits_32_bits() -> None:
     assert transport.MOST < 2**31
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ALL_REDUCE)
 @pytest.mark.parametrize("dtype", [np.uint8, np.float64, np.float16, ml_dtypes.bfloat16])
@@ -76,6 +77,7 @@ def test_all_reduce(context: Any, group: Group, algorithm: str, dtype: Any) -> N
     np.testing.assert_array_equal(buffer.astype(np.float64), wanted)
 
 
+@pytest.mark.ranks(2, 3)
 def test_collectives_of_blocks(context: Any, group: Group) -> None:
     size, rank = context.size, context.rank
     parts = [
@@ -114,6 +116,7 @@ def test_collectives_of_blocks(context: Any, group: Group) -> None:
         )
 
 
+@pytest.mark.ranks(2, 3)
 def test_messages_between_pairs(context: Any, group: Group) -> None:
     size, rank = context.size, context.rank
     sent = np.random.default_rng(0).integers(0, 9, LENGTH).astype(np.int16)
@@ -122,12 +125,11 @@ def test_messages_between_pairs(context: Any, group: Group) -> None:
         np.repeat(np.arange(size), 100_000).astype(np.int32) + 10 * rank, received, comm=group
     )
     np.testing.assert_array_equal(received, np.repeat(10 * np.arange(size) + rank, 100_000))
-    if size > 1:
-        if rank == 0:
-            collectives.send(sent, 1, comm=group)
-        if rank == 1:
-            collectives.recv(buffer := np.zeros(LENGTH, np.int16), 0, comm=group)
-            np.testing.assert_array_equal(buffer, sent)
+    if rank == 0:
+        collectives.send(sent, 1, comm=group)
+    if rank == 1:
+        collectives.recv(buffer := np.zeros(LENGTH, np.int16), 0, comm=group)
+        np.testing.assert_array_equal(buffer, sent)
 
 
 @pytest.mark.parametrize("name", ["fp16", "int8", "sign", "topk", "powersgd"])
@@ -144,8 +146,10 @@ def test_compressed(context: Any, group: Group, name: str) -> None:
             np.random.default_rng(rank).standard_normal(LENGTH) for rank in range(context.size)
         )
         assert np.linalg.norm(total / 8 - wanted) < 0.2 * np.linalg.norm(wanted)
+    assert total.any() and len(set(context.allgather_object(total.tobytes(), bytes))) == 1
 
 
+@pytest.mark.ranks(2, 3)
 def test_objects(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "MOST", MOST)
     dist.init()

@@ -18,11 +18,10 @@ from mpidl.collectives.engine.reduction import tree_reduce
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.device import transport
 from mpidl.errors import CollectiveError
-from tests.standin import fake_cupy
-from tests.standin.settings import configured
+from tests.ranks.gpus import fresh_gpus
 
 pytestmark = pytest.mark.mpi
-ROUTES = {"nccl": "NCCL 2.27", "aware": "MPI from device memory", "host": "through host memory"}
+ROUTES = {"nccl": "NCCL 2.27", "aware": "device memory", "host": "host memory"}
 DTYPES = ["f4", "f8", "i4", "i2", "u1", "f2", ml_dtypes.bfloat16, "c8"]
 LENGTHS = (1, 7, 1000, 70_001)
 
@@ -30,13 +29,9 @@ LENGTHS = (1, 7, 1000, 70_001)
 @pytest.fixture(autouse=True)
 def cupy(context: Any) -> Iterator[Any]:
     """A GPU for each rank; work of different streams in a random order."""
-    fake_cupy.install()
-    import cupy
-
-    with configured("devices=4,seed=5"):
-        cupy.cuda.Device(context.rank % 4).use()
+    with fresh_gpus("devices=8,seed=5") as cupy:
+        cupy.cuda.Device(context.rank + 1).use()
         yield cupy
-        cupy.cuda.Device(0).use()
 
 
 @pytest.fixture(params=ROUTES)
@@ -47,7 +42,7 @@ def group(request: Any, context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterat
     monkeypatch.setattr("mpidl.collectives.dispatch.CHUNK", 1 << 16)
     monkeypatch.setattr(transport.in_chunks, "__defaults__", (1 << 16,))
     made = Group(context.comm, name="devices")
-    assert made.connect_devices().words.startswith(ROUTES[request.param]) or made.size == 1
+    assert ROUTES[request.param] in made.connect_devices().words or made.size == 1
     assert made.stream_ordered == (request.param == "nccl" or made.size == 1)
     yield made
     made.free()
@@ -61,6 +56,7 @@ def parts_of(group: Group, length: int, dtype: Any) -> list[Any]:
     return [draw(rank, length, dtype) for rank in range(group.size)]
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
@@ -74,6 +70,7 @@ def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
         np.testing.assert_array_equal(array.get().astype("c16"), wanted)
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ["ring", "rabenseifner", "doubling", "direct", "native"])
 def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:
@@ -85,6 +82,7 @@ def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:
         assert (array.get() == group.size * (group.size + 1) / 2).all(), length
 
 
+@pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("op", ["mean", "product", "min", "max"])
 def test_operations(group: Group, cupy: Any, op: str) -> None:
     functions = {"product": np.prod, "min": np.min, "max": np.max, "mean": np.mean}
@@ -105,9 +103,8 @@ def test_not_a_number_survives_every_operation(group: Group, cupy: Any) -> None:
         assert np.isnan(array.get()).all(), op
 
 
+@pytest.mark.ranks(2, 4)
 def test_exact_sums_follow_the_tree(group: Group, cupy: Any) -> None:
-    if group.size == 3:
-        pytest.skip("needs a rank count that is a power of two")
     parts = [
         np.random.default_rng(rank).standard_normal(20_001).astype("f4")
         for rank in range(group.size)
@@ -117,6 +114,7 @@ def test_exact_sums_follow_the_tree(group: Group, cupy: Any) -> None:
     assert array.get().tobytes() == tree_reduce([part.copy() for part in parts], "sum").tobytes()
 
 
+@pytest.mark.ranks(2, 3)
 def test_half_sums_are_rounded_once(group: Group, cupy: Any) -> None:
     """1 + P small numbers, each too small for the 8 bits of bfloat16 alone."""
     array = cupy.full(100, 1.0 if group.rank == 0 else 2**-8, ml_dtypes.bfloat16)
@@ -126,12 +124,11 @@ def test_half_sums_are_rounded_once(group: Group, cupy: Any) -> None:
 
 
 def test_float16_overflow_is_told_on_all_ranks(group: Group, cupy: Any) -> None:
-    if group.size == 1:
-        pytest.skip("needs at least 2 ranks")
     with pytest.raises(CollectiveError, match="float16 overflow"):
         all_reduce(cupy.full(10, 60_000, np.float16), comm=group)
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2", "i2", "c8"])
 def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
     """Reduce-scatter, all-gather, gather and scatter, in blocks of unequal length too."""
@@ -157,6 +154,7 @@ def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
         np.testing.assert_array_equal(own.get(), parts[root][low:high])
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2"])
 def test_rooted(group: Group, cupy: Any, dtype: Any) -> None:
     for length in LENGTHS:
@@ -172,6 +170,7 @@ def test_rooted(group: Group, cupy: Any, dtype: Any) -> None:
             np.testing.assert_array_equal(array.get(), 2 * parts[root])
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_all_to_all_and_messages(group: Group, cupy: Any) -> None:
     size, rank = group.size, group.rank
     sent = cupy.arange(3 * size, dtype="i4")

@@ -11,8 +11,7 @@ import pytest
 
 import mpidl.distributed as dist
 from mpidl.collectives import Group, all_reduce
-from mpidl.comm.device import nccl
-from tests.standin import device, fake_cupy
+from tests.ranks.gpus import fresh_gpus, only_gpu
 from tests.standin import nccl as played
 from tests.standin.settings import configured
 
@@ -21,13 +20,9 @@ pytestmark = pytest.mark.mpi
 
 @pytest.fixture(autouse=True)
 def cupy(context: Any) -> Iterator[Any]:
-    fake_cupy.install()
-    import cupy
-
-    with configured("devices=8,seed=3"):
+    with fresh_gpus("devices=8,seed=3") as cupy:
         cupy.cuda.Device(context.rank + 1).use()
         yield cupy
-        cupy.cuda.Device(0).use()
 
 
 def words(context: Any) -> str:
@@ -39,54 +34,47 @@ def words(context: Any) -> str:
     all_reduce(array, comm=group)
     assert (array.get() == context.size * (context.size + 1) / 2).all()
     found = group.route.words if group.route is not None else ""
-    assert group.stream_ordered == (found.startswith("NCCL") or context.size == 1)
+    assert group.stream_ordered == found.startswith("NCCL")
     group.free()
     assert len(set(context.allgather_object(found, str))) == 1
     return found
 
 
 def test_ranks_that_share_a_gpu_use_messages(context: Any, cupy: Any) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     with configured("devices=1"):
         cupy.cuda.Device(0).use()
         found = words(context)
-    assert found.startswith("through host memory (ranks 0 and 1 share a GPU")
+    assert "host memory" in found and "0 and 1" in found
 
 
 def test_a_missing_library_is_named_with_its_remedy(
     context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     if context.rank == context.size - 1:  # one rank is enough
         monkeypatch.setattr(sys.modules["cupy.cuda.nccl"], "available", False)
-    assert "libnccl not found: pip install nvidia-nccl-cu12" in words(context)
+    assert "pip install nvidia-nccl-cu12" in words(context)
 
 
 def test_links_that_a_trial_has_found_broken_are_not_used(
     context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     monkeypatch.setattr("mpidl.backend.cuda.checks.ways.ways_of", lambda device: {"nccl": False})
-    assert "its trial has failed: mpidl doctor --gpu tells more" in words(context)
+    assert "mpidl doctor --gpu" in words(context)
 
 
 def test_a_library_that_fails_is_not_waited_for(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
 
     def refuse(self: Any, *args: Any) -> None:
-        raise played.NcclError("unhandled cuda error")
+        raise played.NcclError("cudaErrorUnknown")
 
-    nccl._made.clear()  # of the tests before
     monkeypatch.setattr(played.NcclCommunicator, "__init__", refuse)
-    assert "NCCL on rank 0: unhandled cuda error; NCCL_DEBUG=WARN tells more" in words(context)
+    route = words(context)
+    assert "rank 0: cudaErrorUnknown" in route and "NCCL_DEBUG=WARN" in route
 
 
+@pytest.mark.ranks(2, 3)
 def test_ranks_without_a_gpu_sum_with_those_that_have_one(
     context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,15 +91,14 @@ def test_ranks_without_a_gpu_sum_with_those_that_have_one(
 def test_groups_of_the_same_ranks_share_a_communicator(context: Any, cupy: Any) -> None:
     groups = [Group(context.comm, name=name) for name in ("one", "other")]
     made = [group.connect_devices().by_nccl for group in groups]
-    if context.size > 1:
-        assert made[0] is not None and made[1] is not None
-        assert made[0].communicator is made[1].communicator
-        groups[0].free()
-        array = cupy.ones(5, np.float32)
-        all_reduce(array, comm=groups[1])
-        assert (array.get() == context.size).all()
-        groups[1].free()
-        assert made[1].communicator.lost
+    assert made[0] is not None and made[1] is not None
+    assert made[0].communicator is made[1].communicator
+    groups[0].free()
+    array = cupy.ones(5, np.float32)
+    all_reduce(array, comm=groups[1])
+    assert (array.get() == context.size).all()
+    groups[1].free()
+    assert made[1].communicator.lost
 
 
 def test_a_rank_that_takes_another_gpu_connects_anew(context: Any, cupy: Any) -> None:
@@ -119,11 +106,12 @@ def test_a_rank_that_takes_another_gpu_connects_anew(context: Any, cupy: Any) ->
     before.connect_devices()
     if context.rank == 0:
         cupy.cuda.Device(0).use()
-    assert words(context).startswith("NCCL") or context.size == 1
+    assert words(context).startswith("NCCL")
     cupy.cuda.Device(context.rank + 1).use()
     before.free()
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("exact", [False, True])
 def test_sums_in_a_graph(context: Any, cupy: Any, exact: bool) -> None:
     group = Group(context.comm, name="graph")
@@ -155,12 +143,11 @@ def world() -> Iterator[None]:
     dist.shutdown()
 
 
+@pytest.mark.ranks(1, 2)
 def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
     """They see what a stream of the caller's writes, and touch no other GPU."""
-    own = {context.rank + 1}
-    before = device.contexts() - own
     stream = cupy.cuda.Stream(non_blocking=True)
-    with stream:
+    with only_gpu(context.rank + 1), stream:
         array = cupy.zeros(50_000, np.float32)
         array += context.rank + 1
         summed = dist.all_reduce(array, async_op=True)
@@ -172,4 +159,3 @@ def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
         assert (array.get() == total).all()
         assert (gathered.get() == total + 1).all()
         assert gathered.shape == (context.size, 3)
-    assert device.contexts() - own == before

@@ -29,6 +29,7 @@ def test_who_is_who(context: Any) -> None:
     assert dist.is_initialized()
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_arrays_of_any_shape(context: Any) -> None:
     size, rank = dist.size(), dist.rank()
     x = np.full((2, 3), rank, np.float32)
@@ -88,6 +89,7 @@ def test_handles_complete_in_order(context: Any) -> None:
     group.free()
 
 
+@pytest.mark.ranks(2, 3)
 def test_process_sets(context: Any) -> None:
     even = dist.add_process_set(range(0, dist.size(), 2), name="even")
     assert even.included() == (dist.rank() % 2 == 0)
@@ -96,14 +98,15 @@ def test_process_sets(context: Any) -> None:
         dist.all_reduce(x, group=even)
         assert (x == even.size).all() and dist.rank(even) == dist.rank() // 2
     else:
-        with pytest.raises(CollectiveError, match="not in group 'even'"):
+        with pytest.raises(CollectiveError, match="group 'even'"):
             dist.all_reduce(x, group=even)
-    with pytest.raises(CollectiveError, match="cannot make a group"):
+    with pytest.raises(CollectiveError, match=rf"ranks \[0, {dist.size()}\]"):
         dist.new_group([0, dist.size()])
     dist.barrier()
     even.free()
 
 
+@pytest.mark.ranks(1, 2)
 def test_objects_and_parameters(context: Any) -> None:
     assert dist.broadcast_object({"a": dist.rank()}, 0) == {"a": 0}
     assert dist.all_gather_object(dist.rank() ** 2) == [rank**2 for rank in range(dist.size())]
@@ -111,7 +114,7 @@ def test_objects_and_parameters(context: Any) -> None:
     dist.broadcast_parameters(parameters, root=dist.size() - 1)
     assert all((array == dist.size() - 1).all() for array in parameters.values())
     if dist.size() > 1:
-        with pytest.raises(CollectiveError, match="w"):
+        with pytest.raises(CollectiveError, match=r"\bw\b"):
             dist.broadcast_parameters({"w": np.zeros(3 + (dist.rank() == 1))})
 
 
@@ -132,6 +135,7 @@ def reduce_in_parts(array: Any, **options: Any) -> Any:
     return dist.grouped_all_reduce([array[:2], array[2:]], **options)
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("reduce", [dist.all_reduce, reduce_in_parts])
 @pytest.mark.parametrize("op", ["sum", "mean", "max", "product"])
 def test_ranks_with_less_data_join(context: Any, op: str, reduce: Any) -> None:
@@ -143,12 +147,12 @@ def test_ranks_with_less_data_join(context: Any, op: str, reduce: Any) -> None:
         active = [other + 2.0 for other in range(size) if step < 2 * other + 1]
         np.testing.assert_allclose(x, functions[op](active))
     assert dist.join() == size - 1
-    with pytest.raises(CollectiveError, match="no asynchronous all-reduce"):
+    with pytest.raises(CollectiveError, match="async_op=False"):
         reduce(x, async_op=True)
 
 
 def test_send_and_receive(context: Any) -> None:
-    if dist.size() > 1 and dist.rank() == 0:
+    if dist.rank() == 0:
         dist.send(np.arange(6).reshape(2, 3), 1, tag=4)
     if dist.rank() == 1:
         np.testing.assert_array_equal(
@@ -245,11 +249,10 @@ def test_what_cannot_be_changed_in_place_is_refused(context: Any) -> None:
         assert "copy = numpy.array(x); all_reduce(copy)" in caught.value.remedy
         copy = np.array(given.array if isinstance(given, Foreign) else given)
         assert dist.all_reduce(copy) is copy
-    with pytest.raises(CollectiveError, match="needs an array, got list"):
+    with pytest.raises(CollectiveError, match=r"array.*list"):
         dist.all_reduce([1.0, 2.0])
 
 
 def test_wrong_shapes_are_refused(context: Any) -> None:
-    if dist.size() > 1:
-        with pytest.raises(CollectiveError, match="equal blocks"):
-            dist.reduce_scatter(np.ones(dist.size() + 1))
+    with pytest.raises(CollectiveError, match="equal blocks"):
+        dist.reduce_scatter(np.ones(dist.size() + 1))

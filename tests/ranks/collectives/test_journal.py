@@ -15,10 +15,9 @@ from mpidl.fault.recorder import Recorder
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(2, 3)
 def test_each_collective_has_its_algorithm_and_rounds(context: Any, tmp_path: Path) -> None:
     """Also those that take the short way into shared memory."""
-    if context.size < 2:
-        pytest.skip("one rank has no rounds")
     group = get_group(context.comm)
     recorder = Recorder(tmp_path, context.rank, context.size)
     x = np.ones(1000, np.float32)

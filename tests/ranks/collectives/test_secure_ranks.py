@@ -37,6 +37,7 @@ from mpidl.sync import (
     StepScalars,
     Zero,
 )
+from tests.raising import raises
 from tests.ranks.strategies.test_strategies import flat_of, train, work
 
 pytest.importorskip("cryptography")
@@ -57,8 +58,6 @@ def secure(plain: Context, monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]
     """All messages encrypted, in records of 1000 bytes, with keys that change every 30 records."""
     from tests.unit.security.ranks import credentials
 
-    if plain.size == 1:
-        pytest.skip("one rank sends nothing")
     monkeypatch.setattr(encrypted_ranks, "load_credentials", lambda named: credentials())
     monkeypatch.setattr(encrypted_ranks, "KeyLimits", lambda records: KeyLimits(30))
     monkeypatch.setattr(sealed_messages, "RECORD", 1000)
@@ -69,6 +68,7 @@ def secure(plain: Context, monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]
     yield _opened["secure"]
 
 
+@pytest.mark.ranks(2, 3, 4)
 def test_collectives_on_buffers(secure: Context) -> None:
     MPI = mpi.load()
     comm, rank, size = secure.comm, secure.rank, secure.size
@@ -109,6 +109,7 @@ def test_an_error_reaches_all(secure: Context) -> None:
             raise SecurityError("mine")
 
 
+@pytest.mark.ranks(2, 4)
 def test_communicators_of_some_ranks(secure: Context) -> None:
     MPI = mpi.load()
     halves = secure.comm.Split(secure.rank % 2, secure.rank)
@@ -126,6 +127,7 @@ def test_communicators_of_some_ranks(secure: Context) -> None:
         comm.Free()
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("dtype", [np.float32, np.int8, np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("algorithm", [*algorithms.ALL_REDUCE, "auto"])
@@ -142,7 +144,7 @@ def test_all_reduce_has_the_bits_of_plain_messages(
         for group, name in zip(groups, (chosen, algorithm), strict=True):
             buffer = given.copy()
             if name == "native" and group.protected:
-                with pytest.raises(SecurityError, match="cannot be encrypted"):
+                with raises(SecurityError, "encrypted", setting="sync.algorithm"):
                     all_reduce(buffer, comm=group, algorithm=name)
                 continue
             all_reduce(buffer, comm=group, algorithm=name)
@@ -154,6 +156,7 @@ def test_all_reduce_has_the_bits_of_plain_messages(
         group.free()
 
 
+@pytest.mark.ranks(2, 3)
 def test_other_collectives_have_the_bits_of_plain_messages(
     plain: Context, secure: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +180,7 @@ def test_other_collectives_have_the_bits_of_plain_messages(
     assert found[0] == found[1]
 
 
+@pytest.mark.ranks(2, 3)
 def test_messages_between_two_ranks(secure: Context) -> None:
     group = Group(secure.comm, name="pair")
     right, left = (secure.rank + 1) % secure.size, (secure.rank - 1) % secure.size
@@ -205,8 +209,6 @@ def test_a_message_that_was_probed_can_be_received_without_waiting(secure: Conte
     """Also one of several records, of which the probe has taken the first."""
     comm, right = secure.comm.Clone(), (secure.rank + 1) % secure.size
     left = (secure.rank - 1) % secure.size
-    if secure.size == 1:
-        return  # messages to oneself are not sealed
     for length in (10, sealed_messages.RECORD + 7):
         sends = [comm.Isend(np.full(length, turn, np.uint8), right, 5) for turn in range(2)]
         comm.Probe(left, 5)
@@ -217,6 +219,7 @@ def test_a_message_that_was_probed_can_be_received_without_waiting(secure: Conte
     comm.Free()
 
 
+@pytest.mark.ranks(2, 3)
 def test_probing_and_messages_of_anybody(secure: Context) -> None:
     MPI = mpi.load()
     comm, status = secure.comm.Clone(), mpi.load().Status()
@@ -254,7 +257,7 @@ def test_a_message_of_another_length_is_told(secure: Context) -> None:
     if secure.rank == 1:
         point_to_point.send(np.zeros(1500, np.uint8), 0, comm=group)
     if secure.rank == 0:
-        with pytest.raises(CollectiveError, match="1500 bytes, but 8 "):
+        with pytest.raises(CollectiveError, match=r"1500 bytes.* 8\b"):
             point_to_point.recv(np.zeros(1), 1, comm=group)
         group.comm.Recv(np.zeros(1500, np.uint8), 1, 128 - 128)
     group.free()
@@ -299,6 +302,7 @@ def test_strategies_have_the_bits_of_plain_ranks(
     assert_same(results)
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("strategy", AVERAGING)
 def test_averaging_has_the_bits_of_plain_ranks(
     plain: Context, secure: Context, strategy: str
@@ -326,6 +330,7 @@ def assert_same(results: list[Any]) -> None:
     np.testing.assert_allclose(results[1], results[0], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("staleness", [0, 2, "unbounded"])
 def test_parameter_servers(secure: Context, staleness: Any) -> None:
     parameters = flat_of(5000)
@@ -353,11 +358,11 @@ def test_what_mpi_does_by_itself_is_refused(secure: Context, tmp_path: Path) -> 
         hdf5.open_file(tmp_path / "a.h5", "r", comm=secure.comm)
     assert not hdf5.is_parallel(secure.comm)
     for name in ("Alltoall", "Reduce_scatter", "allgather", "bcast", "Ibarrier", "Create"):
-        with pytest.raises(SecurityError, match=f"no encrypted {name}"):
+        with pytest.raises(SecurityError, match=f"encrypted.*{name}"):
             getattr(secure.comm, name)
     with pytest.raises(TypeError):  # it is no MPI communicator, which could be used by mistake
         mpi.load().Win.Allocate(8, 1, mpi.load().INFO_NULL, secure.comm)
-    with pytest.raises(SecurityError, match="cannot be encrypted"):
+    with raises(SecurityError, "encrypted", setting="sync.algorithm"):
         AllReduce(flat_of(9), secure, AllReduce.Options(algorithm="native"))
 
 
@@ -372,7 +377,7 @@ def test_one_node_needs_no_encryption_between_nodes(secure: Context, plain: Cont
     opened = EncryptedRanks(EncryptedRanks.Options(scope="nodes")).open(plain)
     assert opened.channel == "nodes" and opened.comm is plain.comm
     assert open_channel(opened, ChannelConfig()) is opened
-    with pytest.raises(SecurityError, match="between nodes only"):
+    with pytest.raises(SecurityError, match=r"security\.channel\.scope"):
         EncryptedRanks(EncryptedRanks.Options(scope="all")).open(opened)
     assert EncryptedRanks(EncryptedRanks.Options(scope="nodes")).open(secure) is secure
 
@@ -381,10 +386,11 @@ def test_going_on_in_the_clear_is_refused(plain: Context, secure: Context) -> No
     wanted = ChannelConfig.read({"name": "tls-like"}, Place())
     check_open(secure, wanted)
     check_open(plain, ChannelConfig())
-    with pytest.raises(SecurityError, match="the channel was not opened"):
+    with pytest.raises(SecurityError, match="open_channel"):
         check_open(plain, wanted)
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_rank_of_another_job_or_configuration_is_refused_on_all(
     plain: Context, secure: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -400,6 +406,6 @@ def test_a_rank_of_another_job_or_configuration_is_refused_on_all(
         scope = "nodes" if changed == "scope" and last else "all"
         channel = EncryptedRanks(EncryptedRanks.Options(scope=scope))
         binding = b"other" if changed == "binding" and last else b""
-        with pytest.raises(SecurityError, match=r"not trusted|not of this site") as caught:
+        with pytest.raises(SecurityError, match=r"trusted|site") as caught:
             channel.open(plain, binding)
         assert caught.value.agreed

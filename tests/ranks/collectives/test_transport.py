@@ -44,10 +44,9 @@ async def ask(transport: MpiTransport) -> list[tuple[int, Head]]:
     return answers
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("one_node", [True, False])
 def test_each_message_has_one_answer(context: Context, one_node: bool) -> None:
-    if context.size == 1:
-        pytest.skip("there is nobody to talk to")
     connections = connect_ranks(context)
     if one_node:
         assert all(one.wakes for one in connections)

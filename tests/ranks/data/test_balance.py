@@ -16,6 +16,7 @@ from mpidl.errors import DataError
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_members_are_those_of_one_rank(context: Any, tmp_path: Path) -> None:
     folder = Path(context.comm.bcast(str(tmp_path)))
     labels = np.random.default_rng(0).integers(0, 5, 1003)
@@ -29,6 +30,6 @@ def test_members_are_those_of_one_rank(context: Any, tmp_path: Path) -> None:
         np.testing.assert_array_equal(found.counts[0], np.bincount(labels))
         twice = sort_by_class((reader, reader), "label", context, apart=True)
         np.testing.assert_array_equal(twice.members[1003:], 1003 + found.members)
-        with pytest.raises(DataError, match=r"data\.balance needs a field"):
+        with pytest.raises(DataError, match=r"data\.balance.*'x'"):
             sort_by_class((reader,), "x", context, apart=False)
     context.barrier()

@@ -19,8 +19,6 @@ X = RNG.normal(Y[:, None], 1, (80, 3))
 
 @pytest.fixture
 def quick(context: Any, tmp_path: Path) -> dict[str, Any]:
-    if context.size == 1:
-        pytest.skip("needs several ranks")
     output = str(Path(context.comm.bcast(str(tmp_path))) / "run")
     return {"model": "mlp", "epochs": 1, "verbose": False, "output": output}
 
@@ -41,6 +39,7 @@ def test_the_same_samples_count_once(context: Any, quick: dict[str, Any]) -> Non
     assert mpidl.load(target).metrics == run.metrics
 
 
+@pytest.mark.ranks(2, 3)
 def test_parts_are_joined(context: Any, quick: dict[str, Any]) -> None:
     rank, size = context.rank, context.size
     own = X[rank::size], Y[rank::size]
@@ -54,7 +53,7 @@ def test_what_is_not_clear_is_refused(context: Any, quick: dict[str, Any]) -> No
     rank, size = context.rank, context.size
     with pytest.raises(DataError, match="add partitioned=True"):
         mpidl.fit(X[rank::size], Y[rank::size], **quick)
-    with pytest.raises(DataError, match="would count twice"):
+    with pytest.raises(DataError, match="same samples"):
         mpidl.fit(X, Y, partitioned=True, **quick)
     with pytest.raises(ConfigError, match="different settings"):
         mpidl.fit(X, Y, seed=rank, **quick)

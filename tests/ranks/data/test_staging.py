@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -68,6 +67,7 @@ def size_of(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("*.h5"))
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 def test_every_byte_is_read_by_one_node(
     context: Context, data: Path, begin: Callable[..., Staging]
 ) -> None:
@@ -81,11 +81,10 @@ def test_every_byte_is_read_by_one_node(
     staging.close()
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_node_that_lost_its_copy_gets_it_from_the_others(
     context: Context, data: Path, begin: Callable[..., Staging]
 ) -> None:
-    if context.size == 1:
-        pytest.skip("there are no others")
     first = begin(data)
     first.wait()
     first.close()
@@ -110,19 +109,24 @@ def test_a_stopped_job_goes_on_from_where_it_was(
     again.close()
 
 
+def fail(self, name, offset, out):
+    raise DataError("injected failure", where=name, remedy="wait")
+
+
+@pytest.mark.ranks(1)
+def test_a_source_that_fails_on_the_only_node_raises_at_the_start(data, begin, monkeypatch):
+    monkeypatch.setattr(LocalSource, "read_into", fail)
+    with pytest.raises(MpidlError, match="injected failure"):
+        begin(data)
+
+
+@pytest.mark.ranks(2, 3)
 def test_a_source_that_fails_on_one_node_is_named_on_all(
     context: Context, data: Path, begin: Callable[..., Staging], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(self: Any, name: str, offset: int, out: Any) -> None:
-        raise DataError("cannot be read now", where=name, remedy="wait")
-
     if context.rank == context.size - 1:
         monkeypatch.setattr(LocalSource, "read_into", fail)
-    if context.size == 1:
-        with pytest.raises(MpidlError, match="cannot be read now"):
-            begin(data)
-        return
     staging = begin(data)
-    with pytest.raises(DataError, match="cannot be read now"):
+    with pytest.raises(DataError, match="injected failure"):
         staging.wait()
     staging.close()

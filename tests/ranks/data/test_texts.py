@@ -16,6 +16,7 @@ from mpidl.errors import DataError
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("room", [True, False])
 def test_all_ranks_have_the_tokens_of_one(
     context: Context, tmp_path: Path, room: bool, monkeypatch: pytest.MonkeyPatch

@@ -29,6 +29,7 @@ from mpidl.parallel.section import ParallelConfig
 from mpidl.sync import AllReduce, Zero
 from mpidl.train.step.divided import DividedStep
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from tests.ranks.counts import on_ranks
 
 pytestmark = pytest.mark.mpi
 STEPS = int(os.environ.get("MPIDL_TEST_STEPS", "4"))
@@ -171,7 +172,11 @@ def check_equal(
         np.testing.assert_allclose(slot.view(flat), wanted, rtol=0, atol=least, err_msg=name)
 
 
-@pytest.mark.parametrize("key", CASES)
+# 3 ranks give uneven shards, 4 ranks meshes of two axes; the other cases run on 2 and 3
+RANKS = {"mlp": (1, 2, 4), "gpt": (1, 2, 3), "gpt, tied": (2, 4), "gpt_moe": (2, 4), "fno": (2, 4)}
+
+
+@pytest.mark.parametrize("key", [on_ranks(key, *RANKS.get(key, (2, 3))) for key in CASES])
 def test_every_mesh_equals_one_rank(context: Any, key: str) -> None:
     case = CASES[key]
     whole = make_model(case)
@@ -221,6 +226,7 @@ def check_outputs(model: Model, whole: Model, division: Division, case: Case) ->
     np.testing.assert_allclose(found, wanted, atol=1e-4)
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("schedule", "chunks"), [(name, 1) for name in SCHEDULES] + [("interleaved", 2), ("gpipe", 2)]
 )
@@ -228,14 +234,12 @@ def test_every_schedule_computes_the_same_bits(context: Any, schedule: str, chun
     case = Case("gpt", (24,), {**FEW, "depth": 4})
     whole = make_model(case)
     reference = train(whole, case, alone(context), batches(whole, case, 0, 1), 1)
-    pipeline = context.size if MICRO_BATCHES % context.size == 0 else 1
-    sizes = {"pipeline": pipeline, "sequence": context.size // pipeline}
-    division = Division.of(ParallelConfig(schedule=schedule, chunks=chunks, **sizes), context)
+    config = ParallelConfig(schedule=schedule, chunks=chunks, pipeline=context.size)
+    division = Division.of(config, context)
     model = make_model(case, division)
     found = train(model, case, division, batches(whole, case, 0, 1), 1)
-    if pipeline == context.size:
-        assert found == reference
-        check_equal(model, whole, 0)
+    assert found == reference
+    check_equal(model, whole, 0)
 
 
 def test_recomputed_blocks_need_another_schedule(context: Any) -> None:
@@ -248,6 +252,7 @@ def test_recomputed_blocks_need_another_schedule(context: Any) -> None:
         train(make_model(case, division), case, division, feed, 1)
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("synchronized", [True, False])
 def test_batch_norm_takes_all_positions(context: Any, synchronized: bool) -> None:
     options = {"depth": 10, "width": 2, "synchronized": synchronized}
@@ -261,6 +266,7 @@ def test_batch_norm_takes_all_positions(context: Any, synchronized: bool) -> Non
     np.testing.assert_allclose(model.parameters.state, whole.parameters.state, rtol=1e-3)
 
 
+@pytest.mark.ranks(2, 4)
 def test_ranks_without_samples_help_those_with_some(context: Any) -> None:
     """As in the last batch of an epoch, where one rank has all samples."""
     case = Case("gpt_moe", (24,), {**FEW, "depth": 2, "experts": 12})
@@ -283,8 +289,6 @@ def few(x: Any, y: Any, count: int | None = None) -> Iterator[StepBatch]:
 
 @pytest.mark.parametrize("activations", ["float16", "bfloat16", "int8"])
 def test_stages_may_send_less(context: Any, activations: Any) -> None:
-    if context.size == 1:
-        pytest.skip("nothing is sent")
     case, losses = CASES["mlp"], []
     for kind in ("exact", activations):
         config = ParallelConfig(pipeline=context.size, activations=kind)
@@ -296,6 +300,7 @@ def test_stages_may_send_less(context: Any, activations: Any) -> None:
     np.testing.assert_allclose(losses[1], losses[0], rtol=0.05)
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("options", [{"clip_norm": 0.05}, {"optimizer": LAMB}, {"strategy": Zero}])
 def test_norms_are_those_of_the_whole_model(context: Any, options: dict[str, Any]) -> None:
     case = CASES["gpt, tied"]

@@ -27,14 +27,13 @@ from tests.ranks.divided.test_divided import CASES, Case, make_model, own_batche
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(4)
 @pytest.mark.parametrize("axis", ["tensor", "expert"])
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_compressed_gradients_keep_common_parameters_equal(
     context: Any, name: str, axis: str
 ) -> None:
     """Norms and biases, whatever gradients the other parameters of a rank have."""
-    if context.size < 4:
-        pytest.skip("needs replicas of several ranks")
     case, division = CASES["gpt_moe"], Division.of(ParallelConfig(**{axis: 2}), context)
     model = make_model(case, division, np.float32)
     chosen = CompressionChoice.read({"name": name}, Place())
@@ -52,6 +51,7 @@ def test_compressed_gradients_keep_common_parameters_equal(
     assert [key for key in common if len({one[key] for one in every}) > 1] == []
 
 
+@pytest.mark.ranks(2, 4)
 def test_one_overflow_is_one_of_all(context: Any) -> None:
     """In a part of a tensor that one rank has."""
     sizes = [{"tensor": context.size}, {"expert": context.size}]
@@ -67,10 +67,9 @@ def test_one_overflow_is_one_of_all(context: Any) -> None:
         assert scaler.scale == 32768
 
 
+@pytest.mark.ranks(4)
 def test_four_ranks_have_a_quarter_each(context: Any) -> None:
     """Of parameters, gradients and the state of the optimizer; norms are on two ranks."""
-    if context.size != 4:
-        pytest.skip("four ranks divide the model")
     case = Case("gpt", (24,), {"width": 64, "depth": 4, "heads": 4})
     division = Division.of(ParallelConfig(tensor=2, pipeline=2), context)
     own, whole = (held_bytes(make_model(case, part)) for part in (division, None))
@@ -85,6 +84,7 @@ def held_bytes(model: Model) -> int:
     return sum(array.nbytes for array in (parameters.values, parameters.gradients, *state))
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("shares", [False, True])
 def test_divided_classes_have_the_loss_of_all(context: Any, shares: bool) -> None:
     """With labels, some of which are missing, and with shares of mixed samples."""
@@ -109,26 +109,23 @@ def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     notes: list[str] = []
     model: Any = SimpleNamespace(walk=lambda: layers)
     say_small_statistics(train, model, 4, context, notes.append)
-    assert len(notes) == 1 and "micro-batches of 2 samples" in notes[0]
+    assert len(notes) == 1 and " 2 samples" in notes[0]
 
 
 def test_slow_divisions_are_noted(context: Any) -> None:
     """Layers divided between nodes, and samples that most layers need whole."""
-    if context.size == 1:
-        pytest.skip("nothing is divided")
     apart = replace(context, node=context.rank)
     (note,) = Division.of(ParallelConfig(tensor=context.size), apart).notes()
-    assert f"lie on {context.size} nodes" in note
+    assert f"{context.size} nodes" in note
     division = Division.of(ParallelConfig(sequence=context.size), context)
     make_model(Case("cnn", (48, 8, 1), {"channels": (4,), "hidden": (400,)}), division)
     (note,) = division.notes()
-    assert "from layer flatten1 on all ranks compute whole samples" in note
+    assert "parallel.sequence" in note and "layer flatten1" in note
 
 
+@pytest.mark.ranks(3)
 def test_messages_go_on_while_ranks_wait_in_shared_memory(context: Any) -> None:
     """Rank 0 waits for rank 1, which needs an answer to the large message of rank 0 first."""
-    if context.size < 3:
-        pytest.skip("three ranks wait for each other")
     comm, data = context.comm, np.ones(4 << 20)
     pair = Group(comm.Split(int(context.rank > 1), context.rank), name="two of them")
     if context.rank == 0:

@@ -24,6 +24,7 @@ def split_rows(size: int, *, uneven: bool) -> list[slice]:
     return [slice(low, high) for low, high in pairwise(edges)]
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("backend", ["numpy", "cupy"])
 @pytest.mark.parametrize("uneven", [False, True])
 def test_synchronized_batch_norm_equals_one_rank(
@@ -65,10 +66,9 @@ def test_running_statistics_of_ranks_that_differ_are_averaged(context: Any) -> N
     )
 
 
+@pytest.mark.ranks(2, 4)
 def test_masks_belong_to_micro_batches_not_to_ranks(context: Any) -> None:
     """The masks of all micro-batches are those that one rank draws."""
-    if 4 % context.size:
-        pytest.skip("four micro-batches are divided by 1, 2 or 4 ranks")
     x = np.ones((5, 8))
     masks = []
     for size, rank in ((1, 0), (context.size, context.rank)):

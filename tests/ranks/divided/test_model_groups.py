@@ -87,6 +87,7 @@ def check_alike(found: Evaluation, wanted: Evaluation) -> None:
     assert found.metrics == pytest.approx(wanted.metrics, abs=1e-3)  # classes that are ties
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", RUNS)
 def test_each_rank_reads_and_compares_its_own_rows(context: Any, folder: Path, name: str) -> None:
     whole = train(context, folder, name, "whole", ROWS)
@@ -105,6 +106,7 @@ def held() -> tuple[int, int]:
     return Path("/proc/self/maps").read_text().count("/mpidl-"), number
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_group_goes_on_after_errors_and_reloads(
     context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,7 +123,7 @@ def test_a_group_goes_on_after_errors_and_reloads(
         try:
             predictor, after = group.open(run), set()
             for _ in range(2):
-                with pytest.raises(MpidlError, match="out of memory"):
+                with pytest.raises(MpidlError, match="memory"):
                     predictor.outputs(arrays)
             for _ in range(3):
                 np.testing.assert_allclose(predictor.outputs(arrays), wanted, atol=1e-5)

@@ -79,6 +79,7 @@ def pass_layers(layers: Any, case: Case, division: Division) -> Model:
     return model
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "axis"),
     [
@@ -90,8 +91,6 @@ def pass_layers(layers: Any, case: Case, division: Division) -> Model:
 def test_layers_send_what_is_planned(
     context: Any, sent: Counter[str], name: str, axis: str
 ) -> None:
-    if context.size == 1:
-        pytest.skip("nobody to talk to")
     case, mesh = CASES[name], Mesh(**{axis: context.size})
     model = pass_samples(case, Division.of(ParallelConfig(**vars(mesh)), context))
     blueprint = Blueprint(
@@ -112,6 +111,7 @@ def test_layers_send_what_is_planned(
         assert stage.parameters == sum(slot.spec.size for slot in slots if slot.spec.trainable)
 
 
+@pytest.mark.ranks(2, 3)
 def test_halos_are_exactly_the_rows_beside(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two rows of each neighbor for 5 x 5 windows, one for 3 x 3, there and back."""
     sent: list[int] = []

@@ -88,6 +88,7 @@ def train_together(context: Any, model: Model, name: str, **options: Any) -> lis
     return losses
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_steps_equal_those_of_pytorch_alone(context: Any) -> None:
     layer, model = make_model()
     alone = Net()

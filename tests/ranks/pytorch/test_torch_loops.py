@@ -23,6 +23,8 @@ SAMPLES, STEPS = 48, 10
 @pytest.fixture(scope="module", autouse=True)
 def world() -> Any:
     hvd.init()
+    yield
+    hvd.shutdown()  # otherwise a later `init(joinable=True)` would have no effect
 
 
 @pytest.fixture
@@ -90,8 +92,6 @@ def test_an_optimizer_steps_as_on_all_samples(options: Any, error: float, alone:
 @pytest.mark.parametrize("op", [hvd.Average, hvd.Adasum])
 def test_schedules_of_learning_rates_know_the_step(op: str) -> None:
     """Whether they were made before or after the optimizer has become one of all ranks."""
-    if op == hvd.Adasum and hvd.size() & (hvd.size() - 1):
-        pytest.skip("Adasum combines pairs")
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(2))], 1.0)
     before = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     optimizer = hvd.DistributedOptimizer(optimizer, op=op)
@@ -139,6 +139,7 @@ def test_gradients_are_added_up_before_they_leave(context: Any) -> None:
         torch.testing.assert_close(one.grad, other.grad)
 
 
+@pytest.mark.ranks(2, 3)
 def test_unused_parameters_do_not_hold_up_the_others() -> None:
     module = torch.nn.ModuleList([torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)])
     hvd.broadcast_parameters(module)
@@ -178,6 +179,7 @@ def test_clipping_between_exchange_and_step_and_losses_that_are_computed_again()
     assert torch.equal(hvd.broadcast(flat(module), 0), flat(module))
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_operations() -> None:
     rank, size = hvd.rank(), hvd.size()
     total = sum(range(size))
@@ -210,6 +212,7 @@ def test_batch_norm_over_all_samples() -> None:
     torch.testing.assert_close(norm.running_var, reference.running_var)
 
 
+@pytest.mark.ranks(2, 3)
 def test_ranks_share_the_batches_of_a_loader() -> None:
     """What one process would see, whatever the seeds; nobody is without samples."""
     torch.manual_seed(hvd.rank())
@@ -223,10 +226,11 @@ def test_ranks_share_the_batches_of_a_loader() -> None:
     stream = type(
         "Stream", (torch.utils.data.IterableDataset,), {"__iter__": lambda self: iter(())}
     )
-    with pytest.raises(ConfigError, match="read a part"):
+    with pytest.raises(ConfigError, match=r"share_batches.*stream"):
         hvd.share_batches(torch.utils.data.DataLoader(stream()))
 
 
+@pytest.mark.ranks(1, 2)
 def test_one_call_trains_as_one_process(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -255,14 +259,17 @@ def test_one_call_trains_as_one_process(
     assert capsys.readouterr().out == ("" if hvd.rank() else "said\n")
 
 
+@pytest.mark.ranks(3)
+def test_adasum_requires_a_power_of_two_of_ranks() -> None:
+    with pytest.raises(CollectiveError, match="2, 4, 8"):
+        hvd.allreduce(torch.ones(3), op=hvd.Adasum)
+
+
+@pytest.mark.ranks(1, 2, 4)
 def test_adasum_adds_what_has_nothing_in_common() -> None:
     size = hvd.size()
     own = torch.zeros(size)
     own[hvd.rank()] = 1
-    if size & (size - 1):
-        with pytest.raises(CollectiveError, match="2, 4, 8"):
-            hvd.allreduce(own, op=hvd.Adasum)
-        return
     assert hvd.allreduce(own, op=hvd.Adasum).tolist() == [1] * size
     assert hvd.allreduce(torch.ones(2), op=hvd.Adasum).tolist() == [1, 1]
 
@@ -299,7 +306,10 @@ def test_a_loop_goes_on_to_the_bit(shared_folder: Path) -> None:
     [
         (lambda o: hvd.DistributedOptimizer(o, strategy="zero"), "mpidl train"),
         (lambda o: hvd.DistributedOptimizer(o, strategy="local"), "local_sgd"),
-        (lambda o: hvd.DistributedOptimizer(o, backward_passes_per_step=0), "at least one pass"),
+        (
+            lambda o: hvd.DistributedOptimizer(o, backward_passes_per_step=0),
+            "backward_passes_per_step.* 0",
+        ),
         (lambda o: hvd.DistributedOptimizer(o, process_set=hvd.ProcessSet([0])), "add_process_set"),
     ],
 )
@@ -308,6 +318,7 @@ def test_what_cannot_be_done_is_refused(act: Callable[[Any], Any], said: str) ->
         act(sgd(make()))
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("measures", [False, True])
 def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:
     """Rank r has 2 r batches; the mean is that of the ranks that still have one."""

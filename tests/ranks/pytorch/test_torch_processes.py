@@ -25,6 +25,7 @@ def group() -> Iterator[None]:
     assert int(os.environ["RANK"]) == theirs.get_rank() == hvd.rank()
     yield
     theirs.destroy_process_group()
+    hvd.shutdown()
     os.environ.clear()
     os.environ.update(before)
 
@@ -33,6 +34,7 @@ def row(value: float) -> Any:
     return torch.full((2,), float(value))
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_collectives() -> None:
     rank, size = theirs.get_rank(), theirs.get_world_size()
     everyone = [row(one) for one in range(size)]
@@ -61,6 +63,7 @@ def test_collectives() -> None:
     theirs.barrier()
 
 
+@pytest.mark.ranks(2, 3)
 def test_groups_of_some_ranks() -> None:
     last = theirs.get_world_size() - 1
     some = theirs.new_group([0, last] if last else [0])

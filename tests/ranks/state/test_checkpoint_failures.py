@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +14,16 @@ from mpidl.checkpoint.file import blocks
 from mpidl.checkpoint.snapshot import selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
-from tests.ranks.state.test_resume import STOP, folder, skip_unless, train  # noqa: F401
+from tests.ranks.state.test_resume import STOP, folder, train  # noqa: F401
 
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_write_that_fails_on_one_rank_fails_on_all_and_leaves_nothing_open(
     context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """HDF5 would close the file when the process ends: collectively, after the end of MPI."""
-    skip_unless(context, 2, 3)
     train(context, folder, "allreduce", "full", train_max_steps=STOP)
 
     def failing(file: int, data: Any, offset: int) -> None:
@@ -32,7 +33,7 @@ def test_a_write_that_fails_on_one_rank_fails_on_all_and_leaves_nothing_open(
     if context.rank == context.size - 1:
         monkeypatch.setattr(blocks, "_write", failing)
     before = open_files()
-    with pytest.raises(CheckpointError, match="No space left"):
+    with pytest.raises(CheckpointError, match=os.strerror(errno.ENOSPC)):
         train(context, folder, "allreduce", "full", resume=True)
     assert open_files() <= before
     context.barrier()  # rank 0 removes the file after the error has reached all

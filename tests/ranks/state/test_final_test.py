@@ -15,6 +15,7 @@ from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
 from mpidl.sync import STRATEGIES
 from mpidl.train.trainer import Trainer
+from tests.ranks.counts import on_ranks
 
 pytestmark = pytest.mark.mpi
 SETTINGS = {name: {"sync": {"strategy": name}} for name in STRATEGIES} | {
@@ -44,13 +45,19 @@ def folder(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("name", SETTINGS)
+# With 4 ranks, one rank has no test sample, and model-parallel groups have replicas
+RANKS = {
+    "allreduce": (1, 2, 4),
+    "parameter_server": (2, 3),
+    "zero 3": (2, 4),
+    "tensor": (2, 4),
+    "pipeline": (2, 4),
+}
+
+
+@pytest.mark.parametrize("name", [on_ranks(name, *RANKS.get(name, (2,))) for name in SETTINGS])
 def test_the_final_test_equals_an_evaluation_of_the_best_checkpoint(context, folder, name):
     settings = SETTINGS[name]
-    if "parallel" in settings and context.size % 2:
-        pytest.skip("needs an even number of ranks")
-    if context.size == 1 and "server" in name:
-        pytest.skip("needs a server and a worker")
     tree = {
         "data": {split: f"{folder}/{split}" for split in ("train", "validation", "test")},
         "model": {"name": "mlp", "hidden": [8, 8]},

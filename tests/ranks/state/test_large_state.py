@@ -22,6 +22,7 @@ pytestmark = pytest.mark.mpi
 LENGTH = 250_001
 
 
+@pytest.mark.ranks(2, 3)
 def test_checkpoints_are_loaded_in_pieces(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "MOST", 70_000)
     folder = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
@@ -45,6 +46,7 @@ def test_checkpoints_are_loaded_in_pieces(context: Any, monkeypatch: pytest.Monk
         shutil.rmtree(folder)
 
 
+@pytest.mark.ranks(2, 3)
 def test_windows_are_read_and_changed_in_pieces(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ from mpidl.optim import OPTIMIZERS
 from mpidl.sync import STRATEGIES, SynchronousStrategy
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer, default_observers
+from tests.ranks.counts import on_ranks
 from tests.unit.checkpoint.test_checkpoint import read_own
 
 pytestmark = pytest.mark.mpi
@@ -200,28 +201,29 @@ def assert_equal(context: Any, folder: Path, first: str, second: str) -> None:
         assert steps[0] == steps[1] and len(steps[0]) == 2 * EPOCH
 
 
-def skip_unless(context: Any, *sizes: int) -> None:
-    if context.size not in sizes:
-        pytest.skip(f"for {sizes} ranks")
+# Their state is sharded unevenly on 3 ranks, or depends on the choice of a peer
+UNEVEN = ("allreduce", "robust", "zero", "zero 3", "random gossip", "push-sum", "int8", "topk")
 
 
-@pytest.mark.parametrize("name", TREES)
+@pytest.mark.parametrize(
+    "name", [on_ranks(name, 2, 3) if name in UNEVEN else name for name in TREES]
+)
 def test_resumed_equals_straight(context: Any, folder: Path, name: str) -> None:
-    # each rank has the whole state of an optimizer, however many there are
-    skip_unless(context, *((2,) if name in OPTIMIZERS else (2, 3)))
     train(context, folder, name, "straight")
     train(context, folder, name, "halves", train_max_steps=STOP)
     said = train(context, folder, name, "halves", resume=True)
-    assert not context.is_root or any(f"resuming at step {STOP}" in text for text in said)
+    assert not context.is_root or any(
+        "resuming" in text and f"step {STOP}" in text for text in said
+    )
     assert not any("not used" in text for text in said), said
     assert_equal(context, folder, "straight", "halves")
 
 
+@pytest.mark.ranks(3)
 def test_ranks_without_samples_take_part_in_the_passes_of_stage_3(
     context: Any, folder: Path
 ) -> None:
     """The last batch has 2 samples; a rank without any gathers parameters with the others."""
-    skip_unless(context, 3)
     for name in ("allreduce", "zero 3"):
         train(context, folder, name, name, train_global_batch=31)
     with context.fail_together("comparing"):
@@ -234,10 +236,12 @@ def test_ranks_without_samples_take_part_in_the_passes_of_stage_3(
         np.testing.assert_allclose(*ends, rtol=1e-4, atol=1e-5)
 
 
-def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(context: Any, folder: Path) -> None:
+@pytest.mark.ranks(3)
+def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(
+    context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Two workers: sums of two do not depend on who comes first."""
-    skip_unless(context, 3)
-    TREES["server"] = {"sync": {"strategy": "parameter_server", "staleness": 0}}
+    monkeypatch.setitem(TREES, "server", {"sync": {"strategy": "parameter_server", "staleness": 0}})
     train(context, folder, "server", "straight")
     train(context, folder, "server", "halves", train_max_steps=EPOCH)
     train(context, folder, "server", "halves", resume=True)
@@ -250,17 +254,18 @@ def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(context: Any, fo
             np.testing.assert_array_equal(ends[0].buffers[key], ends[1].buffers[key], err_msg=key)
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", REPLICAS)
 def test_when_checkpoints_are_written_changes_no_result(
     context: Any, folder: Path, name: str
 ) -> None:
     """Replicas are averaged for the file, and go on as they were."""
-    skip_unless(context, 3)
     train(context, folder, name, "rare")
     train(context, folder, name, "frequent", checkpoint_every_steps=7)
     assert_equal(context, folder, "rare", "frequent")
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -276,7 +281,6 @@ def test_other_ranks_keep_what_has_meaning(
     from mpidl.comm.context import init
     from mpidl.comm.mpi import load
 
-    skip_unless(context, 3, 4)
     watchdog.start(context.comm)  # once in a process, by all ranks: not by some of them first
     small = context.comm.Split(
         0 if context.rank < context.size - 1 else load().UNDEFINED, context.rank
@@ -293,6 +297,7 @@ def test_other_ranks_keep_what_has_meaning(
         )
 
 
+@pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("name", ["allreduce", "local"])
 def test_an_evaluation_that_a_signal_left_out_is_made_up(
     context: Any, folder: Path, name: str, monkeypatch: pytest.MonkeyPatch
@@ -301,7 +306,6 @@ def test_an_evaluation_that_a_signal_left_out_is_made_up(
 
     The evaluation before it is not passed off as that of the last step.
     """
-    skip_unless(context, 1, 2)
     train(context, folder, name, "straight")
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -325,9 +329,9 @@ def test_an_evaluation_that_a_signal_left_out_is_made_up(
         )
 
 
+@pytest.mark.ranks(1, 2)
 def test_a_checkpoint_just_before_the_last_evaluation_gets_it(context: Any, folder: Path) -> None:
     """`every_steps` saves at the step at which the run ends, and is then evaluated."""
-    skip_unless(context, 1, 2)
     for output, settings in (("once", {}), ("twice", {"checkpoint_every_steps": STOP})):
         train(context, folder, "local", output, train_max_steps=STOP, **settings)
     with context.fail_together("comparing"):
@@ -340,7 +344,6 @@ def test_a_checkpoint_just_before_the_last_evaluation_gets_it(context: Any, fold
 
 def test_local_steps_of_a_run_that_averaged_gradients_so_far(context: Any, folder: Path) -> None:
     """They begin at a step of the run, which is over, not so many steps after it was resumed."""
-    skip_unless(context, 1, 2)
     train(context, folder, "allreduce", "other", train_max_steps=STOP)
     train(context, folder, "post-local", "other", resume=True)
     with context.fail_together("looking"):
@@ -372,7 +375,6 @@ OTHER = {
 def test_what_other_settings_cannot_use_is_said(
     context: Any, folder: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    skip_unless(context, 2)
     before, after, words = OTHER[name]
     monkeypatch.setitem(TREES, "before", {"sync": before})
     monkeypatch.setitem(TREES, "after", {"sync": before | after})
@@ -383,7 +385,6 @@ def test_what_other_settings_cannot_use_is_said(
 
 def test_what_is_the_same_on_all_ranks_is_written_once(context: Any, folder: Path) -> None:
     """Each rank's own part costs a checksum and, with a serial h5py, a turn at the file."""
-    skip_unless(context, 2, 3)
     for name, own in (("allreduce", False), ("local", True)):
         train(context, folder, name, "once", train_max_steps=STOP)
         with context.fail_together("looking"):
@@ -406,7 +407,6 @@ def test_residuals_of_bucket_sizes_that_were_tried_are_forgotten(
     from mpidl.options import Place
     from mpidl.sync import AllReduce, StepScalars
 
-    skip_unless(context, 2)
     model = Model([Dense(512), Dense(512), Dense(8)], (256,), NumpyOps())
     options = AllReduce.Options.read(
         {"overlap": "layers", "tune_buckets": True, "compression": "topk"}, Place()
@@ -421,7 +421,6 @@ def test_residuals_of_bucket_sizes_that_were_tried_are_forgotten(
 
 
 def test_another_order_of_the_data_within_an_epoch_is_said(context: Any, folder: Path) -> None:
-    skip_unless(context, 1, 2)
     for stop, wanted in ((STOP, True), (EPOCH, False)):
         train(context, folder, "allreduce", "order", train_max_steps=stop)
         said = train(context, folder, "allreduce", "order", resume=True, data_shuffle=False)

@@ -47,6 +47,7 @@ def lock_and_snapshot(directory, context):
     return snapshot(directory.parent)
 
 
+@pytest.mark.ranks(1, 2)
 def test_a_second_job_changes_nothing(run, folder, context, capsys):
     before = lock_and_snapshot(run.path, context)
     settings = str(run.path / "run.toml")
@@ -97,6 +98,7 @@ class Takeover(Observer):
             self.metrics = (self.directory / "metrics.jsonl").read_bytes()
 
 
+@pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode):
     settings = ["train.epochs=3", f"checkpoint.mode={mode}"]
@@ -127,6 +129,7 @@ def test_a_job_that_was_suspended_writes_no_metrics(run, context, monkeypatch):
         assert (run.path / "metrics.jsonl").read_bytes() == takeover.metrics
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_new_rank_0_inherits_the_lock(folder, context):
     lock = RunLock(folder)
     lock.acquire(context)
@@ -134,7 +137,7 @@ def test_a_new_rank_0_inherits_the_lock(folder, context):
     if not context.is_root:
         lock.acquire(survivors)  # although the former rank 0 still looks alive
     context.barrier()
-    assert file.has_lost_lock(folder) == (context.is_root and context.size > 1)
+    assert file.has_lost_lock(folder) == context.is_root
     context.barrier()
     lock.release()
 
@@ -166,7 +169,7 @@ def test_a_second_fleet_loop_can_read_but_not_train(folder, context, in_run):
     train(third, [0], context.rank)
 
 
-def test_a_second_torch_loop_can_read_but_not_train(folder, context):
+def test_a_second_torch_loop_can_read_but_not_train(folder, context, request):
     torch = pytest.importorskip("torch")
     import mpidl.torch as hvd
 
@@ -181,6 +184,7 @@ def test_a_second_torch_loop_can_read_but_not_train(folder, context):
 
     directory = folder / "loop"
     hvd.init()
+    request.addfinalizer(hvd.shutdown)
     first = make_state()
     assert not first.restore() and not directory.exists()
     step(first)

@@ -16,6 +16,7 @@ from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.reader import is_sealed
+from tests.raising import raises
 from tests.unit.checkpoint.test_checkpoint import meta, read_own
 from tests.unit.security.sealing.identities import make_identity
 
@@ -47,6 +48,7 @@ def save(folder: Path, context: Any, *names: str) -> Path:
     )
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_what_each_rank_has_is_written_by_the_first(folder: Path, context: Any) -> None:
     path = save(folder / "run", context, "alice")
     assert is_sealed(path)
@@ -65,7 +67,8 @@ def test_an_error_on_the_first_rank_reaches_all(
     with monkeypatch.context() as patch:
         if context.is_root and where == "digest":
             patch.setattr("mpidl.checkpoint.file.sealed.compute_digest", lambda array: 1 / 0)
-        with pytest.raises(CheckpointError, match="could not be written"):
+        cause = "ZeroDivisionError" if where == "digest" else "nobody"
+        with raises(CheckpointError, cause, file=ckpt.checkpoint_path(folder / "run", 1)):
             save(folder / "run", context, "alice" if where == "digest" else "nobody")
     left = context.on_root(lambda: len([*(folder / "run").glob("*.h5*")]), "looking", int)
     assert left == 0

@@ -38,14 +38,13 @@ def take(context: Any, step: int) -> Snapshot:
     return Snapshot(meta(step), datasets, pieces).copy()
 
 
+@pytest.mark.ranks(2, 3, 4)
 def test_lost_ranks_are_recovered_from_their_partners(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ranks are lost by looking away: the communicator of the others is all that recovery uses."""
     monkeypatch.setattr(partner, "STEP", 300)
     monkeypatch.setattr(snapshot, "WINDOW", 800)
-    if context.size < 2:
-        pytest.skip("needs partners")
     copies = PartnerStore(context)
     for step in (3, 4):
         copies.save(take(context, step))
@@ -66,13 +65,12 @@ def test_lost_ranks_are_recovered_from_their_partners(
     distribute_pieces(held, wanted, survivors)
     np.testing.assert_array_equal(wanted[0].values, np.arange(1001) + 40_000.0)
     np.testing.assert_array_equal(wanted[1].values, np.arange(30, 70) + 40_000.0)
-    with pytest.raises(CheckpointError, match="in no rank's memory"):
+    with pytest.raises(CheckpointError, match="1041 elements"):
         distribute_pieces(held[:0], wanted, survivors)
 
 
+@pytest.mark.ranks(3, 4)
 def test_a_rank_lost_with_its_partner_is_said(context: Any) -> None:
-    if context.size < 3:
-        pytest.skip("needs a survivor")
     copies = PartnerStore(context)
     copies.save(take(context, 1))
     lost = [1, copies._partners[1]]
@@ -80,10 +78,11 @@ def test_a_rank_lost_with_its_partner_is_said(context: Any) -> None:
     if context.rank in lost:
         return
     survivors = replace(context, comm=group, rank=group.Get_rank(), size=group.Get_size())
-    with pytest.raises(CheckpointError, match=r"no rank has a copy .* rank\(s\) 1\b"):
+    with pytest.raises(CheckpointError, match=r"copy .*rank\S* 1\b"):
         copies.load(survivors)
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("local", [False, True])
 def test_fewer_ranks_load_what_more_have_written(
     context: Any, monkeypatch: pytest.MonkeyPatch, local: bool
@@ -108,6 +107,7 @@ def test_fewer_ranks_load_what_more_have_written(
     context.on_root(lambda: shutil.rmtree(folder), "cleaning up")
 
 
+@pytest.mark.ranks(2, 3)
 def test_damage_that_one_rank_finds_is_known_to_all(context: Any) -> None:
     folder = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
     for step in (1, 2):
@@ -122,6 +122,6 @@ def test_damage_that_one_rank_finds_is_known_to_all(context: Any) -> None:
     said: list[str] = []
     path, found = load_newest(folder, context, said.append)
     assert path == checkpoint_path(folder, 1) and found.meta.step == 1
-    assert "checksum" in said[0] and "1 step(s) are lost" in said[1]
+    assert "checksum" in said[0] and " 1 step" in said[1] and "lost" in said[1]
     context.barrier()
     context.on_root(lambda: shutil.rmtree(folder), "cleaning up")

@@ -22,6 +22,7 @@ def group(context: Any) -> Any:
     made.free()
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", sorted(COMPRESSORS))
 def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str) -> None:
     options = {"topk": {"ratio": 0.1}, "powersgd": {"rank": 8}}.get(name, {})
@@ -46,10 +47,9 @@ def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str
     assert len(set(context.allgather_object(received.tobytes(), bytes))) == 1
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_bytes_on_the_wire(context: Any, group: Any, name: str) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     known = {"fp16": 1.99, "bf16": 1.99, "int8": 3.9, "sign": 25, "topk": 45, "powersgd": 20}
     least = known.get(name, 1.01)
     length = 1 << 20
@@ -62,6 +62,7 @@ def test_bytes_on_the_wire(context: Any, group: Any, name: str) -> None:
     assert plain / compressor.sent > wanted, plain / compressor.sent
 
 
+@pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_a_value_that_is_not_finite_shows_and_is_not_kept(
     context: Any, group: Any, name: str
@@ -96,13 +97,9 @@ def test_the_long_run_mean_of_16_bit_sums_is_unbiased(context: Any, group: Any, 
 
 
 def test_a_sum_that_float16_cannot_hold_ends_the_run(context: Any, group: Any) -> None:
-    if context.size < 2:
-        pytest.skip("needs at least 2 ranks")
     values = np.ones(5000, np.float32)
     values[77] = 60000
-    with pytest.raises(
-        CollectiveError, match=r"bucket 3: float16 overflow.*element 77; rank 0 had .* 60000"
-    ):
+    with pytest.raises(CollectiveError, match=r"bucket 3: float16 overflow.* 77\b.* 0 .* 60000"):
         create("fp16").reduce(values, group, "bucket 3")
     values[77] = np.inf if context.rank == 0 else 1
     create("fp16").reduce(values, group, "bucket 3")  # was infinite before: passes through

@@ -44,6 +44,7 @@ def train(optimizer: fleet.DistributedOptimizer, steps: Sequence[int], rank: int
     return np.array(optimizer.model.ops.to_host(optimizer.values()))
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("route", ["nccl", "host"])
 @pytest.mark.parametrize("name", ["allreduce", "zero"])
 def test_a_loop_on_gpus_is_that_on_cpus(
@@ -55,7 +56,7 @@ def test_a_loop_on_gpus_is_that_on_cpus(
         monkeypatch.setenv(variable, value)
     folder = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
     fleet.init(name)
-    there, here = make(CupyOps(context.rank)), make(NumpyOps())
+    there, here = make(CupyOps(context.rank + 1)), make(NumpyOps())
     wanted = train(here, range(3), context.rank)
     np.testing.assert_allclose(train(there, range(3), context.rank), wanted, rtol=1e-3, atol=1e-5)
     there.save(folder)

@@ -21,9 +21,8 @@ from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
-from tests.standin import device, fake_cupy
+from tests.ranks.gpus import fresh_gpus, only_gpu
 from tests.standin.counters import counted
-from tests.standin.settings import configured
 
 pytestmark = pytest.mark.mpi
 STEPS, BATCH = 5, 4
@@ -43,12 +42,8 @@ CASES: list[tuple[str, dict[str, Any]]] = [
 
 @pytest.fixture(autouse=True)
 def _devices(context: Any) -> Iterator[None]:
-    fake_cupy.install()
-    import cupy
-
-    with configured("devices=8,seed=7"):
+    with fresh_gpus("devices=8,seed=7"):
         yield
-        cupy.cuda.Device(0).use()
 
 
 def divide(staged: Any, micro_batches: int, context: Any) -> StepBatch:
@@ -100,6 +95,7 @@ def train(
     return np.array(ops.to_host(strategy.values())), strategy
 
 
+@pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("name", "settings"), CASES)
@@ -112,14 +108,13 @@ def test_gpus_train_what_cpus_do(
         monkeypatch.setenv(variable, value)
     wanted, _ = train(context, NumpyOps(), name, settings)
     own = context.rank + 1  # not the first one, which is that of a new thread
-    before = device.contexts() - {own}
-    got, strategy = train(context, CupyOps(own), name, settings)
+    with only_gpu(own):
+        got, strategy = train(context, CupyOps(own), name, settings)
     np.testing.assert_allclose(got, wanted, rtol=1e-3, atol=1e-3)
-    assert device.contexts() - {own} == before, "memory on the GPU of another rank"
-    if context.size > 1:
-        assert strategy.group.stream_ordered == (route == "nccl")
+    assert strategy.group.stream_ordered == (route == "nccl")
 
 
+@pytest.mark.ranks(1, 2, 4)
 @pytest.mark.parametrize("stage", [1, 2])
 def test_a_step_of_zero_is_one_graph(
     context: Any, monkeypatch: pytest.MonkeyPatch, stage: int
@@ -144,6 +139,7 @@ def test_a_step_of_zero_is_one_graph(
     assert len(launched) == STEPS and set(launched[2:]) == {(1, 0)}
 
 
+@pytest.mark.ranks(2, 3)
 def test_a_rank_without_samples_keeps_nobody_waiting(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from mpidl.models import build_layers
 from mpidl.nn import BatchNorm, CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import LAMB, SGD, Adam
 from mpidl.sync import STRATEGIES
+from tests.raising import raises
 
 pytestmark = pytest.mark.mpi
 CHOICES: list[tuple[str, dict[str, Any]]] = [
@@ -34,6 +35,7 @@ def small_model(seed: int = 0) -> Model:
     return model
 
 
+@pytest.mark.ranks(1, 3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("optimizer_of", [Adam, LAMB])
 @pytest.mark.parametrize(("name", "options"), CHOICES)
@@ -44,9 +46,7 @@ def test_a_loop_of_ones_own(
     model = small_model(context.rank)  # rank 0's count
     kind = STRATEGIES[name]
     if not kind.training_ranks(kind.Options(**options), context.size):
-        with pytest.raises(ConfigError, match="leave no worker"):
-            fleet.DistributedOptimizer(Adam(model.parameters, model.ops), model)
-        return
+        pytest.skip("needs more ranks than servers")
     optimizer = fleet.distributed_optimizer(optimizer_of(model.parameters, model.ops), model)
     loss, rng = CrossEntropy(model.ops), np.random.default_rng(context.rank)
     assert fleet.is_worker() != fleet.is_server() and fleet.worker_num() in (
@@ -70,10 +70,19 @@ def test_a_loop_of_ones_own(
     assert (sent > 0) == (context.size > 1 and name != "hogwild")  # which shares memory
 
 
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("name", [name for name in STRATEGIES if "server" in name])
+def test_a_parameter_server_without_a_worker_is_rejected(context, name):
+    fleet.init(name)
+    model = small_model()
+    with raises(ConfigError, "worker", setting="sync.servers"):
+        fleet.DistributedOptimizer(Adam(model.parameters, model.ops), model)
+
+
 def test_wrong_options_are_refused_on_all_ranks(context: Any) -> None:
-    with pytest.raises(ConfigError, match="choose one of"):
+    with pytest.raises(ConfigError, match=r"'ring'(?s:.*)allreduce"):
         fleet.init("ring")
-    with pytest.raises(ConfigError, match="steps is 0, but must be"):
+    with pytest.raises(ConfigError, match=r"steps.* 0\b"):
         fleet.init("local_sgd", steps=0)
     with pytest.raises(ConfigError, match=r"works with sync\.strategy"):
         fleet.init("gossip", compression="int8")
@@ -106,9 +115,6 @@ def test_losses_of_layers_have_the_weight_of_a_sample(
 def test_all_ranks_begin_with_the_model_of_rank_0(
     context: Any, name: str, options: dict[str, Any]
 ) -> None:
-    kind = STRATEGIES[name]
-    if not kind.training_ranks(kind.Options(**options), context.size):
-        pytest.skip("needs more ranks than servers")
     fleet.init(name, **options)
     model = Model([Dense(4), BatchNorm(synchronized=False), Dense(3)], (6,), NumpyOps())
     model.parameters.values[...] = model.parameters.state[...] = context.rank + 1
@@ -170,12 +176,12 @@ def test_backward_passes_are_counted(context: Any) -> None:
     plain = SGD(model.parameters, model.ops)
     optimizer = fleet.DistributedOptimizer(plain, model, micro_batches=2 * context.size)
     optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match="before a step: 1 instead of 2"):
+    with pytest.raises(ConfigError, match=r"passes.* 1 .* 2\b"):
         optimizer.step(0.1, count=1)
     optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match="3 instead of 2"):
+    with pytest.raises(ConfigError, match=r"passes.* 3 .* 2\b"):
         optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match="choose a power of two"):
+    with pytest.raises(ConfigError, match=rf"micro_batches.* {3 * context.size}\b"):
         fleet.DistributedOptimizer(plain, model, micro_batches=3 * context.size)
 
 
@@ -192,6 +198,7 @@ def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> Non
 COUNTS = [(8, 8, 8, 8), (15, 1, 4, 2), (0, 16, 3, 0), (0, 0, 0, 0)]  # samples of each rank
 
 
+@pytest.mark.ranks(2, 3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize(

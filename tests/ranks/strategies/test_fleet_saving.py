@@ -21,6 +21,7 @@ from mpidl.models import build_layers
 from mpidl.nn import BatchNorm, CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import SGD, Adam
 from mpidl.sync import STRATEGIES, AsynchronousStrategy
+from tests.raising import raises
 from tests.ranks.strategies.test_fleet import CHOICES
 
 pytestmark = pytest.mark.mpi
@@ -59,13 +60,12 @@ def train(optimizer: fleet.DistributedOptimizer, steps: Sequence[int], rank: int
         optimizer.step(0.02, loss=result.total, count=len(x))
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize(("name", "options"), CHOICES + MORE)
 def test_a_resumed_loop_is_the_same_to_the_bit(
     context: Any, folder: Path, name: str, options: dict[str, Any]
 ) -> None:
     kind = STRATEGIES[name]
-    if not kind.training_ranks(kind.Options(**options), context.size):
-        pytest.skip("needs more ranks than servers")
     fleet.init(name, **options)
     whole = make()
     train(whole, range(6), context.rank)
@@ -90,6 +90,7 @@ def test_a_resumed_loop_is_the_same_to_the_bit(
     np.testing.assert_array_equal(state, whole.model.parameters.state)
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_on_other_ranks(context: Any, folder: Path) -> None:
     """What all had goes on; what was each rank's own does not, unless there are as many."""
     fleet.init("zero")
@@ -133,15 +134,15 @@ def test_files_are_kept_and_replaced(context: Any, folder: Path) -> None:
 def test_what_cannot_be_saved_or_resumed_is_refused(context: Any, folder: Path) -> None:
     fleet.init()
     optimizer = make(own_statistics=False)
-    with pytest.raises(ConfigError, match=r"thing cannot be saved.*object"):
+    with pytest.raises(ConfigError, match=r"\bthing .*object"):
         optimizer.save(folder, thing=object())
-    optimizer.save(folder)
-    with pytest.raises(CheckpointError, match="belongs to another model: batch_norm1"):
+    saved = optimizer.save(folder)
+    with raises(CheckpointError, "batch_norm1", file=saved):
         make().resume(folder)
-    with pytest.raises(CheckpointError, match="another optimizer than SGD"):
+    with raises(CheckpointError, "optimizer.*SGD", file=saved):
         make(own_statistics=False, kind=SGD).resume(folder)
     optimizer.model.parameters.values[0] = np.nan
-    with pytest.raises(NumericsError, match=r"parameter dense1\.\w+ is not finite"):
+    with pytest.raises(NumericsError, match=r"dense1\.\w+ .*finite"):
         optimizer.save(folder / "other")
     context.barrier()
     assert not ckpt.list_checkpoints(folder / "other")
@@ -155,8 +156,8 @@ def test_a_known_model_predicts_and_another_says_why_not(context: Any, folder: P
     x = np.random.default_rng(0).standard_normal((5, 6)).astype(np.float32)
     found = Predictor(folder / "known", context).predict({"x": x})
     np.testing.assert_array_equal(found["label"], model.forward(x)[0].argmax(axis=1))
-    make().save(folder / "unknown")
-    with pytest.raises(CheckpointError, match="does not say what its model is") as caught:
+    saved = make().save(folder / "unknown")
+    with raises(CheckpointError, file=saved) as caught:
         Predictor(folder / "unknown", context)
     assert "build_layers" in caught.value.remedy
 

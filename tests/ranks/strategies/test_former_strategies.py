@@ -108,9 +108,8 @@ def test_a_loop_of_fleet_gives_the_same_bits(context: Any) -> None:
     np.testing.assert_array_equal(run(True), run(False))
 
 
+@pytest.mark.ranks(2, 3)
 def test_workers_of_a_server_claim_and_push(context: Any) -> None:
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     parameters = Model(build_layers("mlp", (6,), 3, {}), (6,), NumpyOps()).parameters
     parameters.initialize(0)
     strategy: Any = sync.ParameterServer(parameters, context, staleness=0)  # type: ignore[call-arg]

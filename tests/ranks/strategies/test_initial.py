@@ -22,6 +22,7 @@ def build() -> Model:
     )
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("make", [AllReduce, Zero])
 def test_each_rank_draws_a_part_and_all_have_the_same_bits(
     context: Any, make: Any, monkeypatch: Any
@@ -40,9 +41,8 @@ def test_each_rank_draws_a_part_and_all_have_the_same_bits(
         assert len({*drawn} & {*parameters.slots}) < len(parameters.slots)
 
 
+@pytest.mark.ranks(3)
 def test_a_rank_that_is_alone_on_its_node_draws_all(context: Any, monkeypatch: Any) -> None:
-    if context.size != 3:
-        pytest.skip("needs nodes with one and two ranks")
     monkeypatch.setattr(initial, "LEAST", 1)
     alone, parameters = build().parameters, build().parameters
     alone.initialize(3)

@@ -24,6 +24,7 @@ def model() -> Model:
     return made
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd"])
 def test_the_loss_is_the_mean_over_the_labels_of_all_ranks(context: Context, strategy: str) -> None:
     rng = np.random.default_rng(0)

@@ -30,6 +30,7 @@ def part_of(rank: int, step: int = 0) -> np.ndarray:
     return np.random.default_rng([rank, step]).standard_normal(LENGTH).astype(np.float32)
 
 
+@pytest.mark.ranks(2, 3, 4)
 def test_sums_are_exact_but_for_31_bits(context: Any, group: Any) -> None:
     made = MaskedSum(group)
     for step in range(3):
@@ -42,6 +43,7 @@ def test_sums_are_exact_but_for_31_bits(context: Any, group: Any) -> None:
         assert len(set(context.comm.allgather(values.tobytes()))) == 1
 
 
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("value", [0.0, 3e38, -3e38, 1e-40])
 def test_the_ends_of_the_range(context: Any, group: Any, value: float) -> None:
     values = np.full(1000, value / context.size, np.float32)
@@ -62,12 +64,11 @@ def test_what_is_not_finite_shows_on_all_ranks(context: Any, group: Any, value: 
     np.testing.assert_allclose(values, context.size, rtol=1e-6)
 
 
+@pytest.mark.ranks(2, 3)
 def test_what_is_sent_shows_nothing(
     context: Any, group: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The words that leave a rank are random, new in every step, and masks cancel only in sum."""
-    if context.size == 1:
-        pytest.skip("one rank sends nothing")
     sent: list[np.ndarray] = []
     plain = masked.all_reduce
 
@@ -93,6 +94,7 @@ def test_what_is_sent_shows_nothing(
         assert len(np.unique(some)) > 0.99 * LENGTH
 
 
+@pytest.mark.ranks(1, 2)
 def test_a_run_of_all_reduce(context: Any) -> None:
     def gradients(options: AllReduce.Options) -> np.ndarray:
         parameters = FlatParameters([ParameterSpec("p", (LENGTH,))], NumpyOps())

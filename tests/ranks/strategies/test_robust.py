@@ -40,6 +40,7 @@ def take(
     return seen[0], sums
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("aggregate", list(AGGREGATORS))
 def test_ranks_agree_on_what_one_process_would_compute(context: Any, aggregate: str) -> None:
     counts = [rank + 1 for rank in range(context.size)]
@@ -71,19 +72,16 @@ def test_the_mean_is_that_of_all_reduce(context: Any) -> None:
 
 def test_a_batch_of_a_rank_in_quarantine_changes_nothing(context: Any) -> None:
     strategy, last = Robust(flat(), context), context.size - 1
-    if not last:
-        pytest.skip("one rank is never in quarantine")
     strategy.screening.quarantined[last] = True
     own = StepScalars(loss=np.nan, count=1) if context.rank == last else StepScalars()
     sums = strategy.step(own, lambda: pytest.fail("an update"))
     assert (sums.loss, sums.count) == (0, 0)
 
 
+@pytest.mark.ranks(4)
 @pytest.mark.parametrize("wrong", ["flipped", "large", "nan", "zero"])
 @pytest.mark.parametrize("aggregate", list(AGGREGATORS))
 def test_a_wrong_rank_is_left_out(context: Any, aggregate: str, wrong: str) -> None:
-    if context.size < 4:
-        pytest.skip("three ranks that are right outvote one")
     strategy = Robust(flat(), context, Robust.Options(aggregate=aggregate, quarantine=3))
     counts, bad = [2] * context.size, 1
     for step in range(5):
@@ -103,6 +101,7 @@ def test_a_wrong_rank_is_left_out(context: Any, aggregate: str, wrong: str) -> N
     assert again.report()["quarantined_ranks"] == [bad]
 
 
+@pytest.mark.ranks(2, 3)
 def test_ranks_without_samples_do_not_count(context: Any) -> None:
     strategy = Robust(flat(), context, Robust.Options(aggregate="median"))
     counts = [4] + [0] * (context.size - 1)

@@ -29,6 +29,8 @@ from mpidl.sync import (
     Zero,
 )
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from tests.raising import raises
+from tests.ranks.counts import on_ranks
 
 pytestmark = pytest.mark.mpi
 BATCH = 8
@@ -59,6 +61,7 @@ def train(
     return strategy.values(), strategy, optimizer
 
 
+@pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("optimizer", [SGD, Adam])
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_zero_computes_what_all_reduce_does(context: Any, stage: int, optimizer: Any) -> None:
@@ -99,6 +102,7 @@ def flat_of(length: int) -> FlatParameters:
     return FlatParameters([ParameterSpec("p", (length,))], NumpyOps())
 
 
+@pytest.mark.ranks(2, 3)
 def test_local_sgd_averages_by_samples(context: Any) -> None:
     parameters = flat_of(30)
     strategy = LocalSGD(parameters, context, LocalSGD.Options(steps=3))
@@ -135,6 +139,7 @@ def test_slow_momentum_of_zero_is_plain_averaging(context: Any) -> None:
     )  # the second average goes half a stride further
 
 
+@pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 @pytest.mark.parametrize("push_sum", [False, True])
 def test_gossip_keeps_the_mean_and_agrees(context: Any, kind: str, push_sum: bool) -> None:
@@ -178,15 +183,11 @@ def work(strategy: AsynchronousStrategy, gradient: Any, budget: int, pause: Any 
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3, None])
-@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize("servers", [on_ranks(1, 2, 3), on_ranks(2, 4)])
 def test_a_server_uses_every_gradient_once(
     context: Any, staleness: int | None, servers: int
 ) -> None:
     """Under random delays the sum of all gradients is in the parameters, once."""
-    if servers >= context.size:
-        with pytest.raises(ConfigError, match="leave no worker"):
-            ParameterServer(flat_of(100), context, ParameterServer.Options(servers=servers))
-        return
     parameters = flat_of(100)
     options = ParameterServer.Options(servers=servers, staleness=bound(staleness))
     strategy = ParameterServer(parameters, context, options)
@@ -212,10 +213,15 @@ def test_a_server_uses_every_gradient_once(
         assert largest <= (2 * staleness + 1) * strategy.workers
 
 
+@pytest.mark.ranks(1, 2)
+def test_servers_without_a_worker_are_rejected(context):
+    with raises(ConfigError, "worker", setting="sync.servers"):
+        ParameterServer(flat_of(100), context, ParameterServer.Options(servers=context.size))
+
+
+@pytest.mark.ranks(2, 3)
 def test_staleness_zero_is_synchronous(context: Any) -> None:
     """Each round uses the mean of the workers' gradients once: what an all-reduce would do."""
-    if context.size == 1:
-        pytest.skip("needs at least 2 ranks")
     parameters = flat_of(50)
     strategy = ParameterServer(parameters, context, ParameterServer.Options(staleness=0))
     strategy.optimizer = SGD(strategy.shard, parameters.ops, momentum=0.9)
@@ -231,12 +237,10 @@ def test_staleness_zero_is_synchronous(context: Any) -> None:
 
 
 @pytest.mark.parametrize("staleness", [1, 3, None])
-@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize("servers", [on_ranks(1, 2, 3), on_ranks(2, 4)])
 def test_one_sided_servers_use_every_step_once(
     context: Any, staleness: int | None, servers: int
 ) -> None:
-    if servers >= context.size:
-        pytest.skip("needs more ranks than servers")
     parameters = flat_of(100)
     options = OneSidedParameterServer.Options(servers=servers, staleness=bound(staleness))
     strategy = OneSidedParameterServer(parameters, context, options)
@@ -261,6 +265,7 @@ def test_one_sided_servers_use_every_step_once(
         assert max(ahead) <= staleness + 1  # its own step among them
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_hogwild_loses_nothing_where_ranks_touch_different_elements(context: Any) -> None:
     parameters = flat_of(64 * context.size)
     strategy = Hogwild(parameters, context, Hogwild.Options(sparse=True))
@@ -278,6 +283,7 @@ def test_hogwild_loses_nothing_where_ranks_touch_different_elements(context: Any
     )
 
 
+@pytest.mark.ranks(1, 2, 3)
 def test_asynchronous_gossip_changes_the_mean_by_gradients_only(context: Any) -> None:
     parameters = flat_of(40)
     strategy = AsyncGossip(parameters, context, AsyncGossip.Options(graph="random"))

@@ -15,8 +15,6 @@ from mpidl.parallel.section import ParallelConfig
 from mpidl.sync import AllReduce, Zero
 from tests.ranks.divided.test_divided import (
     CASES,
-    MICRO_BATCHES,
-    SAMPLES,
     alone,
     batches,
     check_equal,
@@ -43,8 +41,6 @@ def reference() -> tuple[Model, list[Any]]:
 def test_replicas_compute_what_one_rank_does(
     context: Any, reference: Any, strategy: Any, options: Any
 ) -> None:
-    if SAMPLES % context.size:
-        pytest.skip("the samples cannot be divided")
     whole, wanted = reference
 
     def make(parameters: Any, ranks: Any) -> Any:
@@ -59,14 +55,13 @@ def test_replicas_compute_what_one_rank_does(
     np.testing.assert_allclose(losses[0], losses[1], rtol=1e-5)
 
 
+@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("schedule", "strategy"), [*((name, AllReduce) for name in SCHEDULES), ("zero-bubble", Zero)]
 )
 def test_stages_share_one_parameter(
     context: Any, reference: Any, schedule: str, strategy: Any
 ) -> None:
-    if MICRO_BATCHES % context.size:
-        pytest.skip("these ranks are no pipeline")
     whole, wanted = reference
     division = Division.of(ParallelConfig(schedule=schedule, pipeline=context.size), context)
     model = make_model(CASE, division)

@@ -1,0 +1,41 @@
+"""Isolate the process-wide GPU state of a test from that of earlier tests."""
+
+import gc
+from contextlib import contextmanager
+
+import pytest
+
+from mpidl.comm.device import nccl
+from tests.standin import device, fake_cupy
+from tests.standin.settings import configured
+
+
+@contextmanager
+def fresh_gpus(settings=""):
+    """Yield the mock CuPy without the communicators and disabled fast paths of earlier tests.
+
+    Strategies never free their groups, so their NCCL communicators would stay in the cache.
+    The watchdog also keeps polling their GPUs, so tests leave groups on GPU `rank + 1` only.
+    """
+    fake_cupy.install()
+    import cupy
+
+    from mpidl.backend.cuda.checks import ways
+
+    with configured(settings), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(nccl, "_made", {})
+        patch.setattr(ways, "_taken", {})
+        try:
+            yield cupy
+        finally:
+            cupy.cuda.Device(0).use()
+
+
+@contextmanager
+def only_gpu(number):
+    """Check that the block uses this GPU and no other, such as the default GPU of a new thread."""
+    gc.collect()  # finalizers of earlier CUDA graphs switch to their GPU
+    device.forget_contexts()
+    device.use_device(number)
+    yield
+    assert device.contexts() == {number}, "memory on the GPU of another rank"
