@@ -84,9 +84,11 @@ def test_functions_take_the_arguments_that_they_are_given() -> None:
     assert refused == []
 
 
-@pytest.mark.parametrize("member", sorted(set(vars(Array)) - set(vars(object))))
+MEMBERS = sorted(set(vars(Array)) - set(vars(object)))
+
+
+@pytest.mark.parametrize("member", [m for m in MEMBERS if m.startswith("__i") or m[0] != "_"])
 def test_device_arrays_have_what_arrays_have(member: str) -> None:
     import cupy
 
-    if not member.startswith("_") or member.startswith("__i"):
-        assert hasattr(cupy.ndarray, member)
+    assert hasattr(cupy.ndarray, member)

@@ -192,6 +192,7 @@ def _compile(
             "-O2",
             "-shared",
             "-fPIC",
+            "-D_GLIBCXX_BITS_SPECFUN_H",  # unused, and half of the time to parse <cmath>
             *flags,
             "-xc++",
             "-",

@@ -113,7 +113,7 @@ def test_swapped_bytes_and_odd_addresses_are_refused() -> None:
         bound.pointers((good, good))
     odd = raw[1:].view(np.float32)
     assert binder._pointers is None or binder._pointers(bound._program, (odd, good, 4)) is None
-    with pytest.raises(BackendError, match="aligned array as 'x'"):
+    with pytest.raises(BackendError, match=r"aligned .*'x'"):
         bound.pointers((odd, good, 4))
 
 

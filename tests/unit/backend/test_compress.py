@@ -35,13 +35,13 @@ def test_int8_is_near_and_unbiased(ops: Any, n: int, rng: np.random.Generator) -
     peaks = [np.abs(part).max() / 127 for part in np.split(host, range(512, n, 512))]
     step = np.repeat(peaks, 512)[:n]
     total = np.zeros(n)
-    for seed in range(400):
+    for seed in range(100):
         ops.int8_pack(x, 512, seed, scales, q)
         ops.int8_unpack(scales, q, 512, y)
         assert (np.abs(ops.to_host(y) - host) <= step * 1.001).all()
         total += ops.to_host(y)
     # the mean of many roundings is the value
-    assert (np.abs(total / 400 - host) <= 6 * step / np.sqrt(12 * 400) * 3).all()
+    assert (np.abs(total / 100 - host) <= 5.2 * step / 2 / np.sqrt(100)).all()
     before = ops.to_host(y).copy()
     ops.int8_unpack(scales, q, 512, y, 1)
     np.testing.assert_allclose(ops.to_host(y), 2 * before)

@@ -39,7 +39,7 @@ def test_device_arrays_do_not_become_host_arrays_unnoticed(cp: Any) -> None:
     for mix in (lambda: array + host, lambda: host + array, lambda: cp.add(array, host)):
         with pytest.raises(TypeError, match="Unsupported type"):
             mix()
-    with pytest.raises(ValueError, match="cannot be used for fill"):
+    with pytest.raises(ValueError, match="fill"):
         array[...] = host
 
 
@@ -58,7 +58,7 @@ def test_products_are_not_captured(cp: Any) -> None:
     with stream:
         stream.begin_capture()
         try:
-            with pytest.raises(NotImplementedError, match="cuBLAS API during stream capture"):
+            with pytest.raises(NotImplementedError, match=r"cuBLAS.*capture"):
                 cp.matmul(factor, factor)
         finally:
             stream.end_capture()
@@ -121,7 +121,7 @@ def test_streams_join_a_capture_by_events_and_must_come_back(cp: Any) -> None:
 
 
 def test_the_null_stream_is_not_captured(cp: Any) -> None:
-    with pytest.raises(RuntimeError, match="cannot capture on the default"):
+    with pytest.raises(RuntimeError, match=r"capture.*default"):
         cp.cuda.Stream.null.begin_capture()
 
 

@@ -195,7 +195,7 @@ def _has(way: str, monkeypatch: pytest.MonkeyPatch) -> bool:
 
 def test_a_way_that_the_processor_lacks_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPIDL_BFLOAT16", "amx")
-    with pytest.raises(BackendError, match="no instructions for 'amx'"):
+    with pytest.raises(BackendError, match=r"MPIDL_BFLOAT16.*instructions.*'amx'"):
         NumpyOps(use_c=False).rounding("bfloat16")
 
 

@@ -159,11 +159,11 @@ def test_layers_with_an_odd_number_of_outputs(
 
 def test_what_does_not_fit_is_refused(gpu_ops: Any) -> None:
     zeros = gpu_ops.xp.zeros
-    with pytest.raises(BackendError, match=r"cannot multiply \(2, 3\) with \(4, 5\)"):
+    with pytest.raises(BackendError, match=r"\(2, 3\).*\(4, 5\)"):
         gpu_ops.matmul(zeros((2, 3)), zeros((4, 5)), zeros((2, 5)))
-    with pytest.raises(BackendError, match="cannot multiply int64 with int64"):
+    with pytest.raises(BackendError, match=r"int64.*int64"):
         gpu_ops.matmul(*(zeros((2, 2), np.int64) for _ in range(3)))
-    with pytest.raises(BackendError, match="float32 with float64 into float32"):
+    with pytest.raises(BackendError, match=r"float32.*float64.*float32"):
         gpu_ops.matmul(zeros((2, 2), np.float32), zeros((2, 2)), zeros((2, 2), np.float32))
 
 

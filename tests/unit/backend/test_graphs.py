@@ -70,9 +70,9 @@ def test_what_cannot_be_captured_is_launched_singly(
 
 def test_an_error_of_the_work_itself_is_raised(gpu_ops: Any) -> None:
     def fails() -> None:
-        raise ValueError("of the work")
+        raise ValueError("injected failure")
 
-    with pytest.raises(ValueError, match="of the work"):
+    with pytest.raises(ValueError, match="injected failure"):
         gpu_ops.capture(fails)
     total, work = adding(gpu_ops)
     gpu_ops.capture(work)()

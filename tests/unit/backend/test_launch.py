@@ -30,19 +30,19 @@ def test_a_wrong_call_after_a_right_one_says_what_is_wrong(gpu_ops: Any) -> None
     zeros = gpu_ops.xp.zeros
     norm(gpu_ops)()
     wrong: dict[str, dict[str, Any]] = {
-        "takes float32 as 'gamma', got float64": {"gamma": zeros(4, np.float64)},
-        "takes a C-contiguous array as 'x'": {"x": zeros((4, 6), np.float32).T},
-        "takes a C-contiguous array as 'out'": {"out": zeros((6, 8), np.float32)[:, ::2]},
-        "takes an array as 'x', got list": {"x": [0.0]},
-        "takes an array as 'mean', got NoneType": {"mean": None},
-        "takes an array on the GPU as 'mean'": {"mean": np.zeros(6, np.float32)},
-        r"takes 28 elements \(rows x cols\) as 'x', got 24": {"rows": 7},
+        "float32.*'gamma'.*float64": {"gamma": zeros(4, np.float64)},
+        "contiguous.*'x'": {"x": zeros((4, 6), np.float32).T},
+        "contiguous.*'out'": {"out": zeros((6, 8), np.float32)[:, ::2]},
+        "'x'.*list": {"x": [0.0]},
+        "'mean'.*NoneType": {"mean": None},
+        "GPU.*'mean'": {"mean": np.zeros(6, np.float32)},
+        r"28 .*rows x cols.*'x'.* 24": {"rows": 7},
     }
     for message, changed in wrong.items():
         with pytest.raises(BackendError, match=message):
             norm(gpu_ops, **changed)()
         norm(gpu_ops)()
-    with pytest.raises(BackendError, match="takes 3 arguments, got 2"):
+    with pytest.raises(BackendError, match=r"3 arguments.* 2\b"):
         gpu_ops.launch("relu_forward", zeros(3, np.float32), zeros(3, np.float32))
 
 

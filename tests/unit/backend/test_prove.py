@@ -46,36 +46,52 @@ def test_a_sound_gpu_is_tried_once(
     gpu: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert create_ops("auto").name == "cupy"
-    assert "trying the kernels on GPU 0" in capsys.readouterr().err
+    assert "GPU 0" in capsys.readouterr().err
     monkeypatch.setattr(prove, "COMMAND", ("false",))
     assert create_ops("auto").name == "cupy"
     assert capsys.readouterr().err == ""
     (held,) = verdict.verdict_path("").parent.glob("*.json")
     for damage in (b"{", b"[]", held.read_bytes().replace(b'"findings"', b'"found"')):
         held.write_bytes(damage)
-        with pytest.raises(BackendError, match="does not answer"):  # it is tried anew
+        with pytest.raises(BackendError, match="exit status 1"):  # of `false`: it is tried anew
             prove.prove(0)
+
+
+def time_out_at_hang(read_line, fault):
+    """Shorten the timeout for the trial that hangs only: others may be slow on a busy machine."""
+    hanging = set()
+
+    def read(process):
+        with pytest.MonkeyPatch.context() as patch:
+            if process in hanging:
+                patch.setattr(prove, "PATIENCE", 0.1)
+            line = read_line(process)
+        if fault == "hang" and line is not None and line.begin == "kernel relu_forward":
+            hanging.add(process)
+        return line
+
+    return read
 
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
-        ("wrong", "its results differ"),
-        ("raise", "an illegal instruction"),
+        ("wrong", "differ"),
+        ("raise", "illegal instruction"),
         ("lose", "cudaErrorInvalidValue"),
-        ("crash", "killed by signal 6"),
-        ("hang", "no end within 3 s"),
+        ("crash", "signal 6"),
+        ("hang", " 60 s"),
     ],
 )
 def test_a_kernel_that_fails_costs_the_gpu_and_not_the_run(
     gpu: Any, fault: str, reason: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gpu(f"relu_forward={fault}")
-    monkeypatch.setattr(prove, "PATIENCE", 3.0 if fault == "hang" else 60.0)
+    monkeypatch.setattr(prove._Trials, "_next", time_out_at_hang(prove._Trials._next, fault))
     assert create_ops("auto").name == "numpy"
     said = capsys.readouterr().err
-    assert "kernel relu_forward fails on it" in said and reason in said
-    assert said.count("computing on the CPU") == 1
+    assert "kernel relu_forward" in said and reason in said
+    assert said.count("kernel relu_forward") == 1
     with pytest.raises(BackendError, match="relu_forward") as caught:
         create_ops("cupy")
     assert "mpidl doctor --gpu" in caught.value.remedy
@@ -93,7 +109,7 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu(fault)
     ops = create_ops("auto")
     assert ops.name == "cupy" and ops.ways[name] is False  # type: ignore[attr-defined]
-    assert f"the GPU is used without {name}" in capsys.readouterr().err
+    assert f"without {name}" in capsys.readouterr().err
 
 
 def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path) -> None:
@@ -115,12 +131,12 @@ def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path)
     ]
     said = [rank.communicate(timeout=100) for rank in ranks]
     assert said[0][0] == said[1][0] and int(said[0][0]) > 4
-    assert sum("trying the kernels" in errors for _, errors in said) == 1
+    assert sum("GPU 0" in errors for _, errors in said) == 1
 
 
 def test_what_a_verdict_says() -> None:
     assert TrialResult(name="x", gap=1e30).reason and not TrialResult(name="x", gap=0.9).reason
-    assert TrialResult(name="x", seconds=2, without=1).reason == "2e+03 ms, 1e+03 ms without it"
+    assert re.search("20 ms.* 10 ms", TrialResult(name="x", seconds=0.02, without=0.01).reason)
     assert GpuVerdict("gpu", (TrialResult(name="kernel adam_step", problem="lost"),)).problem
 
 

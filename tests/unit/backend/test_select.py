@@ -13,6 +13,7 @@ from mpidl.backend import create_ops, gpu_presence, select
 from mpidl.backend.select import ChosenBackend, join
 from mpidl.errors import BackendError
 from mpidl.nn import Dense, Model
+from tests.raising import raises
 from tests.standin import fake_cupy
 from tests.standin.settings import configured
 
@@ -26,21 +27,22 @@ def no_choice_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> N
 
 
 def problem(monkeypatch: Any, what: str) -> None:
-    error = BackendError(what, remedy="use a GPU node")
+    error = BackendError(what, remedy="try --gres")
     monkeypatch.setattr(select, "find_problem", lambda: error)
 
 
 def test_cupy_without_a_driver_falls_back_and_says_so_once_a_node(
     monkeypatch: Any, capsys: Any
 ) -> None:
-    problem(monkeypatch, "CuPy finds no usable driver")
+    problem(monkeypatch, "no driver")
     assert create_ops("auto", 0).name == "numpy"
-    assert "no usable driver; use a GPU node" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert "no driver" in message and "try --gres" in message
     create_ops("auto", 1)
     assert capsys.readouterr().err == ""
-    with pytest.raises(BackendError, match="asked for, but CuPy finds no usable driver") as caught:
+    with raises(BackendError, "no driver", setting="backend.name") as caught:
         create_ops("cupy")
-    assert caught.value.remedy == "use a GPU node; or use backend.name = 'numpy'"
+    assert "try --gres" in caught.value.remedy and "backend.name = 'numpy'" in caught.value.remedy
 
 
 def test_no_cupy_is_nothing_to_speak_of(monkeypatch: Any, capsys: Any) -> None:
@@ -67,7 +69,7 @@ def test_a_broken_cupy_is_reported_with_its_cause(source, cause, tmp_path, monke
         monkeypatch.delitem(sys.modules, name)
     assert create_ops("auto").name == "numpy"
     message = capsys.readouterr().err
-    assert "cannot be imported" in message and cause in message
+    assert "import" in message and cause in message
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,7 @@ def test_idle_gpus_get_a_warning(variables, has_device, warns, tmp_path, monkeyp
         (tmp_path / "nvidia0").touch()
     assert create_ops("auto").name == "numpy"
     message = capsys.readouterr().err
-    assert ("warning" in message and "CuPy is not installed" in message) if warns else not message
+    assert ("warning" in message and "CuPy" in message) if warns else not message
 
 
 def test_a_job_that_selects_the_cpu_is_warned_of_allocated_gpus(monkeypatch, capsys):
@@ -153,7 +155,7 @@ def test_cupy_without_its_libraries_is_named_with_the_extra(monkeypatch: Any) ->
     ("error", "what"),
     [
         (CudaError(46, "cudaErrorDevicesUnavailable: busy"), "exclusive mode"),
-        (MemoryError("Out of memory allocating 512 bytes"), "memory is full"),
+        (MemoryError("Out of memory allocating 512 bytes"), "nvidia-smi"),
     ],
 )
 def test_a_gpu_that_another_process_has_is_left_to_it(
@@ -174,7 +176,8 @@ def test_a_job_knows_who_has_no_gpu() -> None:
     none = ChosenBackend("numpy", "CuPy finds no GPU", "ask for one")
     assert join([gpu, slow, gpu]) == slow
     assert join([gpu, none]) == ChosenBackend("cupy", "rank 1: CuPy finds no GPU", "ask for one")
-    assert join([none, gpu, none]).problem == "rank 0 and 1 more: CuPy finds no GPU"
+    problem = join([none, gpu, none]).problem
+    assert "rank 0" in problem and "1 more" in problem and none.problem in problem
     assert join([none, none]) == none
     idle = ChosenBackend("numpy", "CuPy is not installed", wastes_gpus=True)
     assert join([none, idle]) == idle and join([gpu, idle]).wastes_gpus

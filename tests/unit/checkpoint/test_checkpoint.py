@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from pathlib import Path
 from typing import Any
 
@@ -65,14 +64,11 @@ def test_any_flipped_byte_is_noticed_or_harmless(tmp_path: Path, context: Any, p
     try:
         after = ckpt.read_checkpoint(path)
     except CheckpointError as error:
-        assert str(path) in str(error) and error.remedy
-        return
-    except Exception as error:
-        assert "HDF5" in str(error) or "dataset" in str(error), error
-        return
-    assert after.meta == before.meta
-    for name, array in before.buffers.items():
-        assert after.buffers[name].tobytes() == array.tobytes()
+        assert error.file == str(path) and error.remedy
+    else:
+        assert after.meta == before.meta
+        for name, array in before.buffers.items():
+            assert after.buffers[name].tobytes() == array.tobytes()
 
 
 def test_an_unfinished_file_is_not_a_checkpoint(tmp_path: Path, context: Any) -> None:
@@ -106,8 +102,8 @@ def test_metadata_grows_beyond_what_an_attribute_can_hold(tmp_path: Path, contex
 @pytest.mark.parametrize(
     ("version", "what", "remedy"),
     [
-        (9, "of version 9, which mpidl 0.9.0 has written", "install mpidl 0.9.0, or a later one"),
-        (3, "of version 3, which no release has written", "--resume-from FILE"),
+        (9, r"version 9\b.*mpidl 0\.9\.0", "mpidl 0.9.0"),
+        (3, r"version 3\b", "--resume-from FILE"),
     ],
 )
 def test_other_versions_are_refused_with_the_release_that_reads_them(
@@ -118,7 +114,7 @@ def test_other_versions_are_refused_with_the_release_that_reads_them(
     with hdf5.open_file(tmp_path / "step-00000007.h5", "w") as file:
         file["meta"] = np.frombuffer(encoded, np.uint8)
         file.attrs["meta_sha256"] = hashlib.sha256(encoded).hexdigest()
-    with pytest.raises(CheckpointError, match=re.escape(what)) as caught:
+    with pytest.raises(CheckpointError, match=what) as caught:
         ckpt.load_latest(tmp_path, print)
     assert remedy in caught.value.remedy
 

@@ -19,6 +19,7 @@ from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.models import MODELS
 from mpidl.options import Place
 from mpidl.task import InputSpec, Task, TaskConfig
+from tests.raising import raises
 
 
 def manifest(shape: tuple[int, ...], **feature: Any) -> Manifest:
@@ -119,32 +120,24 @@ def test_steps_of_a_table_are_normalized_column_by_column(layout: str, number: i
 @pytest.mark.parametrize(
     ("model", "options", "words"),
     [
-        (
-            "mlp",
-            {"hidden": "abc"},
-            "hidden is 'abc', but must be a list, in it a whole number of at least 1",
-        ),
-        ("mlp", {"hidden": [-3]}, "at least 1"),
-        ("mlp", {"hidden": [0]}, "at least 1"),
-        ("mlp", {"hidden": [10**12, 10**12]}, "cannot build 'mlp'"),
-        ("mlp", {"hiden": [3]}, "did you mean 'model.hidden'?"),
-        ("mlp", {"size": "tinny"}, "did you mean 'tiny'?"),
-        ("mpl", {}, "did you mean 'mlp'?"),
-        ("lstm", {"dropout": 1.0}, "dropout is 1.0"),
-        ("lstm", {"units": 2.5}, "units is 2.5"),
-        ("resnet", {"synchronized": "no"}, "true or false"),
-        ("resnet18", {"width": "8"}, "width is '8'"),
-        ("resnet", {"depth": 7}, "one of 10, 18"),
+        ("mlp", {"hidden": "abc"}, "hidden.*'abc'.*list"),
+        ("mlp", {"hidden": [-3]}, "hidden.*-3.*least 1"),
+        ("mlp", {"hidden": [0]}, "hidden.*0.*least 1"),
+        ("mlp", {"hidden": [10**12, 10**12]}, "build.*'mlp'"),
+        ("mlp", {"hiden": [3]}, "'model.hidden'"),
+        ("mlp", {"size": "tinny"}, "'tiny'"),
+        ("mpl", {}, "'mlp'"),
+        ("lstm", {"dropout": 1.0}, "dropout.* 1.0"),
+        ("lstm", {"units": 2.5}, "units.* 2.5"),
+        ("resnet", {"synchronized": "no"}, "synchronized.*'no'.*false"),
+        ("resnet18", {"width": "8"}, "width.*'8'"),
+        ("resnet", {"depth": 7}, "10, 18"),
     ],
 )
 def test_options_that_cannot_be(model: str, options: dict[str, Any], words: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with pytest.raises(ConfigError, match=words) as caught:
         build_model(choose(model, **options), (8, 8, 3), 3, NumpyOps())
-    assert (
-        words in str(caught.value)
-        and caught.value.where.startswith("model.")
-        and caught.value.remedy
-    )
+    assert caught.value.where.startswith("model.") and caught.value.remedy
 
 
 @pytest.mark.parametrize(
@@ -155,7 +148,7 @@ def test_options_that_can(options: dict[str, Any]) -> None:
 
 
 def test_the_label_is_no_feature() -> None:
-    with pytest.raises(DataError, match="both the feature and the label"):
+    with raises(DataError, setting="data.label", column="y"):
         spec((3,), "mlp", feature="y")
 
 
@@ -194,7 +187,7 @@ def test_outputs_have_the_shape_of_real_targets(
 
 def test_outputs_that_cannot_have_the_shape_of_the_targets_are_refused() -> None:
     found = choose_task(targets((16, 16), (5, 7)), config("unet", "mse")).spec
-    with pytest.raises(ConfigError, match=r"outputs of shape .* but the label 'y'") as caught:
+    with pytest.raises(ConfigError, match=r"outputs.*'y'.*\(5, 7") as caught:
         build_for_data(choose("unet", size="tiny"), task(found), NumpyOps())
     assert caught.value.remedy
 
@@ -202,9 +195,9 @@ def test_outputs_that_cannot_have_the_shape_of_the_targets_are_refused() -> None
 @pytest.mark.parametrize(
     ("loss", "dtype", "words"),
     [
-        ("cross_entropy", "float32", "compares classes"),
-        ("mse", "int64", "compares real values"),
-        ("bce", "uint8", "compares real values"),
+        ("cross_entropy", "float32", "float32.*classes"),
+        ("mse", "int64", "regression.*int64"),
+        ("bce", "uint8", "uint8"),
     ],
 )
 def test_a_loss_that_does_not_fit_the_labels_is_refused(loss: str, dtype: str, words: str) -> None:
@@ -227,7 +220,7 @@ def test_a_table_with_other_words_is_refused_with_their_names() -> None:
     columns = ("soil=clay", "soil=sand", "wet")
     held = manifest((3,), statistics=statistics, columns=columns)
     checked = task(choose_task(held, config("mlp")).spec)
-    with pytest.raises(DataError, match="only one of them has soil=sand") as caught:
+    with pytest.raises(DataError, match="soil=sand") as caught:
         checked.check(manifest((2,), statistics=statistics, columns=columns[::2]), "other")
     assert "--like" in caught.value.remedy
 
@@ -243,7 +236,7 @@ def test_tokens_beyond_the_vocabulary_are_found_before_the_first_step() -> None:
         if vocabulary > 700:
             assert choose_task(found, chosen).output_sizes == [701]
             continue
-        with pytest.raises(DataError, match="'x' holds tokens from 0 to 700") as caught:
+        with pytest.raises(DataError, match=r"'x'.*tokens.* 700\b") as caught:
             choose_task(found, chosen)
         assert "task.vocabulary" in caught.value.remedy
 

@@ -64,7 +64,7 @@ def test_a_local_holder_blocks_even_if_suspended_but_not_once_killed(run, monkey
         os.waitid(os.P_PID, process.pid, os.WSTOPPED)
         before = snapshot(run)
         for attempt in (check_unlocked, lambda path: acquire_lock(path, "second")):
-            with pytest.raises(RunLockError, match=f"job 4711 on host {os.uname().nodename}"):
+            with pytest.raises(RunLockError, match=f"job 4711.* {os.uname().nodename}"):
                 attempt(run)
         assert snapshot(run) == before
         assert_taken_over(shutil.copytree(run, run.with_name("copy")))
@@ -96,7 +96,7 @@ def test_a_heartbeat_from_another_node_blocks(run, monkeypatch, has_flock):
 
     if not has_flock:
         monkeypatch.setattr(fcntl, "flock", unsupported)
-    with remote_holder(run), pytest.raises(RunLockError, match="job 4711 on host not-"):
+    with remote_holder(run), pytest.raises(RunLockError, match=r"job 4711.* not-"):
         acquire_lock(run, "second")
     monkeypatch.setattr(file, "STALE_SECONDS", 0.1)
     assert_taken_over(run)

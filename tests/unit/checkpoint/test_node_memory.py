@@ -44,7 +44,7 @@ def test_the_newest_complete_and_intact_state_is_taken(
     assert store.newest() == 15
     first, *held = store.load(5)
     assert first.meta.step == 10 and len(held) == 2
-    assert "passing over the state of step 15 in memory" in capsys.readouterr().err
+    assert "step 15" in capsys.readouterr().err
     assert (held[1].pieces[0].values == 10).all()
     assert store.load(10) == []
     other = NodeStore(tmp_path / "none", context)
@@ -66,7 +66,7 @@ def test_the_folder_of_somebody_else_is_not_used(tmp_path: Path, context: Any) -
 def test_the_disk_of_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISK", str(tmp_path))
     assert node_memory.local_disk("") is None and node_memory.local_disk("$DISK") == tmp_path
-    for setting, words in ("$NO_DISK/x", "NO_DISK is not set"), ("$DISK/x", "no folder that can"):
+    for setting, words in ("$NO_DISK/x", "variable NO_DISK"), ("$DISK/x", f"{tmp_path}/x"):
         with pytest.raises(ConfigError, match=words):
             node_memory.local_disk(setting)
 
@@ -86,7 +86,7 @@ def test_jobs_that_come_no_further_are_not_started_for_ever(tmp_path: Path) -> N
     note_attempt(tmp_path, 25)
     for _ in range(MOST_JOBS - 1):
         note_attempt(tmp_path, 20)  # the later state was damaged
-    with pytest.raises(CheckpointError, match="without coming further than step 20"):
+    with pytest.raises(CheckpointError, match="step 20"):
         note_attempt(tmp_path, 20)
     forget_attempts(tmp_path)
     note_attempt(tmp_path, -1)

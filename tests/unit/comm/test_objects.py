@@ -83,7 +83,7 @@ def test_structures_with_arrays_and_small_floats_arrive() -> None:
      (1.5, int), ({"a": 1}, Pair), (3, Path)],
 )  # fmt: skip
 def test_a_value_of_another_type_is_refused(value: Any, kind: Any) -> None:
-    with pytest.raises(CollectiveError, match="not what was expected"):
+    with pytest.raises(CollectiveError, match="expected"):
         unpack(pack(value), kind)
 
 
@@ -117,9 +117,10 @@ def test_arrays_that_lie_about_themselves_are_refused() -> None:
 def test_noise_is_refused_or_of_that_type(noise: bytes, kind: Any) -> None:
     try:
         got = unpack(noise, kind)
-    except CollectiveError:
-        return
-    assert kind is Any or isinstance(got, kind if isinstance(kind, type) else dict)
+    except CollectiveError as error:
+        assert error.remedy
+    else:
+        assert kind is Any or isinstance(got, kind if isinstance(kind, type) else dict)
 
 
 def test_a_pickle_runs_nothing() -> None:

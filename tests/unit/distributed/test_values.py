@@ -73,7 +73,7 @@ def test_other_objects_are_pickled_among_plain_ranks_only(value: Any) -> None:
     with pytest.raises((TypeError, RecursionError)):
         encode(value)
     raw, reason = objects._packed(value, SimpleNamespace(protected=True))  # type: ignore[arg-type]
-    assert not raw and "take no pickles" in reason
+    assert not raw and "pickle" in reason
     raw, reason = objects._packed(value, SimpleNamespace(protected=False))  # type: ignore[arg-type]
     assert raw[:1] == objects.PICKLED and not reason
 

@@ -80,11 +80,7 @@ def test_an_mpi_that_does_not_start_is_a_problem() -> None:
 
 def test_a_serial_h5py_says_what_is_lost() -> None:
     finding = check_hdf5({"h5py": ["3.16", "1.14", False]})[0]
-    assert (
-        finding.state == "note"
-        and "HDF5_MPI=ON" in finding.advice
-        and "one shard per rank" in finding.advice
-    )
+    assert finding.state == "note" and "HDF5_MPI=ON" in finding.advice and "mpio" in finding.advice
 
 
 def test_a_launcher_of_another_mpi_is_a_problem(

@@ -24,23 +24,23 @@ def test_a_table_of_what_was_tried(monkeypatch: Any, capsys: pytest.CaptureFixtu
     monkeypatch.setattr(prove, "prove", lambda device, again: GpuVerdict("H100 (9.0)", sound))
     assert main(["doctor", "--gpu"]) == 0
     out = capsys.readouterr().out
-    for words in ("H100 (9.0)", "1 of 1 agree", "CUDA graphs: 1 ms; single launches: 2 ms"):
+    for words in ("H100 (9.0)", "1 of 1", "graphs: 1 ms", "launches: 2 ms"):
         assert words in out
     broken = (
-        TrialResult(name="kernel relu_forward", problem="killed by signal 11"),
+        TrialResult(name="kernel relu_forward", problem="signal 11"),
         TrialResult(name="way graphs", problem="NotImplementedError: no"),
     )
     monkeypatch.setattr(prove, "prove", lambda device, again: GpuVerdict("H100 (9.0)", broken))
     assert main(["doctor", "--gpu"]) == 1
     out = capsys.readouterr().out
-    assert "killed by signal 11" in out and "done instead: single launches" in out
+    assert "signal 11" in out and "single launches" in out
 
 
 def test_without_a_gpu_it_says_what_is_missing(
     monkeypatch: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    error = BackendError("this node has no NVIDIA driver", remedy="use a GPU node")
+    error = BackendError("this node has no NVIDIA driver", remedy="try --gres")
     monkeypatch.setattr(gpu, "find_problem", lambda: error)
     assert main(["doctor", "--gpu"]) == 1
     out = capsys.readouterr().out
-    assert "no NVIDIA driver" in out and "use a GPU node" in out
+    assert "no NVIDIA driver" in out and "try --gres" in out

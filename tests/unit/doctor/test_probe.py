@@ -41,7 +41,7 @@ def test_the_probe_is_a_module_that_runs_alone() -> None:
         ("exit 3", "exit status 3"),
         ("kill -SEGV $$", "exit status -11"),
         ("echo some words of MPI", "exit status 0"),
-        ("exec sleep 30", "did not finish within 2 s"),
+        ("exec sleep 30", " 0.2 s"),
     ],
 )
 def test_an_mpi_that_crashes_or_hangs_is_a_finding(
@@ -51,7 +51,7 @@ def test_an_mpi_that_crashes_or_hangs_is_a_finding(
     python.write_text(f"#!/bin/sh\n{script}\n")
     python.chmod(0o755)
     monkeypatch.setattr(probe, "sys", SimpleNamespace(executable=str(python)))
-    monkeypatch.setattr(probe, "PROBE_SECONDS", 2)
+    monkeypatch.setattr(probe, "PROBE_SECONDS", 0.2 if "sleep" in script else 60)
     assert words in probe.run_probe()["error"]
 
 

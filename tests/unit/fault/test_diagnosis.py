@@ -34,8 +34,8 @@ def test_the_rank_without_a_last_word_was_killed() -> None:
     flights = [waiting(each, signals=TERM) for each in (0, 1, 3)]
     found = verdict([*flights, rank(2, "backward")])
     assert (found.what, found.ranks, found.phase, found.step) == ("killed", (2,), "backward", 9)
-    assert found.nodes == ("node2",) and "ranks 0, 1, 3 waited" in found.sentence
-    assert state(flights[0], found) == "waits in all_reduce, 40 B, awaits rank 2"
+    assert found.nodes == ("node2",) and "ranks 0, 1, 3" in found.sentence
+    assert all(term in state(flights[0], found) for term in ("all_reduce", "40 B", "rank 2"))
 
 
 def test_lost_ranks_are_the_cause_of_the_errors_of_others() -> None:
@@ -48,7 +48,7 @@ def test_ranks_that_cannot_print_any_more_were_ended_from_outside() -> None:
     """scancel ends mpirun first, and with it the pipes of its ranks."""
     piped = {"end": "error", "reason": "BrokenPipeError: [Errno 32] Broken pipe", "ended": NOW}
     found = verdict([rank(0, causes=(0,), **piped), rank(1, signals=TERM)])
-    assert found.what == "ended" and "a time limit, or scancel" in found.sentence
+    assert found.what == "ended" and "scancel" in found.sentence
 
 
 @pytest.mark.parametrize(("alive", "what"), [(NOW, "hung"), (NOW - 9, "frozen")])
@@ -80,7 +80,7 @@ def test_a_message_of_a_rank_that_has_gone_on_was_lost() -> None:
 def test_a_hang_is_seen_while_it_lasts() -> None:
     found = verdict([waiting(0), waiting(1), rank(2, "read"), waiting(3)], runs=True)
     assert (found.what, found.ranks, found.phase) == ("awaited", (2,), "read")
-    assert "rank 2 on node2 works or hangs" in found.sentence and not found.nodes
+    assert "rank 2 on node2" in found.sentence and not found.nodes
     assert verdict([waiting(0), waiting(1), rank(2, "read"), waiting(3)]).what == "hung"
     stopped = rank(2, "read", alive=NOW - 9)
     found = verdict([waiting(0), waiting(1), stopped, waiting(3)], runs=True)

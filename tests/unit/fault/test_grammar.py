@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
-from mpidl.fault.grammar import KINDS, PLACES, Fault, parse
+from mpidl.fault.grammar import KINDS, PLACES, REMEDY, Fault, parse
+from tests.raising import raises
 
 
 @pytest.mark.parametrize(
@@ -29,24 +32,25 @@ def test_a_fault_is_read(text: str, fault: tuple[object, ...]) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "names no fault"),
-        ("seed=3", "names no fault"),
-        ("kil:1", "did you mean 'kill'"),
-        ("kill", "does not say which rank"),
-        ("kill:4", "there is no rank 4"),
-        ("kill:1@evalute", "did you mean 'evaluate'"),
-        ("kill:1@step=9..3", "no step lies in"),
-        ("kill:1x3", "has a factor"),
-        ("slow:1", "has a factor"),
-        ("slow:1x1", "has a factor"),
-        ("kill:1@step=x", "cannot be understood"),
-        ("kill:-1", "cannot be understood"),
+        ("", "no fault"),
+        ("seed=3", "no fault"),
+        ("kil:1", "'kill'"),
+        ("kill", "rank"),
+        ("kill:4", "rank 4"),
+        ("kill:1@evalute", "'evaluate'"),
+        ("kill:1@step=9..3", r"step .*9\.\.3"),
+        ("kill:1x3", "factor"),
+        ("slow:1", "factor"),
+        ("slow:1x1", "factor"),
+        ("kill:1@step=x", "understood"),
+        ("kill:-1", "understood"),
     ],
 )
 def test_what_cannot_be_said_is_refused(text: str, message: str) -> None:
-    with pytest.raises(ConfigError, match=message) as caught:
+    with raises(ConfigError, option="--simulate", agreed=True) as caught:
         parse(text, 4)
-    assert caught.value.agreed
+    error = caught.value  # the generic remedy contains most of the terms
+    assert re.search(message, error.what + error.remedy.replace(REMEDY, ""))
 
 
 def test_random_ranks_and_steps_follow_the_seed() -> None:
@@ -63,6 +67,8 @@ def test_random_ranks_and_steps_follow_the_seed() -> None:
 def test_any_text_is_faults_or_an_error_of_ours(text: str) -> None:
     try:
         faults = parse(text, 3)
-    except ConfigError:
-        return
-    assert all(fault.kind in KINDS and fault.place in PLACES and str(fault) for fault in faults)
+    except ConfigError as error:
+        assert error.option == "--simulate"
+    else:
+        assert faults
+        assert all(fault.kind in KINDS and fault.place in PLACES and str(fault) for fault in faults)

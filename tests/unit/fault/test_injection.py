@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ from mpidl.comm.monitoring import phases
 from mpidl.fault import injection
 from mpidl.fault.grammar import parse
 from mpidl.fault.injection import Injector, SimulatedError
+from tests.raising import raises
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +63,7 @@ def test_a_full_disk_refuses_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(os, name, getattr(os, name))
     injector = Injector(parse("full:checkpoint", 1), 0, tmp_path)
     phases.enter("checkpoint", 1)
-    with pytest.raises(OSError, match="No space left"), (tmp_path / "x").open("wb") as file:
+    with raises(OSError, errno=errno.ENOSPC), (tmp_path / "x").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, 9)
     injector.close()
 

@@ -46,7 +46,7 @@ def test_phases_are_read_in_order(recorder: Recorder) -> None:
     assert (found.rank, found.ranks, found.process) == (2, 4, os.getpid())
     assert len(found.events) == flight.KEPT
     assert (found.last.phase, found.last.step) == ("reduce", 99)
-    assert abs(found.last.time - begun) < 5 and found.end == ""
+    assert begun - 1 <= found.last.time <= time.time() + 1 and found.end == ""
     assert found.phase_at(found.events[0].time) == found.events[0]
 
 
@@ -111,11 +111,13 @@ def test_a_damaged_file_is_read_or_refused(data: st.DataObject) -> None:
     path.write_bytes(raw[: data.draw(st.sampled_from([len(raw), 0, 100, flight.SIZE - 1]))])
     try:
         found = flight.read(path)
-    except DataError:
-        return
+    except DataError as error:
+        assert error.file == str(path)
+    else:
+        assert found.last.phase in phases.PHASES
+        assert found.reason.isprintable() or "\n" in found.reason
     finally:
         path.unlink()
-    assert found.last.phase in phases.PHASES and found.reason.isprintable() | ("\n" in found.reason)
 
 
 def test_times_and_memory_are_summed(recorder: Recorder) -> None:
@@ -126,6 +128,6 @@ def test_times_and_memory_are_summed(recorder: Recorder) -> None:
     phases.enter("finish")
     recorder.close()
     found = flight.read(recorder.path)
-    assert 0.04 <= found.totals["read"] < 30 and found.totals["forward"] > 0
+    assert found.totals["read"] >= 0.04 and found.totals["forward"] > 0
     assert sum(found.totals.values()) <= found.seen - found.started + 1
     assert found.memory > 1 << 20

@@ -26,7 +26,8 @@ def test_a_segmentation_fault_is_told_from_a_kill(tmp_path: Path) -> None:
     (found,) = flight.read_all(tmp_path)
     assert found.stack.crash == "Segmentation fault" and "in strike" in found.stack.calls[0]
     verdict = diagnose([found])
-    assert verdict.what == "crashed" and "Segmentation fault in File" in verdict.sentence
+    assert verdict.what == "crashed" and "Segmentation fault" in verdict.sentence
+    assert found.stack.calls[0] in verdict.sentence
 
 
 def test_write_after_close_does_nothing(tmp_path: Path) -> None:

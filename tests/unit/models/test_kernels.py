@@ -47,7 +47,7 @@ def test_our_layers_begin_as_the_module(tmp_path: Path, rng: np.random.Generator
     x = rng.standard_normal((5, 6)).astype(np.float32)
     (theirs, _), (ours, notes) = (build(tmp_path, kernels=k) for k in ("pytorch", "auto"))
     assert [layer.kind for layer in ours.layers] == ["dense", "dense"]
-    assert notes == ["note: the model computes with the kernels of mpidl"]
+    assert len(notes) == 1 and "kernels" in notes[0] and "PyTorch" not in notes[0]
     y, wanted = (np.asarray(model.forward(x)[0]) for model in (ours, theirs))
     np.testing.assert_allclose(y, wanted, rtol=1e-5, atol=1e-6)
 
@@ -55,8 +55,8 @@ def test_our_layers_begin_as_the_module(tmp_path: Path, rng: np.random.Generator
 def test_what_keeps_a_module_in_pytorch_is_said(tmp_path: Path) -> None:
     model, notes = build(tmp_path, kernels="auto", odd=True)
     assert [layer.kind for layer in model.layers] == ["torch"]
-    assert len(notes) == 1 and "net.py:12: the operation erf has no counterpart" in notes[0]
-    with pytest.raises(ConfigError, match="erf has no counterpart"):
+    assert len(notes) == 1 and "net.py:12" in notes[0] and " erf " in notes[0]
+    with pytest.raises(ConfigError, match=r"net\.py:12.* erf\b"):
         build(tmp_path, kernels="mpidl", odd=True)
 
 

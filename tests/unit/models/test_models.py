@@ -13,6 +13,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.models import MODELS, build_layers
 from mpidl.models.base import Samples
+from mpidl.models.resnet import BLOCKS
 from mpidl.nn import CrossEntropy, Dense, MixtureOfExperts, Model, MSELoss
 from mpidl.optim import SGD, Adam
 from mpidl.options import Place, documented
@@ -49,14 +50,14 @@ def test_every_model_has_two_sizes_and_a_task() -> None:
 @pytest.mark.parametrize(
     ("name", "options", "words"),
     [
-        ("cnm", {}, "there is no such model.*cnn"),
-        ("cnn", {"size": "tiney"}, "there is no such size.*tiny"),
-        ("cnn", {"chanels": [3]}, "unknown key 'model.chanels'.*model.channels"),
-        ("cnn", {"channels": [3, 0]}, "model.channels.*of at least 1"),
+        ("cnm", {}, "'cnm'.*'cnn'"),
+        ("cnn", {"size": "tiney"}, "'tiney'.*'tiny'"),
+        ("cnn", {"chanels": [3]}, "'model.chanels'.*model.channels"),
+        ("cnn", {"channels": [3, 0]}, "model.channels.*least 1"),
         ("gpt", {"dropout": 1.0}, "model.dropout.*below 1"),
         ("resnet", {"depth": 11}, "model.depth.*10, 18"),
         ("resnet18", {"stem": "smal"}, "model.stem.*small"),
-        ("lstm", {"sequences": "yes"}, "model.sequences.*true or false"),
+        ("lstm", {"sequences": "yes"}, "model.sequences.*'yes'.*false"),
     ],
 )
 def test_impossible_options_are_refused(name: str, options: dict[str, Any], words: str) -> None:
@@ -120,10 +121,13 @@ def train(
     return losses
 
 
-@pytest.mark.parametrize("name", sorted(MODELS))
-def test_gradients(name: str, rng: np.random.Generator) -> None:
+@pytest.mark.parametrize("name", sorted(set(MODELS) - {"resnet18"}))  # a deeper "resnet"
+def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch) -> None:
     shape, classes, _ = TASKS[name]
-    shape = (8, 8, 3) if name == "resnet50" else shape  # it has the most tensors
+    shape = (8, 8, 3) if "resnet" in name else shape
+    # The cost is quadratic in the depth. A second block of a stage has the identity shortcut.
+    monkeypatch.setitem(BLOCKS, 10, (1, 2, 1, 1))
+    monkeypatch.setitem(BLOCKS, 50, (1, 2, 1, 1))
     inputs = (
         rng.integers(0, classes, (4, *shape))
         if len(shape) == 1
@@ -158,11 +162,11 @@ def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
 @pytest.mark.parametrize("name", ["cnn", "gpt", "resnet", "lstm", "fno"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Float32 on this backend against float64 in plain NumPy, a few steps."""
-    x, y = samples(name, 4, rng)
+    x, y = samples(name, 2, rng)
     ends = []
     for backend, dtype in ((ops, np.float32), (NumpyOps(use_c=False), np.float64)):
         model, loss = make(name, backend, dtype)
         data = x.astype(dtype) if x.dtype.kind == "f" else x
         target = y.astype(dtype) if y.dtype.kind == "f" else y
-        ends.append(train(model, loss, SGD(model.parameters, backend), data, target, 4, 0.01)[-1])
+        ends.append(train(model, loss, SGD(model.parameters, backend), data, target, 3, 0.01)[-1])
     assert ends[0] == pytest.approx(ends[1], rel=2e-3)

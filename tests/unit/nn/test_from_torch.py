@@ -284,16 +284,16 @@ def frozen() -> Any:
 
 
 REFUSED: dict[str, tuple[Callable[[], Any], tuple[int, ...], str]] = {
-    "operation": (lambda: Odd(torch.erf), (4,), r"Odd, test_from_torch.py:\d+: .*erf has no count"),
+    "operation": (lambda: Odd(torch.erf), (4,), r"Odd, test_from_torch.py:\d+: .* erf\b"),
     "always dropped": (lambda: Odd(F.dropout), (4,), "in evaluation"),
-    "values decide": (lambda: Odd(lambda x: x if x.sum() > 0 else -x), (4,), "cannot be recorded"),
+    "values decide": (lambda: Odd(lambda x: x if x.sum() > 0 else -x), (4,), "recorded"),
     "no affine": (lambda: nn.BatchNorm2d(2, affine=False), (5, 5, 2), "affine=False"),
     "cumulative statistics": (
         lambda: nn.BatchNorm2d(2, momentum=None),
         (5, 5, 2),
         "momentum=None",
     ),
-    "two outputs": (lambda: Odd(lambda x: (x, x)), (4,), "a single tensor"),
+    "two outputs": (lambda: Odd(lambda x: (x, x)), (4,), "single tensor"),
     "no statistics": (
         lambda: nn.BatchNorm2d(2, track_running_stats=False),
         (5, 5, 2),

@@ -10,6 +10,7 @@ import pytest
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.nn import BatchNorm, Conv2D, Dense, Embedding, Flatten, Layer, Model
+from tests.raising import raises
 from tests.unit.nn.test_layers import LAYERS
 
 
@@ -54,7 +55,7 @@ def test_a_backward_pass_ends_where_all_is_frozen(ops: Any) -> None:
 
 @pytest.mark.parametrize("pattern", ["conv2", "Conv2d1", "dense1.weights", ""])
 def test_patterns_that_mean_nothing_are_refused(ops: Any, pattern: str) -> None:
-    with pytest.raises(ConfigError, match=r"(?s)no parameter is called .* choose one of conv2d1"):
+    with raises(ConfigError, f"(?s){pattern!r}.*conv2d1", setting="model.frozen"):
         Model([Conv2D(4), Flatten(), Dense(3)], (5, 5, 2), ops, frozen=["dense1", pattern])
 
 

@@ -197,7 +197,7 @@ def test_kinds_are_the_names_of_the_classes() -> None:
 
 
 def test_a_layer_class_without_a_kind_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"Scale does not define its kind(?s:.*)kind = "):
+    with pytest.raises(ConfigError, match=r"Scale(?s:.*)kind = "):
 
         class Scale(Layer):
             pass

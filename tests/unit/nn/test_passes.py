@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 from typing import Any
 
 import numpy as np
@@ -106,7 +107,7 @@ def test_a_backward_pass_whose_activations_are_gone_is_refused(ops: Any) -> None
         backward(y * 0 + 1)
     y, backward = model.forward(x)
     model.forward(x)
-    with pytest.raises(BackendError, match="another forward pass"):
+    with pytest.raises(BackendError, match="forward pass"):
         backward(y * 0 + 1)
 
 
@@ -122,7 +123,7 @@ def test_a_backward_pass_whose_activations_are_gone_is_refused(ops: Any) -> None
     ],
 )
 def test_one_object_at_two_places_is_refused(layers: Any, ops: Any) -> None:
-    with pytest.raises(ConfigError, match="ReLU object is used twice"):
+    with pytest.raises(ConfigError, match=r"ReLU.*twice"):
         Model(layers(ReLU()), (4,), ops)
 
 
@@ -130,7 +131,7 @@ def test_a_layer_of_a_living_model_is_refused_in_another(ops: Any) -> None:
     """It would compute with the parameters of the newer one."""
     layers = [Dense(4), ReLU()]
     model = Model(layers, (4,), ops)
-    with pytest.raises(ConfigError, match="in two models"):
+    with pytest.raises(ConfigError, match="two models"):
         Model(layers, (4,), ops)
     del model
     Model(layers, (4,), ops)
@@ -178,7 +179,7 @@ def test_inputs_that_mean_something_else_are_refused(ops: Any) -> None:
     for bad in (np.ones((1, 2), complex), [["a", "b"]], np.array([[1, 2]], object)):
         if ops.name == "cupy" and np.asarray(bad).dtype.kind != "c":
             continue  # CuPy has no such arrays
-        with pytest.raises(ShapeError, match="takes real numbers"):
+        with pytest.raises(ShapeError, match=f"real.*{re.escape(str(np.asarray(bad).dtype))}"):
             model.forward(bad)
     tokens = Model([Embedding(5, 4)], (2,), ops)
     with pytest.raises(ShapeError, match="takes ids"):

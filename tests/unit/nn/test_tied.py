@@ -73,7 +73,7 @@ def test_what_cannot_be_tied_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"8 outputs.*7 tokens"):
         Dense(8, tied=tokens)
     for layers in ([Dense(VOCABULARY, tied=tokens)], [Embedding(3, WIDTH), Dense(7, tied=tokens)]):
-        with pytest.raises(ConfigError, match=r"dense1(?s:.)*no layer before it has"):
+        with pytest.raises(ConfigError, match=r"dense1.*tied(?s:.*)before"):
             Model(layers, (5, WIDTH) if len(layers) == 1 else TOKENS, NumpyOps())
     known = Model([tokens, Dense(VOCABULARY, tied=tokens)], TOKENS, NumpyOps())
     with pytest.raises(ConfigError, match="another model"):

@@ -14,6 +14,7 @@ from mpidl.errors import ConfigError
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Dense, Flatten, Model, MSELoss
 from mpidl.testing import check_gradients
+from tests.raising import raises
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -144,7 +145,7 @@ def test_compiled_modules_share_statistics_as_others(
 def test_without_a_compiler_a_module_is_not_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     monkeypatch.delenv("CXX", raising=False)
-    with pytest.raises(ConfigError, match=r"model\.compile needs a C\+\+ compiler"):
+    with raises(ConfigError, r"C\+\+ compiler", setting="model.compile"):
         model(NumpyOps(), lambda: nn.Linear(4, 4), compile=True)
 
 
@@ -215,18 +216,16 @@ class Growing(nn.Module):  # type: ignore[name-defined,misc]
 def test_a_parameter_that_gets_another_shape_in_training_is_named() -> None:
     _, made = model(NumpyOps(), lambda: Growing("resized"))
     y, backward = made.forward(np.ones((2, 4), np.float32), train=True)
-    with pytest.raises(
-        ConfigError, match=r"had the shape \(1,\) when the run began, and has \(4,\)"
-    ):
+    with pytest.raises(ConfigError, match=r"shape \(1,\).*\(4,\)"):
         backward(y)
 
 
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Growing("passed"), r"replaces the parameter scale, of shape \(1,\), by another"),
-        (lambda: Growing("made"), r"scale had the shape \(2,\), and when .* made again \(3,\)"),
-        (lambda: nn.Linear(5, 2), r"fails on a first batch, of shape \(2, 4\): RuntimeError"),
+        (lambda: Growing("passed"), r"forward.*scale.*\(1,\)"),
+        (lambda: Growing("made"), r"scale.*\(2,\).*\(3,\)"),
+        (lambda: nn.Linear(5, 2), r"batch.*\(2, 4\).*RuntimeError"),
         (lambda: nn.LSTM(4, 2), "returns tuple"),
         (lambda: nn.Flatten(0), r"returns \(8,\)"),
     ],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import queue
 import subprocess
 import sys
@@ -73,7 +74,7 @@ def test_a_full_disk_is_said_once(tmp_path: Path, capsys: pytest.CaptureFixture[
     for step in range(3):
         log.add("step", step, {"loss": 1.0})
     log.close()
-    assert capsys.readouterr().err.count("No space left") == 1
+    assert capsys.readouterr().err.count(os.strerror(errno.ENOSPC)) == 1
 
 
 def test_tensorboard_events_need_no_pytorch(tmp_path: Path) -> None:
@@ -95,7 +96,7 @@ def test_without_tensorboard_there_is_a_note(
     log.add("step", 1, {"loss": 1.0})
     log.close()
     (note,) = notes
-    assert "metrics.jsonl has all metrics" in note and "pip install" in note
+    assert "metrics.jsonl" in note and "pip install" in note
     assert len(read_metrics(tmp_path / "metrics.jsonl")) == 1
 
 

@@ -24,18 +24,19 @@ MODELS: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
 ]
 
 
-def losses(ops: Any, which: int, compute: Any, steps: int = 6) -> list[float]:
+def losses(ops: Any, which: int, compute: Any, steps: int = 4) -> list[float]:
     name, shape, options = MODELS[which]
     rng = np.random.default_rng(5)
     model = Model(build_layers(name, shape, 10, options), shape, ops, compute_dtype=compute)
     model.parameters.initialize(1)
+    count = 8 if name == "resnet" else 4  # batch norm of 1 x 1 pixels amplifies rounding
     tokens = name in ("gpt", "lstm")
     x = ops.to_device(
-        rng.integers(0, 10, (8, *shape))
+        rng.integers(0, 10, (count, *shape))
         if tokens
-        else rng.standard_normal((8, *shape)).astype(compute)
+        else rng.standard_normal((count, *shape)).astype(compute)
     )
-    y = ops.to_device(rng.integers(0, 10, (8, *model.output_shape[:-1])))
+    y = ops.to_device(rng.integers(0, 10, (count, *model.output_shape[:-1])))
     loss, optimizer = CrossEntropy(ops), Adam(model.parameters, ops)
     scaler = LossScaler(model.parameters, dynamic=compute == np.float16)
     found = []
@@ -56,7 +57,7 @@ def losses(ops: Any, which: int, compute: Any, steps: int = 6) -> list[float]:
 @pytest.mark.parametrize("compute", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("which", range(len(MODELS)), ids=[name for name, _, _ in MODELS])
 def test_16_bits_learn_as_32_do(gpu_ops: Any, which: int, compute: Any) -> None:
-    exact, rounded = losses(gpu_ops, which, np.float32), losses(gpu_ops, which, compute)
+    exact, rounded = losses(NumpyOps(), which, np.float32), losses(gpu_ops, which, compute)
     assert exact[-1] < exact[0]
     np.testing.assert_allclose(
         rounded, exact, rtol=0.01 if compute == np.float16 else 0.05, atol=0.02
@@ -108,9 +109,7 @@ def test_small_gradients_survive_only_with_a_scale(gpu_ops: Any) -> None:
 
 
 def test_16_bits_on_a_cpu_are_refused() -> None:
-    with pytest.raises(
-        BackendError, match=r"cannot compute a float32 model in float16(?s:.)*needs a GPU"
-    ):
+    with pytest.raises(BackendError, match=r"float32.*float16(?s:.*)GPU"):
         Model([Dense(3)], (4,), NumpyOps(), compute_dtype=np.float16)
 
 

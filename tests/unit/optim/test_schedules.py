@@ -95,7 +95,7 @@ def test_plateau_is_that_of_pytorch(
 
 def test_a_schedule_of_momentum_needs_one() -> None:
     place = Place(("optim",))
-    with pytest.raises(ConfigError, match="lbfgs has no momentum") as caught:
+    with pytest.raises(ConfigError, match=r"lbfgs.*momentum") as caught:
         OptimConfig.read({"name": "lbfgs", "schedule": "one_cycle"}, place)
     assert "cycle_momentum = false" in caught.value.remedy
     settings = {"name": "lbfgs", "schedule": "one_cycle", "one_cycle": {"cycle_momentum": False}}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,22 +28,22 @@ def test_each_rank_has_a_place_of_its_own(data: int, e: int, p: int, s: int, t: 
 @pytest.mark.parametrize(
     ("ranks", "sizes", "wanted"),
     [
-        (6, {"pipeline": 4}, "start 4 or 8 ranks, or set parallel.pipeline to one of"),
-        (1, {"tensor": 2}, "start 2 ranks"),
-        (8, {"tensor": 2, "pipeline": 3}, "start 6 or 12 ranks"),
-        (8, {"data": 3, "tensor": 2}, "start 6 ranks"),
+        (6, {"pipeline": 4}, r" 4 or 8 .*parallel\.pipeline.*\[1, 2, 3, 6\]"),
+        (1, {"tensor": 2}, " 2 ranks"),
+        (8, {"tensor": 2, "pipeline": 3}, " 6 or 12 ranks"),
+        (8, {"data": 3, "tensor": 2}, " 6 ranks"),
         (
             8,
             {"tensor": -1, "pipeline": 3},
-            "start 6 or 9 ranks, or set parallel.pipeline to one of",
+            r" 6 or 9 .*parallel\.pipeline",
         ),
-        (6, {"data": 4, "sequence": -1}, "start 4 or 8 ranks"),
+        (6, {"data": 4, "sequence": -1}, " 4 or 8 ranks"),
     ],
 )
 def test_ranks_that_do_not_fit_are_refused(ranks: int, sizes: dict[str, int], wanted: str) -> None:
     with pytest.raises(ConfigError) as caught:
         Mesh.over(ranks, **sizes)
-    assert wanted in str(caught.value)
+    assert re.search(wanted, caught.value.remedy)
 
 
 def test_any_axis_may_take_what_is_left() -> None:
@@ -54,8 +56,8 @@ def test_any_axis_may_take_what_is_left() -> None:
         "sequence": 1,
         "tensor": 2,
     }
-    for sizes in {"tensor": -1, "pipeline": -1}, {"pipeline": 0}:
-        with pytest.raises(ConfigError, match=r"all axes but one|at least 1"):
+    for sizes, term in ({"tensor": -1, "pipeline": -1}, "both -1"), ({"pipeline": 0}, "least 1"):
+        with pytest.raises(ConfigError, match=term):
             ParallelConfig.read(sizes, Place(("parallel",)))
 
 

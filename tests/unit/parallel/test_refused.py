@@ -21,21 +21,21 @@ FOUR = cast(Any, RankInGroup(0, 4))
 @pytest.mark.parametrize(
     ("rules", "wanted"),
     [
-        ({"conv*": "columns"}, "'conv*' matches no layer"),
-        ({"dense*": "whole", "dense2": "whole"}, "matches dense2, and so does 'dense*'"),
-        ({"dense1": "halves"}, "says 'halves'"),
+        ({"conv*": "columns"}, r"'conv\*'.*no layer"),
+        ({"dense*": "whole", "dense2": "whole"}, r"dense2.*'dense\*'"),
+        ({"dense1": "halves"}, "'halves'"),
         (
             {"dense1": "columns", "dense2": "gathered"},
-            "dense1 leaves its outputs divided, but dense2",
+            "dense1.*outputs.*dense2",
         ),
-        ({"dense1": "rows"}, "dense1 needs divided inputs"),
+        ({"dense1": "rows"}, "dense1.*inputs"),
     ],
 )
 def test_rules_that_do_not_fit_a_model(rules: Any, wanted: str) -> None:
     layers = [Dense(8, relu=True), Dense(8), Dense(8)]
     with pytest.raises(ConfigError) as caught:
         find_splits(layers, (8,), 2, rules)
-    assert wanted in str(caught.value)
+    assert caught.match(wanted)
 
 
 def test_experts_and_heads_are_divided_equally() -> None:
@@ -56,8 +56,8 @@ def test_lengths_are_divided_equally() -> None:
 @pytest.mark.parametrize(
     ("name", "shape", "wanted"),
     [
-        ("vit", (224, 224, 3), "one of [1, 2, 7, 14]"),  # 14 rows of patches
-        ("mlp", (12, 12), "choose a model of sequences"),
+        ("vit", (224, 224, 3), r"\[1, 2, 7, 14\]"),  # 14 rows of patches
+        ("mlp", (12, 12), r"parallel\.sequence = 1"),
     ],
 )
 def test_samples_that_the_first_layer_needs_whole(
@@ -65,4 +65,4 @@ def test_samples_that_the_first_layer_needs_whole(
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         divide_samples(build_layers(name, shape, 5, {}), shape, FOUR)
-    assert wanted in str(caught.value)
+    assert caught.match(wanted)

@@ -15,5 +15,5 @@ def test_sizes_grow_to_the_largest() -> None:
 
 def test_an_unknown_name_is_refused_with_the_nearest() -> None:
     check_names(["auto", "ring", "native"])
-    with pytest.raises(ConfigError, match="did you mean 'ring'"):
+    with pytest.raises(ConfigError, match="'ring'"):
         check_names(["rnig"])

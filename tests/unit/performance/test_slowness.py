@@ -32,11 +32,11 @@ def node(root: Path, **changes: str) -> NodeLoad:
 @pytest.mark.parametrize(
     ("path", "text", "words"),
     [
-        ("proc/loadavg", "8.00 1 1 1/2 3", "other processes use its cores (4.0 processes a core)"),
-        ("proc/pressure/cpu", "some avg10=60.00 avg60=1", "other processes use its cores"),
+        ("proc/loadavg", "8.00 1 1 1/2 3", "4.0 processes"),
+        ("proc/pressure/cpu", "some avg10=60.00 avg60=1", "other processes"),
         ("proc/pressure/memory", "some avg10=30.00 avg60=1", "lacks memory"),
         ("proc/self/status", "VmSwap:\t 4000 kB", "lacks memory"),
-        ("sys/devices/system/cpu/cpu1/cpufreq/scaling_cur_freq", "1200000", "40 % of their clock"),
+        ("sys/devices/system/cpu/cpu1/cpufreq/scaling_cur_freq", "1200000", "40 %"),
         ("sys/devices/system/cpu/cpu1/thermal_throttle/core_throttle_count", "6", "too hot"),
         ("proc/self/status", "", "nothing odd"),
     ],

@@ -9,6 +9,7 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.sync import STRATEGIES, AsynchronousStrategy, RunInfo, SynchronousStrategy
+from tests.raising import raises
 
 RUN = RunInfo(ranks=4, micro_batches=4)
 REFUSED: dict[str, Any] = {
@@ -33,10 +34,10 @@ def test_asynchronous_ones_refuse_what_needs_ranks_in_step(name: str, where: str
     run = replace(RUN, **REFUSED[where])
     if issubclass(kind, SynchronousStrategy):
         kind.check(kind.Options(), run)
-        return
-    with pytest.raises(ConfigError) as caught:
-        kind.check(kind.Options(), run)
-    assert caught.value.where == where and caught.value.remedy
+    else:
+        with raises(ConfigError, setting=where) as caught:
+            kind.check(kind.Options(), run)
+        assert caught.value.remedy
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
@@ -46,7 +47,7 @@ def test_batch_norm_over_all_ranks_needs_passes_in_lockstep(name: str) -> None:
     if kind.runs_in_lockstep(kind.Options()):
         kind.check(kind.Options(), run)
     else:
-        with pytest.raises(ConfigError, match="batch norm over all ranks"):
+        with raises(ConfigError, "batch norm", setting="sync.strategy"):
             kind.check(kind.Options(), run)
     kind.check(kind.Options(), replace(RUN, ranks=0, needs_collective=True))  # not known yet
 
@@ -56,9 +57,10 @@ def test_at_least_one_rank_trains(name: str) -> None:
     kind = STRATEGIES[name]
     if kind.training_ranks(kind.Options(), 1):
         assert kind.training_ranks(kind.Options(), 4) <= 4
-        return
-    with pytest.raises(ConfigError, match="leave no worker"):
         kind.check(kind.Options(), replace(RUN, ranks=1))
+    else:
+        with raises(ConfigError, "worker", setting="sync.servers"):
+            kind.check(kind.Options(), replace(RUN, ranks=1))
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
@@ -66,7 +68,7 @@ def test_shared_host_memory_is_refused_on_gpus(name: str) -> None:
     kind = STRATEGIES[name]
     run = replace(RUN, host_memory=False)
     if issubclass(kind, AsynchronousStrategy) and kind.host_only:
-        with pytest.raises(ConfigError, match="shares host memory"):
+        with raises(ConfigError, "host memory", setting="sync.strategy"):
             kind.check(kind.Options(), run)
     else:
         kind.check(kind.Options(), run)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
 from mpidl.sync.topology import Graph, check_graph
+from tests.raising import raises
 
 KINDS = ["ring", "torus", "exponential", "random", "complete"]
 
@@ -97,17 +98,15 @@ def test_push_sum_finds_the_mean_on_directed_graphs(size: int) -> None:
 
 
 def test_graphs_that_fall_apart_are_refused() -> None:
-    with pytest.raises(
-        ConfigError, match=r"no path from rank 0 to rank 2(?s:.)*add an edge to rank 2"
-    ):
+    with raises(ConfigError, r"connected.*rank 2(?s:.*) 2\b", setting="sync.edges"):
         check_graph("custom", [[0, 1], [2, 3]])
-    with pytest.raises(ConfigError, match="no path from rank 0 to rank 3"):
+    with raises(ConfigError, "connected.*rank 3", setting="sync.edges"):
         check_graph("custom", [[0, 1], [1, 2]], size=4)
-    with pytest.raises(ConfigError, match="there are 2 ranks"):
+    with raises(ConfigError, " 2 ranks", setting="sync.edges"):
         check_graph("custom", [[0, 1], [1, 2]], size=2)
     with pytest.raises(ConfigError, match="edges"):
         check_graph("custom", [])
-    with pytest.raises(ConfigError, match="a graph that has its own"):
+    with raises(ConfigError, 'graph = "custom"', setting="sync.edges"):
         check_graph("ring", [[0, 1]])
     check_graph("custom", [[0, 1], [1, 2]], size=3)
     custom = Graph("custom", 3, edges=((0, 1), (1, 2)))

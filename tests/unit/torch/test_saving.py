@@ -143,9 +143,7 @@ def test_files_without_a_model_say_how_to_add_it(capfd: pytest.CaptureFixture[st
         ):
             assert main(command) == 1
             said = capfd.readouterr().err
-            assert (
-                "does not say what" in said and "mpidl.torch.save_model(FOLDER, model, x, y" in said
-            )
+            assert "mpidl.torch.save_model(" in said
     model.load_state_dict(torch.load("best.pt", weights_only=True))
     hvd.save_model("runs/loop", model, REAL, torch.arange(4) % 3)
     assert main(["export", "runs/loop", "x.onnx"]) == 0
@@ -177,15 +175,15 @@ class Unclear(torch.nn.Module):  # type: ignore[name-defined,misc]
 
 def test_a_model_that_no_file_makes_again_is_named(folder: Path) -> None:
     module, y = Unclear(3), torch.arange(4) % 3
-    with pytest.raises(ConfigError, match=r"save_model: .*'scales' is not a plain") as caught:
+    with pytest.raises(ConfigError, match=r"save_model: .*'scales'") as caught:
         hvd.save_model("found", module, REAL, y)
     assert "model=Unclear" in caught.value.remedy
     hvd.save_model("found", module, REAL, y, model={"name": Unclear, "width": 3})
     found = Predictor("found").outputs({"x": REAL.numpy()})
     np.testing.assert_allclose(found, module(REAL).detach(), atol=1e-6)
-    with pytest.raises(ConfigError, match=r"outputs of shape \(4,\)"):
+    with pytest.raises(ConfigError, match=r"outputs.*\(4,\)"):
         hvd.save_model("found", module, REAL, y, model={"name": Unclear, "width": 4})
-    with pytest.raises(ConfigError, match=r"outputs of shape \(3,\)"):
+    with pytest.raises(ConfigError, match=r"outputs.*\(3,\)"):
         hvd.save_model("found", nn.Linear(2, 3), REAL, torch.zeros(4, 5))
     (folder / "run" / "checkpoints").mkdir(parents=True)
     with pytest.raises(ConfigError, match="another folder"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -140,7 +141,9 @@ def test_what_is_said_of_idle_cores() -> None:
     assert Cores(2, 2).problem() is None and Cores(3, 2).problem() is None
     error = Cores(1, 8).problem()
     assert (
-        error is not None and "1 of the 8 cores" in error.what and "--bind-to none" in error.remedy
+        error is not None
+        and re.search(r"\b1 .* 8 cores", error.what)
+        and "--bind-to none" in error.remedy
     )
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from mpidl.comm.startup import launcher
 from mpidl.errors import PlatformError
+from tests.raising import raises
 
 OPEN_MPI, MPICH = "Open MPI v5.0.11, package: x\0", "MPICH Version: 4.2"
 STEP = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_ID": "0", "SLURM_PROCID": "1"}
@@ -63,12 +64,12 @@ def test_processes_that_see_only_themselves(
     monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], size: int, refused: bool
 ) -> None:
     set_all(monkeypatch, variables)
-    if not refused:
+    if refused:
+        with raises(PlatformError, r"\d processes", agreed=True) as caught:
+            launcher.check(size, OPEN_MPI)
+        assert "mpirun" in caught.value.remedy
+    else:
         launcher.check(size, OPEN_MPI)
-        return
-    with pytest.raises(PlatformError, match="sees only one") as caught:
-        launcher.check(size, OPEN_MPI)
-    assert caught.value.agreed and "mpirun" in caught.value.remedy
 
 
 @pytest.mark.parametrize("terminal", [True, False])
@@ -121,13 +122,9 @@ def test_the_remedy_names_a_type_that_srun_offers(
     (bare / "srun").chmod(0o755)
     set_all(monkeypatch, STEP)
     remedy = launcher.singletons_error(library).remedy
-    assert (
-        remedy.startswith(f"srun --mpi={kind} -n 2 mpidl") and "offers pmix, none, pmi2;" in remedy
-    )
+    assert remedy.startswith(f"srun --mpi={kind} -n 2 mpidl") and "pmix, none, pmi2" in remedy
     (bare / "srun").write_text("#!/bin/sh\necho 'srun: none'\necho 'srun: MPI types are...' >&2")
-    assert launcher.singletons_error(library).remedy.startswith(
-        "mpirun -n 2 mpidl ... in the batch script"
-    )
+    assert launcher.singletons_error(library).remedy.startswith("mpirun -n 2 mpidl")
     (bare / "srun").unlink()
     assert "offers nothing" in launcher.singletons_error(library).remedy
 

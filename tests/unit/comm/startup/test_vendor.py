@@ -35,7 +35,7 @@ def test_an_unknown_one_and_an_old_one_get_advice() -> None:
 
 def test_one_that_crashes_is_named() -> None:
     found = MpiVersion("Intel MPI", (2021, 6, 0))
-    assert found.crashes and "known to crash" in advise(found)
+    assert found.crashes and "crash" in advise(found)
     assert not MpiVersion("Intel MPI", (2021, 10, 0)).crashes
 
 

@@ -73,13 +73,13 @@ def test_the_settings_beside_a_file_count(tmp_path: Path, rng: np.random.Generat
     for text, what in (
         ('{"activation_function": "relu"}', "activation_function = relu"),
         ('{"scale_attn_by_inverse_layer_idx": true}', "inverse_layer_idx"),
-        ('{"n_head": ', "cannot be read"),
+        ('{"n_head": ', "config.json"),
     ):
         config.write_text(text)
         with pytest.raises(CheckpointError, match=what):
             check_model(path)
     config.unlink()
-    assert "taken for attention heads of 64 channels" in check_model(path)
+    assert "64 channels" in check_model(path)
 
 
 def test_a_tied_model_takes_tied_weights_only(tmp_path: Path, rng: np.random.Generator) -> None:
@@ -97,5 +97,5 @@ def test_a_tied_model_takes_tied_weights_only(tmp_path: Path, rng: np.random.Gen
     save_file(tensors | {"lm_head.weight": np.zeros((13, 8), np.float32)}, path)
     load_weights(free, path)
     assert not free.forward(tokens)[0].any()
-    with pytest.raises(CheckpointError, match=r"lm_head.weight has no place"):
+    with pytest.raises(CheckpointError, match=r"lm_head\.weight"):
         load_weights(tied, path)

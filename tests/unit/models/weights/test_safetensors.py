@@ -20,6 +20,7 @@ from mpidl.models.weights import (
     save_weights,
 )
 from mpidl.nn import Model
+from tests.raising import raises
 
 
 def make(name: str, shape: tuple[int, ...], classes: int, **options: Any) -> Model:
@@ -43,7 +44,7 @@ def test_there_and_back(tmp_path: Path, rng: np.random.Generator) -> None:
     ("change", "words"),
     [
         (lambda t: t.pop("dense1.bias"), "dense1.bias is missing"),
-        (lambda t: t.update(extra=np.zeros(3, np.float32)), "extra has no place"),
+        (lambda t: t.update(extra=np.zeros(3, np.float32)), r"\bextra\b"),
         (
             lambda t: t.update({"dense1.weight": np.zeros((3, 5), np.float32)}),
             r"dense1.weight has shape \(3, 5\)",
@@ -85,7 +86,7 @@ def test_a_file_tells_the_settings_of_its_model(tmp_path: Path) -> None:
     assert read_settings(path) == {"name": "mlp", "hidden": [5]}
     save_file({"a": np.zeros(1)}, path, metadata={"model": "[1"})
     assert read_settings(path) == {}
-    with pytest.raises(CheckpointError, match="unknown names, such as a"):
+    with raises(CheckpointError, r"unknown.* a\b", file=path):
         load_weights(make("mlp", (4,), 3, hidden=[5]), path)
 
 

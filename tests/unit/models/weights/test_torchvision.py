@@ -129,11 +129,11 @@ def test_models_that_share_tensors_are_not_taken_for_each_other(
         for load in (lambda: load_weights(model, path), lambda: load_config(tmp_path / "run.toml")):
             with pytest.raises(CheckpointError, match=refused):
                 load()
-        return
-    load_config(tmp_path / "run.toml", note=notes.append)
-    assert any("taken for a plain resnet" in note for note in notes) == (config is None)
-    with pytest.raises(CheckpointError, match="is missing"):  # the file has one tensor only
-        load_weights(model, path)
+    else:
+        load_config(tmp_path / "run.toml", note=notes.append)
+        assert any("plain resnet" in note for note in notes) == (config is None)
+        with pytest.raises(CheckpointError, match="missing"):  # the file has one tensor only
+            load_weights(model, path)
 
 
 def compare(torch: Any, module: Any, model: Model, rng: np.random.Generator) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,7 @@ from mpidl.nn import (
 )
 from mpidl.nn.losses.base import WeightedLoss
 from mpidl.options import documented
+from tests.raising import raises
 
 Shape = tuple[int, ...]
 
@@ -238,10 +240,10 @@ def test_shapes_that_do_not_fit_are_refused(
     ops: Any, name: str, outputs: Shape, targets: Shape
 ) -> None:
     loss = make(name, ops)
-    with pytest.raises(ShapeError, match="outputs have shape"):
+    with pytest.raises(ShapeError, match=f"outputs.*{re.escape(str(outputs))}"):
         loss.check(outputs, targets)
     dtype = loss.target_dtype(np.float32)
-    with pytest.raises(ShapeError, match="outputs have shape"):
+    with pytest.raises(ShapeError, match=f"outputs.*{re.escape(str(outputs))}"):
         loss(ops.xp.zeros((2, *outputs), np.float32), ops.xp.zeros((2, *targets), dtype), 2)
 
 
@@ -266,7 +268,7 @@ def test_axes_of_one_element_may_be_left_out(
 
 
 def test_another_number_of_targets_is_refused(ops: Any) -> None:
-    with pytest.raises(ShapeError, match="2 targets for 3 outputs"):
+    with pytest.raises(ShapeError, match=r"2 targets.* 3 outputs"):
         MAELoss(ops)(ops.xp.zeros((3, 2)), ops.xp.zeros((2, 2)), 3)
 
 
@@ -327,9 +329,8 @@ def test_class_weights_multiply_losses_and_gradients(shape: Shape) -> None:
 
 def test_class_weights_of_another_number_of_classes_are_refused() -> None:
     loss = CrossEntropy(NumpyOps(), class_weights=(1.0, 2.0))
-    with pytest.raises(ConfigError, match="2 numbers for 3 classes") as caught:
+    with raises(ConfigError, " 2 .* 3 classes", setting="loss.class_weights"):
         loss(np.zeros((2, 3)), np.zeros(2, np.int64), 2)
-    assert caught.value.where == "loss.class_weights"
 
 
 @pytest.mark.parametrize("weights", [(), (1.0, 0.5, 2.0, 0.0, 3.0)])

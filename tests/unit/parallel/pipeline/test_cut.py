@@ -12,6 +12,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.models import build_layers
 from mpidl.parallel.pipeline.cut import balance, cut_at, cut_layers, measure_layers
+from tests.raising import raises
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=9), st.data())
@@ -40,7 +41,7 @@ def test_each_stage_has_parameters() -> None:
 
 
 def test_more_stages_than_layers_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"too few for 9 stages"):
+    with raises(ConfigError, "9 stages", setting="parallel.pipeline"):
         cut_layers(build_layers("mlp", (8,), 3, {"hidden": (4,)}), (8,), 9, "parameters")
 
 
@@ -50,10 +51,10 @@ def test_stages_begin_where_they_are_told_to() -> None:
     for names in (["dense2"], ["dense4", "dense2"], ["dense2", "dense9"], ["flatten1", "dense2"]):
         with pytest.raises(ConfigError, match="cut_at"):
             cut_at(layers, (6,), names, 3)
-    with pytest.raises(ConfigError, match="flatten1 has no parameters"):
+    with raises(ConfigError, "flatten1.*parameters", setting="parallel.cut_at"):
         cut_at(layers, (6,), ["dense1", "dense3"], 3)
     tied = build_layers("gpt", (8,), 5, {"width": 12, "depth": 1, "heads": 2, "tied": True})
-    with pytest.raises(ConfigError, match="no parameters of its own"):
+    with raises(ConfigError, "dense1.*parameters", setting="parallel.cut_at"):
         cut_at(tied, (8,), ["dense1"], 2)
 
 

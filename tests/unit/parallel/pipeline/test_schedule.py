@@ -122,5 +122,5 @@ def test_a_deadlock_and_a_missing_pass_are_found() -> None:
 
     with pytest.raises(ConfigError, match="deadlock"):
         simulate(backward_first, 1, [1.0, 1.0], [1.0, 1.0])
-    with pytest.raises(ConfigError, match="each pass once"):
+    with pytest.raises(ConfigError, match=r"rank 0.*once"):
         simulate(forward_only, 1, [1.0], [1.0])
