@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -16,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.jobs.pool import Pools
 from tests.paths import ROOT
 
@@ -26,6 +30,8 @@ LEFT_OUT = "OMPI_COMM", "PMIX", "PYTEST_", "MPIDL_"
 BEGINNING = {key: value for key, value in os.environ.items() if not key.startswith(LEFT_OUT)}
 
 FRESH = os.environ.get("MPIDL_TEST_POOL") == "0"  # make test-fresh
+STARTUP = str(ROOT / "tests/jobs/startup")  # has a sitecustomize.py; not used by make test-fresh
+REMEDY = "what to do:"  # the label of the last line of an error
 
 
 @dataclass
@@ -59,15 +65,40 @@ def environment(**extra: str) -> dict[str, str]:
         for key, value in os.environ.items()
         if key.startswith("MPIDL_") and key != "MPIDL_BACKEND"
     }
+    paths = filter(None, ("" if FRESH else STARTUP, BEGINNING.get("PYTHONPATH")))
     return (
-        BEGINNING
+        {"OMPI_MCA_pml": "ob1"}  # probing for the alternatives takes 0.1 s in each rank
+        | BEGINNING
         | own
         | dict(item.split("=", 1) for item in shlex.split(given))
-        | {"PATH": f"{bin_folder}:{BEGINNING['PATH']}"}
+        | {"PATH": f"{bin_folder}:{BEGINNING['PATH']}", "PYTHONPATH": os.pathsep.join(paths)}
         # Python 3.11 leaves bytecode cut short where a test lets the disk be full
         | {"PYTHONDONTWRITEBYTECODE": "1"}
         | extra
     )
+
+
+def require(package: str) -> None:
+    """Skip the test if a package that only its jobs import is not installed."""
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+
+
+def has_line(output: str, *terms: str) -> bool:
+    """Return whether a single line of the output contains all terms."""
+    return any(all(term in line for term in terms) for line in output.splitlines())
+
+
+def resumed_step(output: str, source: str = "") -> int | None:
+    """Return the step at which a job first resumed, from `source` if given, or None."""
+    match = re.search(rf"resuming\D*(\d+).*{re.escape(source)}", output)
+    return int(match[1]) if match else None
+
+
+def epochs_done(output: str) -> int | None:
+    """Return the number of epochs in the final line of a training run, or None."""
+    match = re.search(r"done after (\d+)", output)
+    return int(match[1]) if match else None
 
 
 def start(
@@ -99,11 +130,11 @@ POOLS = Pools()
 def mpidl(ranks: int, *args: str, curves: bool = False, **extra: str) -> Job:
     """Run `mpidl ARGS` on ranks of a pool (tests/jobs/pool.py), which draw curves if asked to.
 
-    New ranks are started where the environment is another one, and for each command with
-    MPIDL_TEST_POOL=0 (make test-fresh).
+    With MPIDL_TEST_POOL=0 (make test-fresh), each command starts new ranks.
     """
-    done = None if FRESH else POOLS.run(ranks, args, environment(**extra), curves=curves)
-    return finish(start(ranks, "mpidl", *args, **extra)) if done is None else Job(*done)
+    if FRESH:
+        return finish(start(ranks, "mpidl", *args, **extra))
+    return Job(*POOLS.run(ranks, args, environment(**extra), curves=curves))
 
 
 def wait_until(happened: Callable[[], object], over: Callable[[], object] = bool) -> None:

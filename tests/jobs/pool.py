@@ -28,8 +28,11 @@ from typing import Any
 from tests.paths import ROOT
 
 LIMIT = 200  # seconds for a command
-TOGETHER = 20  # seconds for the other ranks, where one has ended with an error
+TOGETHER = 60  # seconds for the other ranks, where one has ended with an error
 LIFE = 3600  # and for a pool, should the tests themselves be killed
+ENVIRONMENTS = 2  # pools that are kept for each number of ranks
+FULL_COLLECTION = 25  # commands between garbage collections that include old objects
+Variables = dict[str, str]
 
 
 class Pool:
@@ -79,8 +82,14 @@ class Pool:
             f"{self.ranks} ranks did not start\n{(self.folder / 'err').read_text()}"
         )
 
-    def run(self, args: tuple[str, ...], *, curves: bool = False) -> tuple[int, str, str]:
-        """Run `mpidl ARGS` on all ranks; `curves`: a training draws them at its end.
+    def run(
+        self, args: tuple[str, ...], *, curves: bool = False, variables: Variables | None = None
+    ) -> tuple[int, str, str]:
+        """Run `mpidl ARGS` on all ranks.
+
+        Args:
+            curves: Draw training.png at the end of a training run.
+            variables: Environment variables for this command only.
 
         Returns:
             Exit status, stdout and stderr.
@@ -90,7 +99,7 @@ class Pool:
         """
         self._count += 1
         request = self.folder / f"{self._count}.json"
-        wanted = {"args": args, "cwd": str(Path.cwd()), "curves": curves}
+        wanted = {"args": args, "cwd": str(Path.cwd()), "curves": curves, "env": variables or {}}
         request.write_text(json.dumps(wanted))
         for pipe in self._pipes:
             os.write(pipe, f"{request}\n".encode())
@@ -157,32 +166,38 @@ class Pool:
 
 
 class Pools:
-    """A pool for each number of ranks, for one environment."""
+    """For each number of ranks, the pools of the most recently used environments."""
 
     def __init__(self, program: str = __name__) -> None:
         self._program = program
-        self._pools: dict[int, Pool] = {}
+        self._pools: list[Pool] = []  # the most recently used pool is the last
 
     def run(
         self, ranks: int, args: tuple[str, ...], environment: dict[str, str], *, curves: bool
-    ) -> tuple[int, str, str] | None:
-        """As Pool.run; None where this environment is not that of the pool."""
-        pool = self.get(ranks, environment)
-        return pool.run(args, curves=curves) if pool.environment == environment else None
+    ) -> tuple[int, str, str]:
+        """Run a command with `Pool.run` on the matching pool."""
+        return self.get(ranks, environment).run(args, curves=curves)
 
     def get(self, ranks: int, environment: dict[str, str]) -> Pool:
-        """The pool of this number of ranks; it is started, in this environment, if none lives."""
-        pool = self._pools.get(ranks)
-        if pool is None or not pool.alive:
-            if pool is not None:
-                pool.close()
-            pool = self._pools[ranks] = Pool(ranks, environment, self._program)
+        """Return the pool with these ranks and this environment, and start it if necessary."""
+        candidates = [pool for pool in self._pools.copy() if pool.ranks == ranks]
+        for pool in candidates:
+            if pool.alive and pool.environment == environment:
+                self._pools.remove(pool)
+                self._pools.append(pool)
+                return pool
+        candidates.sort(key=lambda pool: pool.alive)
+        if len(candidates) == ENVIRONMENTS:
+            self._pools.remove(candidates[0])
+            candidates[0].close()
+        pool = Pool(ranks, environment, self._program)
+        self._pools.append(pool)
         return pool
 
     def close(self) -> None:
         """End all pools; raises AssertionError if one does not end in order."""
-        for ranks in list(self._pools):
-            self._pools.pop(ranks).close()
+        while self._pools:
+            self._pools.pop().close()
 
 
 # --- one rank ---
@@ -201,14 +216,18 @@ def serve(folder: Path, main: Callable[[list[str]], int]) -> None:
     from mpidl.comm.startup import launcher
 
     rank = launcher.rank()
-    for request in (Path(line.strip()) for line in (folder / f"rank{rank}").open()):
+    for count, line in enumerate((folder / f"rank{rank}").open(), 1):
+        request = Path(line.strip())
         wanted: dict[str, Any] = json.loads(request.read_text())
         os.chdir(wanted["cwd"])
         for number, kind in (1, "out"), (2, "err"):
             redirect(number, request.with_suffix(f".{rank}.{kind}"))
-        with drawing(wanted["curves"]):
+        with drawing(wanted["curves"]), exported(wanted["env"]):
             status = run(main, wanted["args"])
+        if count % FULL_COLLECTION == 0:
+            gc.unfreeze()
         gc.collect()  # closes shared files that a run has left open: collective
+        gc.freeze()  # scanning the objects of imported libraries takes longer than most commands
         if (known := context.current()) is not None:
             known.barrier()  # nobody needs this rank's help any more: it may sleep
         sys.stdout.flush()
@@ -220,13 +239,26 @@ def serve(folder: Path, main: Callable[[list[str]], int]) -> None:
 
 
 @contextmanager
+def exported(variables: Variables) -> Iterator[None]:
+    """Set environment variables for the duration of a block."""
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(previous)
+
+
+@contextmanager
 def drawing(curves: bool) -> Iterator[None]:
     """Without curves: drawing them takes longer than most runs of the tests."""
+    from mpidl.observe.plot import plot_run
     from mpidl.train.observers import metrics as observers
 
     drawn = observers.plot_run
-    if not curves:
-        observers.plot_run = lambda *args, **options: None
+    observers.plot_run = plot_run if curves else lambda *args, **options: None
     try:
         yield
     finally:

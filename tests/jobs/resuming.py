@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.helpers import mpidl
+from tests.jobs.helpers import mpidl, resumed_step
 
 
 def check_resumed(config: str, folder: Path, middle: int, end: int) -> None:
@@ -25,7 +25,7 @@ def check_resumed(config: str, folder: Path, middle: int, end: int) -> None:
         words = [word for text in sets for word in ("--set", text)]
         job = mpidl(ranks, "train", config, *words, *resume)
         assert job.status == 0, job.err
-        assert (f"resuming at step {middle}" in job.err) == bool(resume), job.err
+        assert resumed_step(job.err) == (middle if resume else None), job.err
     straight, halves = (
         ckpt.read_checkpoint(ckpt.list_checkpoints(folder / run / "checkpoints")[0])
         for run in ("straight", "halves")

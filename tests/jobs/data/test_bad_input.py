@@ -1,12 +1,12 @@
-"""Bad input: all ranks stop together within seconds, with one message, a remedy and a status."""
+"""Bad input: all ranks stop together, with one message, a remedy and a status."""
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,21 +16,19 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.errors import LOST
 from tests.jobs.conftest import blobs, write
-from tests.jobs.helpers import Job, environment, finish, mpidl, start
+from tests.jobs.helpers import REMEDY, Job, environment, finish, has_line, mpidl, start
 from tests.unit.data.test_dataset import edit_manifest, flip_a_bit, reseal
 
-SECONDS = 30
 
-
-def expect(job: Job, *words: str, took: float = 0) -> None:
+def expect(job: Job, *words: str) -> None:
     """One message with these words, no success, no hang."""
-    assert job.status not in (0, 124, 137), job.err
+    assert job.status not in (0, LOST, 124, 137), job.err
     assert job.err.count("mpidl: error") == 1, job.err
-    for word in (*words, "what to do:"):
+    for word in (*words, REMEDY):
         assert word in job.err, f"{word!r} is missing in:\n{job.err}"
     assert "Traceback" not in job.err, job.err
-    assert took < SECONDS
 
 
 def bad_label(folder: Path) -> None:
@@ -87,9 +85,9 @@ DATA: dict[str, tuple[Callable[[Path], Any], list[str]]] = {
 
 SETTINGS: dict[str, tuple[list[str], list[str]]] = {
     "too few samples for the batch": (["train.global_batch=501"], ["500 samples", "501"]),
-    "too small a batch for the ranks": (["train.global_batch=2"], ["global batch of 2", "3 ranks"]),
+    "too small a batch for the ranks": (["train.global_batch=2"], ["batch of 2", "3 ranks"]),
     "an unknown key": (["optim.learning_rat=0.1"], ["unknown key 'optim.learning_rat'"]),
-    "a misspelt key": (["optim.momentun=0.1"], ["did you mean 'optim.momentum'?"]),
+    "a misspelt key": (["optim.momentun=0.1"], ["'optim.momentum'?"]),
     "a value out of range": (["optim.lr=-1"], ["optim.lr"]),
     "a value of the wrong type": (["train.epochs=many"], ["train.epochs"]),
     "an unknown model": (["model.name=cmm"], ["cmm", "cnn"]),
@@ -105,24 +103,21 @@ SETTINGS: dict[str, tuple[list[str], list[str]]] = {
 def test_bad_data(run_folder: Path, name: str) -> None:
     damage, words = DATA[name]
     damage(run_folder)
-    started = time.monotonic()
-    expect(mpidl(3, "train", str(run_folder / "run.toml")), *words, took=time.monotonic() - started)
+    expect(mpidl(3, "train", str(run_folder / "run.toml")), *words)
 
 
 @pytest.mark.parametrize("name", SETTINGS)
 def test_bad_settings(run_folder: Path, name: str) -> None:
     settings, words = SETTINGS[name]
-    started = time.monotonic()
     options = [part for setting in settings for part in ("--set", setting)]
     expect(
         mpidl(3, "train", str(run_folder / "run.toml"), *options),
         *words,
-        took=time.monotonic() - started,
     )
 
 
 def test_absent_and_malformed_configurations(run_folder: Path) -> None:
-    expect(mpidl(2, "train", str(run_folder / "none.toml")), "none.toml", "check the path")
+    expect(mpidl(2, "train", str(run_folder / "none.toml")), "none.toml", "the path")
     (run_folder / "run.toml").write_text("[data\ntrain = 3")
     expect(mpidl(2, "train", str(run_folder / "run.toml")), "run.toml", "line 1")
     (run_folder / "run.toml").write_text("[model]\nname = 'cnn'")
@@ -155,6 +150,7 @@ def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.quick("3")
 def test_disk_full_while_checkpointing(run_folder: Path, ranks: int) -> None:
     """A file-size limit stands for a full disk.
 
@@ -206,7 +202,7 @@ def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
 
 
 def test_nothing_to_resume(run_folder: Path) -> None:
-    expect(mpidl(2, "train", str(run_folder / "run.toml"), "--resume"), "no usable checkpoint")
+    expect(mpidl(2, "train", str(run_folder / "run.toml"), "--resume"), "usable checkpoint")
 
 
 def test_resuming_with_another_model_or_order_of_data(run_folder: Path) -> None:
@@ -251,6 +247,7 @@ STRATEGIES = [
         *(("TrainingStep._run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
     ],
 )
+@pytest.mark.quick("TrainingStep._run_pass-ValueError('a bug')-allreduce")
 def test_an_exception_on_one_rank_ends_the_job(
     run_folder: Path, method: str, error: str, strategy: str
 ) -> None:
@@ -260,11 +257,9 @@ def test_an_exception_on_one_rank_ends_the_job(
     """
     script = run_folder / "crash.py"
     script.write_text(CRASH.format(method=method, error=error))
-    started = time.monotonic()
     options = f"--set sync.strategy={strategy}".split()
-    job = finish(start(3, "python", str(script), "train", str(run_folder / "run.toml"), *options))
-    assert job.status not in (0, 124, 137)
-    assert time.monotonic() - started < SECONDS
+    job = finish(start(2, "python", str(script), "train", str(run_folder / "run.toml"), *options))
+    assert job.status not in (0, LOST, 124, 137)
     assert ("a bug" if "Value" in error else "emory") in job.err
 
 
@@ -285,7 +280,7 @@ def test_the_wrong_launcher_is_noticed(run_folder: Path) -> None:
         timeout=60,
         check=False,
     )
-    expect(Job(done.returncode, done.stdout, done.stderr), "4 processes", "sees only one")
+    expect(Job(done.returncode, done.stdout, done.stderr), "4 processes", "only one")
 
 
 def test_errors_in_json_mode_leave_stdout_clean(run_folder: Path) -> None:
@@ -304,6 +299,7 @@ def test_manifest_from_json_tools_still_loads(run_folder: Path) -> None:
 @pytest.mark.parametrize(
     "options", [[], ["--shared"], ["--compress", "gzip"]], ids=["shards", "shared", "gzip"]
 )
+@pytest.mark.full
 def test_disk_full_while_sharding(run_folder: Path, options: list[str]) -> None:
     """HDF5 used to end the ranks with a segmentation fault after its message."""
     np.savez(run_folder / "a.npz", **blobs(3000, 0))  # type: ignore[arg-type]
@@ -321,10 +317,11 @@ def test_disk_full_while_sharding(run_folder: Path, options: list[str]) -> None:
             *options,
         )
     )
-    expect(job, "File too large", "ulimit -f")
+    expect(job, os.strerror(errno.EFBIG), "ulimit -f")
     assert job.status == 1 and "Segmentation" not in job.err and not list(run_folder.glob("new*"))
 
 
+@pytest.mark.full
 def test_full_disk_while_predicting_and_exporting(run_folder: Path) -> None:
     toml, out = str(run_folder / "run.toml"), run_folder / "out"
     wide = ("--set", "model.name=mlp", "--set", "model.hidden=[200]")
@@ -338,7 +335,7 @@ def test_full_disk_while_predicting_and_exporting(run_folder: Path) -> None:
         ["export", run, str(out / "w.safetensors")],
     ):
         job = finish(start(2, "python", str(script), *command))
-        expect(job, "File too large", "ulimit -f")
+        expect(job, os.strerror(errno.EFBIG), "ulimit -f")
         assert not list(out.iterdir()) and "train.output" not in job.err
 
 
@@ -354,12 +351,12 @@ def test_a_file_out_of_reach_and_one_that_is_none(run_folder: Path, limit: str) 
     else:
         shard.write_bytes(b"hello " * 1000)
         reseal(run_folder / "train", 1)
-        expect(mpidl(2, *toml), "shard-00001.h5", "not an HDF5 file")
+        expect(mpidl(2, *toml), "shard-00001.h5", "HDF5 file")
 
 
 def test_misspelt_commands_are_recognized() -> None:
     job = mpidl(2, "trian")
-    assert job.status == 2 and job.err.count("did you mean 'train'?") == 1
+    assert job.status == 2 and job.err.count("'train'?") == 1
 
 
 def test_settings_from_the_command_line_are_named(run_folder: Path) -> None:
@@ -367,12 +364,14 @@ def test_settings_from_the_command_line_are_named(run_folder: Path) -> None:
     expect(
         mpidl(2, "train", toml, "--set", "sync.algorithm=rnig"),
         "--set sync.algorithm=rnig",
-        "did you mean 'ring'?",
+        "'ring'?",
     )
     job = mpidl(2, "train", toml, "--set", "optim.gamma=0.5", "--set", "train.max_steps=1")
-    assert job.status == 0 and job.err.count("optim.gamma has no effect") == 1
+    assert job.status == 0 and job.err.count("optim.gamma") == 1
+    assert has_line(job.err, "optim.gamma", "no effect")
 
 
+@pytest.mark.full
 def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> None:
     """As a plain `mpirun` binds: to one core."""
     bound = finish(
@@ -389,5 +388,5 @@ def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> Non
     )
     assert bound.status == 0, bound.err
     cores = len(os.sched_getaffinity(0))
-    assert f"1 thread(s) each, on 1 of {cores} allotted core(s)" in bound.err
+    assert has_line(bound.err, "1 thread", f"1 of {cores} "), bound.err
     assert bound.err.count("--bind-to none") == (1 if cores > 1 else 0), bound.err

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import early_allocation, h5py
-from tests.jobs.helpers import finish, mpidl, start
+from tests.jobs.helpers import finish, has_line, mpidl, start, wait_until
 
 CONFIG = """
 [data]
@@ -52,6 +50,7 @@ def write_config(folder: Path, window: int, epochs: int = 1) -> str:
     return str(path)
 
 
+@pytest.mark.full
 def test_memory_is_bounded_by_the_window(tmp_path: Path) -> None:
     """1 GiB, of which the disk holds nothing, in windows of 64 MiB on four ranks.
 
@@ -104,15 +103,7 @@ def test_any_number_of_ranks_finds_the_same(tmp_path: Path) -> None:
     assert len(sums) == 1
 
 
-def wait_for(path: Path, job: Any) -> None:
-    for _ in range(1800):  # a busy machine starts ranks slowly; the job has a limit of its own
-        if path.exists() and path.stat().st_size:
-            return
-        assert job.poll() is None, job.communicate()
-        time.sleep(0.05)
-    raise AssertionError(f"{path} did not appear")
-
-
+@pytest.mark.full
 def test_all_ranks_end_when_a_file_changes_under_them(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     path = tmp_path / "a.h5"
@@ -122,11 +113,12 @@ def test_all_ranks_end_when_a_file_changes_under_them(tmp_path: Path) -> None:
     assert job.status == 0, job.err
     config = write_config(tmp_path, 64 << 10, epochs=100_000)
     running = start(3, "mpidl", "train", config)
-    wait_for(tmp_path / "run" / "metrics.jsonl", running)
+    metrics = tmp_path / "run" / "metrics.jsonl"
+    wait_until(lambda: metrics.exists() and metrics.stat().st_size, running.poll)
     with open(path, "ab") as file:
         file.write(b"more")
     ended = finish(running)
     assert ended.status == 1
     assert ended.err.count("mpidl: error") == 1 and "Traceback" not in ended.err, ended.err
-    assert f"{path}: changed while it was in use: it had" in ended.err
-    assert "run 'mpidl index' again" in ended.err
+    assert has_line(ended.err, f"{path}: ", "changed"), ended.err
+    assert "'mpidl index'" in ended.err

@@ -1,7 +1,8 @@
-"""`shard`, `index`, `evaluate` and `predict` give the results of one rank on 2, 3 and 5 ranks.
+"""`shard`, `index`, `evaluate` and `predict` give the results of one rank on several ranks.
 
 The ranks read with tiny blocks, so the inputs range from one row, which leaves most ranks empty, to
-more blocks than ranks. MPIDL_TEST_SEED selects other inputs.
+more blocks than ranks. Every importer runs on 3 ranks, and one of each family also on 2 and 5.
+MPIDL_TEST_SEED selects other inputs, and checks every importer on all rank counts.
 """
 
 import csv
@@ -20,8 +21,8 @@ from tests.jobs.data.inputs import WRITERS
 from tests.jobs.helpers import Job, environment
 from tests.jobs.pool import Pools
 
-pytestmark = pytest.mark.timeout(300)  # the first test also starts 11 ranks
-RANKS = (1, 2, 3, 5)
+pytestmark = pytest.mark.timeout(400)  # the first test also starts the ranks
+FAMILIES = WRITERS if "MPIDL_TEST_SEED" in os.environ else ("csv:mixed", "hdf5", "text")
 SEED = int(os.environ.get("MPIDL_TEST_SEED", "0"))
 TABLES = ("csv", "parquet", "hdf5-table")
 CONFIG = """
@@ -53,10 +54,14 @@ def run():
     pools.close()
 
 
-def on_all_rank_counts(function):
-    """Return `function(ranks)` for each of `RANKS`. The jobs mostly wait, so they overlap."""
-    with ThreadPoolExecutor(len(RANKS)) as executor:
-        return list(executor.map(function, RANKS))
+def rank_counts(case):
+    return (1, 2, 3, 5) if case in FAMILIES else (1, 3)
+
+
+def on_all_rank_counts(case, function):
+    """Return `function(ranks)` for each rank count. The jobs mostly wait, so they overlap."""
+    with ThreadPoolExecutor(4) as executor:
+        return list(executor.map(function, rank_counts(case)))
 
 
 def write_inputs(case, root):
@@ -127,6 +132,7 @@ def test_every_importer_is_covered():
 
 
 @pytest.mark.parametrize("case", WRITERS)
+@pytest.mark.quick("csv")
 def test_shard(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     has_classes = not case.startswith(("text", "csv:regression"))
@@ -141,28 +147,30 @@ def test_shard(case, run, tmp_path):
         return run(ranks, "shard", *arguments, *shard_options(case), *out)["notes"]
 
     for arguments, parts in commands:
-        notes = on_all_rank_counts(partial(shard, arguments))
+        notes = on_all_rank_counts(case, partial(shard, arguments))
         assert notes[1:] == notes[:-1]
-        for ranks in RANKS[1:]:
+        for ranks in rank_counts(case)[1:]:
             for part in parts:
                 assert_same_dataset(tmp_path / f"data{ranks}" / part, tmp_path / "data1" / part)
 
 
 @pytest.mark.parametrize("case", ["hdf5", "netcdf"])
 @pytest.mark.parametrize("options", [(), ("--sample", "0.4", "--checksum")])
+@pytest.mark.full
 def test_index(case, options, run, tmp_path):
     def index(arguments, ranks):
         out = "--out", tmp_path / f"data{ranks}", "--overwrite"
         return run(ranks, "index", *arguments, *options, *out)
 
     for arguments in write_inputs(case, tmp_path).values():
-        results = on_all_rank_counts(partial(index, arguments))
+        results = on_all_rank_counts(case, partial(index, arguments))
         assert results[1:] == results[:-1]
-        for ranks in RANKS[1:]:
+        for ranks in rank_counts(case)[1:]:
             assert_same_dataset(tmp_path / f"data{ranks}", tmp_path / "data1")
 
 
 @pytest.mark.parametrize("case", WRITERS)
+@pytest.mark.quick("csv")
 def test_evaluate_and_predict(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     run(1, "shard", *inputs["many"], *shard_options(case), "--out", tmp_path / "data")
@@ -183,7 +191,7 @@ def test_evaluate_and_predict(case, run, tmp_path):
     # A sharded dataset is read in the same way whichever importer made it.
     more = [inputs["few"], [tmp_path / "data"]] if case in ("csv", "hdf5", "text") else []
     for arguments in (inputs["one"], inputs["many"], *more):
-        expected, *others = on_all_rank_counts(partial(results, arguments))
+        expected, *others = on_all_rank_counts(case, partial(results, arguments))
         if case.partition(":")[0] in (*TABLES, "images", "webdataset") and len(arguments) > 1:
             assert "key" in expected["table"][0]
         for outcome in others:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data import Reader
 from tests.jobs.conftest import blobs
-from tests.jobs.helpers import Job, finish, mpidl, start
+from tests.jobs.helpers import Job, finish, has_line, mpidl, start
 
+pytestmark = pytest.mark.full
 SERIAL = """
 import sys, mpidl.cli.main
 from mpidl.data.storage import hdf5, reader
@@ -62,4 +64,4 @@ def test_the_same_run_with_and_without_parallel_hdf5(run_folder: Path) -> None:
     )
     assert resumed.status == 0, resumed.err
     refused = serial(run_folder, 2, "train", toml, "--overwrite", "--set", "data.driver=mpio")
-    assert refused.status == 1 and "this h5py is serial" in refused.err
+    assert refused.status == 1 and has_line(refused.err, "h5py", "serial"), refused.err

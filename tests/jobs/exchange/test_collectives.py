@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from mpidl.compression import COMPRESSORS
-from tests.jobs.helpers import Job, finish, mpidl, start
+from mpidl.errors import LOST
+from tests.jobs.faults.scripts import SHORT_WATCHDOG
+from tests.jobs.helpers import Job, finish, has_line, mpidl, start
 
-HEAD = """
+HEAD = f"""{SHORT_WATCHDOG}
 import os, signal, sys, time
 import numpy as np
 import mpidl.distributed as dist
@@ -21,29 +23,36 @@ dist.all_reduce(x)
 
 
 def job(ranks: int, code: str, **extra: str) -> Job:
-    return finish(start(ranks, "python", "-c", HEAD + code, **({"MPIDL_WATCHDOG": "2"} | extra)))
+    return finish(start(ranks, "python", "-c", HEAD + code, **({"MPIDL_WATCHDOG": "150"} | extra)))
 
 
 def test_the_watchdog_names_a_rank_that_has_not_arrived() -> None:
-    ended = job(
-        3, "def elsewhere():\n    time.sleep(60)\nif rank == 1: elsewhere()\ndist.all_reduce(x)"
-    )
+    code = """
+def elsewhere():
+    time.sleep(600)
+shorten_watchdog(1)
+if rank == 1: elsewhere()
+dist.all_reduce(x)
+"""
+    ended = job(3, code)
     assert ended.status != 0
-    assert "rank 1 has not arrived" in ended.err and "elsewhere" in ended.err, ended.err
+    assert has_line(ended.err, "rank 1 ", "not arrived", "elsewhere"), ended.err
     assert ended.err.count("mpidl: error") == 1 and "100000 x float32" in ended.err
 
 
 @pytest.mark.parametrize("length", [10, 3_000_000])
+@pytest.mark.full
 def test_the_watchdog_names_a_stopped_rank(length: int) -> None:
     ended = job(
         2,
-        f"y = np.ones({length})\n"
+        f"y = np.ones({length})\nshorten_watchdog(1)\n"
         "if rank == 1: os.kill(os.getpid(), signal.SIGSTOP)\n"
         "dist.all_reduce(y)",
     )
-    assert ended.status != 0 and "rank 1 does not answer" in ended.err, ended.err
+    assert ended.status != 0 and has_line(ended.err, "rank 1 ", "not answer"), ended.err
 
 
+@pytest.mark.full
 def test_no_room_for_shared_memory() -> None:
     """A file-size limit stands for a full /dev/shm."""
     code = """
@@ -55,66 +64,67 @@ print("sum", x.min(), x.max())
 """
     ended = job(3, code)
     assert ended.status == 0 and ended.out.count("sum 9.0 9.0") == 3, ended.err
-    assert ended.err.count("/dev/shm has no room") == 1
+    assert ended.err.count("no room") == 1
 
 
+@pytest.mark.full
 def test_messages_of_different_calls_never_meet() -> None:
     code = """
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import init
 y = np.ones(40_000 if rank == 0 else 40_001, np.float32)
-time.sleep(1.5 * (rank == 0))  # rank 1 waits for too long first, and leaves the report to rank 0
+if "MPIDL_GUARD" not in os.environ:
+    shorten_watchdog(2 if rank == 0 else 1)  # rank 1 times out first, but lets rank 0 report
 all_reduce(y, comm=init().comm, algorithm="ring", name=f"bucket {rank}")
 print("came back")
 """
     ended = job(2, code)
     assert ended.status != 0 and "came back" not in ended.out
     assert (
-        "is in another collective" in ended.err
-        and "bucket 0" in ended.err
-        and "bucket 1" in ended.err
+        "another collective" in ended.err and "bucket 0" in ended.err and "bucket 1" in ended.err
     ), ended.err
     guarded = job(2, code, MPIDL_GUARD="on")
-    assert (
-        guarded.status != 0
-        and "the ranks disagree on the collective: rank 0: all_reduce (sum) of 40000" in guarded.err
-    )
+    assert guarded.status != 0, guarded.err
+    assert has_line(guarded.err, "disagree", "rank 0: all_reduce (sum) of 40000"), guarded.err
 
 
 def test_an_exception_on_one_rank_ends_the_job() -> None:
     ended = job(
         3,
-        "if rank == 2: raise ValueError('no data on this rank')\ndist.all_reduce(x)",
-        MPIDL_WATCHDOG="60",
+        "if rank == 2: raise ValueError('no data')\ndist.all_reduce(x)",
     )
-    assert ended.status != 0 and "no data on this rank" in ended.err
+    assert ended.status not in (0, LOST) and "no data" in ended.err
 
 
+@pytest.mark.full
 def test_a_dead_peer_ends_the_job() -> None:
     ended = job(
         3,
         "if rank == 1: os.kill(os.getpid(), signal.SIGKILL)\ndist.all_reduce(x)",
-        MPIDL_WATCHDOG="60",
     )
-    assert ended.status != 0
+    assert ended.status not in (0, LOST), "the watchdog must not be what ends it"
 
 
+@pytest.mark.full
 def test_training_with_a_stopped_rank_ends(run_folder: Path) -> None:
-    code = f"""
+    code = f"""{SHORT_WATCHDOG}
 import os, signal, sys
 from mpidl.cli.main import main
 from mpidl.sync.synchronous.allreduce import AllReduce
 steps, step = [], AllReduce.step
 def stop(self, scalars, update):
     steps.append(1)
+    if len(steps) == 3: shorten_watchdog(2)
     if len(steps) == 3 and self.context.rank == 1: os.kill(os.getpid(), signal.SIGSTOP)
     return step(self, scalars, update)
 AllReduce.step = stop
-sys.exit(main(["train", "{run_folder}/run.toml", "--set", "sync.watchdog=9"]))
+sys.exit(main(["train", "{run_folder}/run.toml", "--set", "sync.watchdog=150"]))
 """
     ended = finish(start(2, "python", "-c", code))
     assert (
-        ended.status != 0 and "rank 1 does not answer" in ended.err and "all gradients" in ended.err
+        ended.status != 0
+        and has_line(ended.err, "rank 1 ", "not answer")
+        and "all gradients" in ended.err
     ), ended.err
 
 
@@ -134,6 +144,7 @@ def test_buckets_and_threads_change_no_bit(run_folder: Path) -> None:
     assert len(losses) == 1, losses
 
 
+@pytest.mark.full
 def test_an_error_on_one_rank_between_buckets(run_folder: Path) -> None:
     code = f"""
 import sys
@@ -153,6 +164,7 @@ sys.exit(main(["train", "{run_folder}/run.toml", *sets]))
 
 
 @pytest.mark.parametrize("name", COMPRESSORS)
+@pytest.mark.quick("topk")
 def test_compressed_training_learns(run_folder: Path, name: str) -> None:
     options = [
         "--set",
@@ -175,6 +187,7 @@ def test_compressed_training_learns(run_folder: Path, name: str) -> None:
     assert ended.result["accuracy"] > 0.9, ended.result
 
 
+@pytest.mark.full
 def test_tune_writes_the_table_that_auto_reads(tmp_path: Path) -> None:
     table = tmp_path / "tune.json"
     ended = mpidl(2, "tune", "--largest-mib", "0.1", "--json", MPIDL_TUNE=str(table))
@@ -192,6 +205,7 @@ assert algorithm_for("auto", x, get_group(dist.groups.world().group().comm)) is 
     assert job(2, code, MPIDL_TUNE=str(table)).status == 0
 
 
+@pytest.mark.full
 def test_bench_prints_the_documented_json(tmp_path: Path) -> None:
     options = ["--largest-mib", "0.01", "--seconds", "0.05", "--plot", str(tmp_path / "plot.png")]
     names = "--algorithms=auto,ring,native,gloo"

@@ -5,9 +5,13 @@ On the stand-in for CuPy and NCCL.
 
 from __future__ import annotations
 
-from tests.jobs.helpers import Job, finish, start
+import pytest
 
-HEAD = """
+from tests.jobs.faults.scripts import SHORT_WATCHDOG
+from tests.jobs.helpers import Job, finish, has_line, start
+
+pytestmark = pytest.mark.full
+HEAD = f"""{SHORT_WATCHDOG}
 import time
 from tests.standin import fake_cupy
 fake_cupy.install()
@@ -18,11 +22,12 @@ cupy.cuda.Device(dist.rank()).use()
 x = cupy.ones(1000, np.float32)
 dist.all_reduce(x, name="first")
 assert (x.get() == dist.size()).all()
+shorten_watchdog(3)
 """
 
 
 def job(code: str, ranks: int = 3) -> Job:
-    settings = {"MPIDL_WATCHDOG": "3", "MPIDL_STANDIN": "devices=4"}
+    settings = {"MPIDL_WATCHDOG": "150", "MPIDL_STANDIN": "devices=4"}
     return finish(start(ranks, "python", "-c", HEAD + code, **settings))
 
 
@@ -30,11 +35,11 @@ def test_a_rank_that_never_sums_is_named() -> None:
     """The others have queued their sums, and wait for a copy of the result."""
     ended = job("""
 if dist.rank() == 1:
-    time.sleep(60)
+    time.sleep(600)
 dist.all_reduce(x, name="gradients")
 print(x.get()[0])
 """)
     assert ended.status != 0
-    assert "all_reduce (sum) of 1000 x float32, gradients has waited for over 3 s" in ended.err
-    assert "rank 1 has not arrived; it is in <module>" in ended.err
-    assert "rank 2 has" not in ended.err
+    assert has_line(ended.err, "all_reduce (sum)", "1000 x float32, gradients", " 3 s"), ended.err
+    assert has_line(ended.err, "rank 1 ", "not arrived", "<module>"), ended.err
+    assert not has_line(ended.err, "rank 2 ", "not arrived"), ended.err

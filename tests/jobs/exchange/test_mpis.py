@@ -21,9 +21,11 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from tests.jobs.conftest import CONFIG, blobs
-from tests.jobs.helpers import Job, environment, wait_until
+from tests.jobs.faults.scripts import LATE_RANK
+from tests.jobs.helpers import Job, environment, has_line, resumed_step, wait_until
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.full
 VENV = Path(os.environ.get("MPIDL_VENV") or sys.prefix).absolute()
 NAMES = {"openmpi": "Open MPI", "mpich": "MPICH", "impi": "Intel MPI"}
 WANTED = os.environ.get("MPIDL_TEST_MPIS", "mpich@5.0.2").split()
@@ -75,12 +77,12 @@ class Mpi:
         """Run a command on a single rank, whatever its exit status."""
         return finish(self.start("mpirun", "-n", "1", *command))
 
-    def batch(self, output: str, **extra: str) -> subprocess.Popen[str]:
+    def batch(self, output: str, *options: str, **extra: str) -> subprocess.Popen[str]:
         """Start the batch script of a training as SLURM does."""
         script = str(ROOT / "scripts" / "slurm" / "train.sbatch")
         given = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": "12"} | extra
         return self.start(
-            "bash", script, str(self.run / "run.toml"), *self.settings(output), **given
+            "bash", script, str(self.run / "run.toml"), *self.settings(output), *options, **given
         )
 
     def settings(self, output: str) -> list[str]:
@@ -143,7 +145,7 @@ def test_a_job_that_loses_a_rank_and_is_stopped_ends_with_the_same_bits(mpi: Mpi
     def reached(step: int) -> bool:
         return metrics.exists() and f'"step": {step},' in metrics.read_text()
 
-    job = mpi.batch("disturbed")
+    job = mpi.batch("disturbed", "--simulate", "slow:0x10@step=45")  # leaves time to interrupt it
     wait_until(lambda: reached(50), lambda: job.poll() is not None)
     os.kill(max(ranks_of(output)), signal.SIGKILL)
     wait_until(lambda: reached(120), lambda: job.poll() is not None)
@@ -151,11 +153,11 @@ def test_a_job_that_loses_a_rank_and_is_stopped_ends_with_the_same_bits(mpi: Mpi
     os.kill(script, signal.SIGUSR1)
     stopped = finish(job)
     assert stopped.status == 0, stopped.err
-    assert "a rank was lost" in stopped.err, stopped.err
+    assert has_line(stopped.err, "rank", "lost"), stopped.err
     assert (mpi.run / "calls").read_text() == "scontrol requeue 12\n", stopped.err
     assert not ranks_of(output)
     ended = finish(mpi.batch("disturbed", SLURM_RESTART_COUNT="1"))
-    assert ended.status == 0 and "resuming at step" in ended.err, ended.err
+    assert ended.status == 0 and resumed_step(ended.err), ended.err
     one, other = final(mpi.run / "straight"), final(output)
     assert one.meta.metrics == other.meta.metrics
     for name, array in one.buffers.items():
@@ -184,15 +186,14 @@ def test_a_signal_before_the_training_ends_the_job(mpi: Mpi) -> None:
 
 
 def test_a_rank_that_does_not_come_is_named(mpi: Mpi) -> None:
-    code = """
-import time
+    code = f"""{LATE_RANK}
 from mpidl.comm import launcher
-if launcher.rank() == 1: time.sleep(3)
+wait_for_warning(launcher.rank() == 1)
 from mpidl.comm.context import init
 init(patience=0.5)
 """
-    job = finish(mpi.start("mpirun", "-n", "2", "python", "-c", code))
-    assert job.status == 0 and "MPI_Init has waited for over 0.5 s for rank 1;" in job.err, job.err
+    job = finish(mpi.start("mpirun", "-n", "2", "python", "-c", code, str(mpi.run / "warned")))
+    assert job.status == 0 and has_line(job.err, "MPI_Init", "0.5 s", "rank 1;"), job.err
 
 
 def test_a_rank_can_start_a_job_of_its_own(mpi: Mpi) -> None:

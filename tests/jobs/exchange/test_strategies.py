@@ -11,7 +11,7 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.sync import STRATEGIES, AsynchronousStrategy
 from tests.jobs.data.test_bad_input import expect
-from tests.jobs.helpers import MODULE, Job, mpidl, mpidl_until
+from tests.jobs.helpers import MODULE, Job, mpidl, mpidl_until, require, resumed_step
 
 VARIANTS = {name: [f"strategy={name}"] for name in STRATEGIES} | {
     "zero1": ["strategy=zero", "stage=1"],
@@ -40,13 +40,14 @@ def train(folder: Path, ranks: int, name: str, *more: str, flags: tuple[str, ...
 
 
 @pytest.mark.parametrize("name", VARIANTS)
+@pytest.mark.quick("zero3", "local", "gossip", "hogwild", "parameter_server")
 def test_each_strategy_learns_stops_half_way_and_goes_on(run_folder: Path, name: str) -> None:
     """On 3 ranks, then resumed on 4: checkpoints know nothing of the ranks."""
     half = train(run_folder, 3, name, "train.max_steps=31")
     assert half.status == 0, half.err
     assert half.result["steps"] == 31
     resumed = train(run_folder, 4, name, flags=("--resume",))
-    assert resumed.status == 0 and "resuming at step 31" in resumed.err, resumed.err
+    assert resumed.status == 0 and resumed_step(resumed.err) == 31, resumed.err
     result = resumed.result
     assert result["steps"] == 63 and result["accuracy"] > 0.9, result
     assert "sent_bytes" in result["strategy"]
@@ -55,12 +56,14 @@ def test_each_strategy_learns_stops_half_way_and_goes_on(run_folder: Path, name:
 @pytest.mark.parametrize(
     "name", [name for name in STRATEGIES if issubclass(STRATEGIES[name], AsynchronousStrategy)]
 )
+@pytest.mark.full
 def test_modules_of_pytorch_learn_without_waiting(run_folder: Path, name: str) -> None:
-    pytest.importorskip("torch")
+    require("torch")
     job = train(run_folder, 3, name, MODULE, "model.synchronized=false", "train.epochs=2")
     assert job.status == 0 and job.result["accuracy"] > 0.6, job.err
 
 
+@pytest.mark.full
 def test_a_run_with_one_strategy_is_resumed_with_another(run_folder: Path) -> None:
     assert train(run_folder, 2, "zero", "train.max_steps=21").status == 0
     for name in ("gossip", "hogwild", "zero3"):
@@ -91,6 +94,7 @@ def test_zero_is_resumed_where_it_was(run_folder: Path) -> None:
     "name",
     [*STRATEGIES, "zero3", "stale-synchronous"],
 )
+@pytest.mark.quick("allreduce")
 def test_a_signal_stops_all_ranks_together(run_folder: Path, name: str) -> None:
     folder = run_folder / "run" / "checkpoints"
     command = ["train", str(run_folder / "run.toml"), "--json"]
@@ -126,11 +130,8 @@ def test_compare(run_folder: Path) -> None:
     for name in ("comparison.md", "comparison.json", "comparison.png"):
         assert (run_folder / "compared" / name).stat().st_size > 0
     records = json.loads((run_folder / "compared" / "comparison.json").read_text())[0]["records"]
-    assert all(
-        "seconds" in record and "sent_bytes" in record
-        for record in records
-        if record["kind"] == "step"
-    )
+    steps = [record for record in records if record["kind"] == "step"]
+    assert steps and all("seconds" in record and "sent_bytes" in record for record in steps)
 
 
 def test_what_cannot_work_is_refused(run_folder: Path) -> None:
@@ -139,14 +140,15 @@ def test_what_cannot_work_is_refused(run_folder: Path) -> None:
     def refuse(ranks: int, *texts: str) -> Job:
         return mpidl(ranks, "train", toml, *(word for text in texts for word in ("--set", text)))
 
-    expect(refuse(2, "sync.strategy=zero+hogwild"), "choose one strategy", "choose one of")
+    expect(refuse(2, "sync.strategy=zero+hogwild"), "one strategy", "local_sgd")
     expect(
         refuse(2, "sync.strategy=zero", "sync.noise_scale=true"),
-        'sync.noise_scale works with sync.strategy = "allreduce" only',
+        "sync.noise_scale",
+        'sync.strategy = "allreduce"',
     )
     expect(
         refuse(2, "sync.strategy=parameter_server", "sync.servers=2"),
-        "leave no worker",
+        "no worker",
         "at most 1",
     )
     expect(
@@ -157,14 +159,14 @@ def test_what_cannot_work_is_refused(run_folder: Path) -> None:
     expect(
         refuse(4, "sync.strategy=gossip", "sync.graph=custom", edges),
         "not connected",
-        "add an edge",
+        "an edge",
     )
     expect(refuse(2, "sync.strategy=gossip", "sync.compression=int8"), "allreduce")
     expect(refuse(2, "sync.strategy=hogwild", "sync.sparse=true"), "momentum")
     expect(
         refuse(2, "sync.strategy=hogwild", "checkpoint.every_steps=5"),
         "checkpoint.every_steps",
-        "end of each epoch",
+        "each epoch",
     )
     norm = ["model.name=resnet", "model.size=tiny"]
-    expect(refuse(2, "sync.strategy=hogwild", *norm), "batch norm over all ranks")
+    expect(refuse(2, "sync.strategy=hogwild", *norm), "batch norm")

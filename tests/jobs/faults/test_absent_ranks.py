@@ -2,89 +2,108 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+from mpidl.comm.startup.patience import set_limit
+from mpidl.errors import ConfigError
 from tests.jobs.exchange.test_collectives import HEAD, job
-from tests.jobs.helpers import FRESH, Job, finish, start
+from tests.jobs.faults.scripts import SHORT_WATCHDOG
+from tests.jobs.helpers import FRESH, finish, has_line, start
+from tests.raising import raises
 
+pytestmark = pytest.mark.full
+# The name of the operation in the watchdog's report -> the statement that waits in it
 WAITS = {
     "broadcast_object": "dist.broadcast_object({'a': 1})",
     "all_gather_object": "dist.all_gather_object(rank)",
     "new_group": "dist.new_group([0, 1])",
     "scatter": "dist.scatter(np.ones(3))",
-    "making the group": "from mpidl.collectives import Group; Group(CONTEXT.comm, name='late')",
+    "the group": "from mpidl.collectives import Group; Group(CONTEXT.comm, name='late')",
     "broadcast_parameters": "dist.broadcast_parameters({'w': np.ones(3)})",
-    "join": "dist.groups.world().joinable = True; dist.join()",
     "allgather": "CONTEXT.allgather_object(rank, int)",
     "bcast": "CONTEXT.bcast_object(rank, int, root=2)",
     "Barrier": "CONTEXT.barrier()",
     "allreduce": "CONTEXT.raise_on_all(None, 'testing')",
     "Bcast": "CONTEXT.comm.Bcast(np.ones(3), root=2)",
-    "Gatherv": "CONTEXT.comm.Gatherv(x[:1], (x[:3], [1, 1, 1]) if rank == 0 else None, root=0)",
-    "number of queued asynchronous all-reduces": "dist.all_reduce(x[:3], async_op=True).wait()",
+    "Gatherv": "CONTEXT.comm.Gatherv(x[-1:], (x[:3], [1, 1, 1]) if rank == 0 else None, root=0)",
+    "asynchronous all-reduces": "dist.all_reduce(x[:3], async_op=True).wait()",
     "of 100000 x float32": "dist.all_reduce(x, async_op=True).wait()",
+    "join": "dist.groups.world().joinable = True; dist.join()",
 }
-
-
-def leave_out_rank_2(what: str) -> Job:
-    """A job in which rank 2 never comes to WAITS[what]."""
-    code = f"""
+# Rank 2 stays away from each operation until it has been reported. Reports do not end this job.
+ONE_AFTER_ANOTHER = """
+from pathlib import Path
+from mpidl.collectives.safety import watchdog
 from mpidl.comm.context import init
-CONTEXT = init()
+CONTEXT, deadline = init(), time.monotonic() + 150
+def record(text, missing):
+    if 2 in missing and "elsewhere" in text and name in text.splitlines()[0]:
+        (folder / name).write_text(text)
 def elsewhere():
-    time.sleep(40)
-if rank == 2: elsewhere()
-{WAITS[what]}
-time.sleep(40)
+    while not os.path.exists(folder / name) and time.monotonic() < deadline:
+        time.sleep(0.02)
+watchdog.Watchdog._end = lambda self: None
+watchdog.HEAD_START = 0.1
+watchdog.reports.append(record)
+faulthandler.dump_traceback_later = lambda *args, **options: None
+for name, statement in WAITS.items():
+    shorten_watchdog(0.2)
+    if rank == 2: elsewhere()
+    exec(statement)
 """
-    return job(3, code, MPIDL_WATCHDOG="1.5")
 
 
 @pytest.fixture(scope="module")
-def absences(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[Job]]]:
-    """The jobs of all tests that were chosen, three at a time, since they mostly wait."""
-    with ThreadPoolExecutor(3) as threads:
-        calls = (getattr(item, "callspec", None) for item in request.session.items)
-        chosen = {call.params.get("absent") for call in calls if call is not None}
-        yield {what: threads.submit(leave_out_rank_2, what) for what in WAITS if what in chosen}
+def reports(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the watchdog's report for each of `WAITS`, all from one job."""
+    folder = tmp_path_factory.mktemp("reports")
+    setup = f"import faulthandler, pathlib\nfolder, WAITS = pathlib.Path({str(folder)!r}), {WAITS}"
+    ended = job(3, setup + ONE_AFTER_ANOTHER)
+    assert ended.status == 0, ended.err
+    return folder
 
 
 @pytest.mark.parametrize("absent", WAITS)
-def test_an_absent_rank_is_named(absent: str, absences: dict[str, Future[Job]]) -> None:
-    ended = absences[absent].result()
-    assert ended.status != 0
-    assert "rank 2 has not arrived" in ended.err and "elsewhere" in ended.err, ended.err
-    assert absent in ended.err and ended.err.count("mpidl: error") == 1, ended.err
+def test_an_absent_rank_is_named(absent: str, reports: Path) -> None:
+    """tests/jobs/exchange/test_collectives.py checks that such a report ends the job."""
+    report = (reports / absent).read_text()
+    assert has_line(report, "rank 2 ", "not arrived", "elsewhere"), report
 
 
 def test_a_rank_whose_program_ends_before_the_others_is_named() -> None:
     """As of a loop that stops early by a loss that each rank has for itself."""
-    code = "for step in range(3 + 2 * rank): dist.all_reduce(x)"
-    ended = job(2, code, MPIDL_WATCHDOG="100")
+    code = "from mpidl.collectives.safety import watchdog\nwatchdog.LEFT = 0.5\n"
+    ended = job(2, code + "for step in range(3 + 2 * rank): dist.all_reduce(x)")
     assert ended.status != 0 and ended.err.count("mpidl: error") == 1, ended.err
-    assert "the program of rank 0 has ended, and rank 1 waits for it in all_reduce" in ended.err
+    assert has_line(ended.err, "rank 0", "rank 1 waits", "all_reduce"), ended.err
 
 
 @pytest.mark.parametrize("limit", ["soon", "-1", "nan"])
-def test_a_time_limit_that_is_none_is_refused(limit: str) -> None:
-    ended = job(2, "", MPIDL_WATCHDOG=limit)
-    assert ended.status != 0 and "is no time limit" in ended.err, ended.err
+@pytest.mark.quick
+def test_a_time_limit_that_is_none_is_refused(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MPIDL_WATCHDOG", limit)
+    with raises(ConfigError, match=f"MPIDL_WATCHDOG.*'{limit}'"):
+        set_limit(None)
 
 
+@pytest.mark.quick
 def test_an_error_that_nobody_waited_for_ends_the_job_at_exit() -> None:
-    code = "dist.all_reduce(x, op='nonsense', async_op=True)\nprint('at the end', flush=True)"
-    # the first rank that exits ends all: on a busy machine before others have come so far
-    ended = job(3, f"import time\n{code}\ntime.sleep(2)")
-    assert ended.status != 0 and ended.out.count("at the end") == 3
-    assert "was never waited for has failed: unknown operation 'nonsense'" in ended.err, ended.err
+    code = """
+dist.all_reduce(x, op='nonsense', async_op=True)
+print("continued", flush=True)
+from mpi4py import MPI
+MPI.COMM_WORLD.Barrier()  # the first rank that exits ends the others
+"""
+    ended = job(2, code)
+    assert ended.status != 0 and ended.out.count("continued") == 2
+    assert has_line(ended.err, "never waited", "'nonsense'"), ended.err
 
 
 def test_an_error_of_one_rank_that_nobody_waited_for_ends_the_job_at_exit() -> None:
-    ended = job(3, "handle = dist.all_reduce(x, 'avg', async_op=True) if rank == 1 else None")
-    assert ended.status != 0 and "error on rank 1" in ended.err, ended.err
+    ended = job(2, "handle = dist.all_reduce(x, 'avg', async_op=True) if rank == 1 else None")
+    assert ended.status != 0 and has_line(ended.err, "error", "rank 1"), ended.err
 
 
 def test_operations_that_nobody_waited_for_are_done_at_exit() -> None:
@@ -94,8 +113,8 @@ dist.all_reduce(y, async_op=True)
 from mpidl.comm import mpi
 mpi._hooks.insert(0, lambda: print("sum", y[0], flush=True))
 """
-    ended = job(3, code)
-    assert ended.status == 0 and ended.out.count("sum 3.0") == 3, ended.err
+    ended = job(2, code)
+    assert ended.status == 0 and ended.out.count("sum 2.0") == 2, ended.err
 
 
 def test_a_message_of_more_than_two_gib() -> None:
@@ -119,10 +138,8 @@ moves = (
     lambda: collectives.send(y, 1, comm=comm) if rank == 0 else collectives.recv(y, 0, comm=comm),
 )
 for move in moves[:{len(factors)}]:
-    started = time.monotonic()
     move()
-    print("took", round(time.monotonic() - started, 1),
-      y[[0, 2**30, 2**31 - 1, -1, 1, -2]].tolist(), flush=True)
+    print(y[[0, 2**30, 2**31 - 1, -1, 1, -2]].tolist(), flush=True)
 """
     ended = finish(start(2, "python", "-c", HEAD + code))
     assert ended.status == 0, ended.err
@@ -132,14 +149,16 @@ for move in moves[:{len(factors)}]:
 
 
 def test_a_loop_of_ones_own_does_not_wait_for_ever() -> None:
-    code = """
+    code = f"""{SHORT_WATCHDOG}
 from mpidl import fleet
+from mpidl.collectives.safety import watchdog
 from mpidl.comm.context import init
-fleet.init(watchdog=1.5)
+fleet.init(watchdog=150)
+assert watchdog.patience() == 150
+watchdog.LEFT = 150  # else rank 1 might report first that rank 0 waits for it
+shorten_watchdog(1.5)
 if fleet.is_first_worker():
     init().barrier()  # rank 1 has no more data, and has ended
 """
     ended = finish(start(2, "python", "-c", code))
-    assert ended.status != 0 and "rank 1 has not arrived: its program has ended" in ended.err, (
-        ended.err
-    )
+    assert ended.status != 0 and has_line(ended.err, "rank 1 ", "not arrived"), ended.err

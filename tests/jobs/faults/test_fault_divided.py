@@ -6,9 +6,18 @@ import re
 from pathlib import Path
 
 import numpy as np
+import pytest
 
-from tests.jobs.faults.test_fault_tolerance import SHRINK, SPARE, parameters, train
+from tests.jobs.faults.test_fault_tolerance import (
+    SHRINK,
+    SPARE,
+    parameters,
+    train,
+    train_undisturbed,
+)
+from tests.jobs.helpers import resumed_step
 
+pytestmark = pytest.mark.full
 COPIES = "fault.copy_steps=4"
 
 
@@ -16,9 +25,9 @@ def test_a_spare_takes_a_place_in_the_mesh_and_changes_no_bit(run_folder: Path) 
     pipeline = "parallel.pipeline=2"
     lost = train(5, run_folder, *SPARE, COPIES, pipeline, faults="kill:1@reduce=10")
     assert lost.status == 0 and lost.result["ranks"] == 4, lost.err
-    assert "resuming at step 8 (epoch 1) from memory" in lost.err
+    assert resumed_step(lost.err, "memory") == 8, lost.err
     found = parameters(run_folder)
-    clean = train(4, run_folder, pipeline)
+    clean = train_undisturbed(4, run_folder, pipeline)
     assert clean.status == 0, clean.err
     np.testing.assert_array_equal(found, parameters(run_folder))
 
@@ -29,6 +38,6 @@ def test_fewer_replicas_then_a_waiting_rank_then_whole_models(run_folder: Path) 
     settings = "parallel.tensor=2", COPIES
     lost = train(4, run_folder, *SHRINK, *settings, faults=faults)
     assert lost.status == 0 and lost.result["steps"] == 21, lost.err
-    ranks = re.findall(r"going on with (\d)", lost.err)
+    ranks = re.findall(r"going on\D*(\d)", lost.err)
     assert ranks == ["2", "2", "1"], lost.err
     assert lost.err.count("from memory") == 3, lost.err

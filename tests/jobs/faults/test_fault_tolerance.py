@@ -10,8 +10,9 @@ import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import MODULE, Job, finish, mpidl, start
+from tests.jobs.helpers import MODULE, Job, finish, has_line, mpidl, require, resumed_step, start
 
+pytestmark = pytest.mark.full
 SPARE = "fault.mode=spare", "fault.spares=1"
 SHRINK = ("fault.mode=shrink",)
 
@@ -32,6 +33,12 @@ def train(
     return finish(start(ranks, *command, launcher=("--with-ft", "ulfm"), **environment))
 
 
+def train_undisturbed(ranks: int, folder: Path, *settings: str) -> Job:
+    """Run the steps of `train` on a pool of ranks, without fault tolerance."""
+    sets = [word for text in ("train.epochs=1", *settings) for word in ("--set", text)]
+    return mpidl(ranks, "train", str(folder / "run.toml"), "--overwrite", *sets)
+
+
 def parameters(folder: Path) -> np.ndarray:
     return read_checkpoint(folder / "run" / "checkpoints" / "step-00000021.h5").buffers[
         "parameters"
@@ -43,22 +50,19 @@ def kinds(folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("settings", [(), (MODULE,)], ids=["cnn", "PyTorch"])
+@pytest.mark.quick("cnn")
 def test_a_spare_takes_the_place_of_rank_0_and_changes_no_bit(
     run_folder: Path, settings: tuple[str, ...]
 ) -> None:
     if settings:
-        pytest.importorskip("torch")
+        require("torch")
     lost = train(3, run_folder, *SPARE, *settings, faults="kill:0@reduce=10")
     assert lost.status == 0 and lost.result["ranks"] == 2, lost.err
-    assert "lost rank 0" in lost.err and "going on with 2 rank(s)" in lost.err
+    assert "lost rank 0" in lost.err and has_line(lost.err, "going on", "2 rank")
     records = read_metrics(run_folder / "run" / "metrics.jsonl")
     assert [one["step"] for one in records if one["kind"] == "step"] == list(range(1, 22))
     found = parameters(run_folder)
-    if settings:  # PyTorch takes seconds to load, where ranks are new
-        words = [word for text in ("train.epochs=1", *settings) for word in ("--set", text)]
-        clean = mpidl(2, "train", str(run_folder / "run.toml"), "--overwrite", *words)
-    else:
-        clean = train(2, run_folder)
+    clean = train_undisturbed(2, run_folder, *settings)
     assert clean.status == 0, clean.err
     np.testing.assert_array_equal(found, parameters(run_folder))
 
@@ -84,13 +88,13 @@ def test_other_strategies_go_on_from_copies(run_folder: Path, strategy: str, fau
     settings = f"sync.strategy={strategy}", "fault.copy_steps=5"
     lost = train(4, run_folder, *SHRINK, *settings, faults=faults)
     assert lost.status == 0 and lost.result["steps"] == 21, lost.err
-    assert "at step 10 (epoch 1) from memory" in lost.err
+    assert resumed_step(lost.err, "memory") == 10, lost.err
 
 
 def test_a_stopped_rank_does_not_keep_the_others_from_going_on(run_folder: Path) -> None:
     """They cannot ask it whether it goes on with them; nor can a later one that hangs."""
     faults = "kill:2@reduce=5 stop:3@reduce=5 hang:1@reduce=12"
-    lost = train(4, run_folder, *SHRINK, "sync.watchdog=3", faults=faults)
+    lost = train(4, run_folder, *SHRINK, "sync.watchdog=10", faults=faults)
     assert lost.status == 0 and lost.result["ranks"] == 1, lost.err
 
 

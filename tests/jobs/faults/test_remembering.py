@@ -6,11 +6,12 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.collectives.engine.node_memory import FOLDER
 from tests.hosts import Hosts
-from tests.jobs.helpers import Job, finish, mpidl, start
+from tests.jobs.helpers import Job, finish, mpidl, resumed_step, start
 
 
 def command(folder: Path, run: str, *more: str) -> tuple[str, ...]:
@@ -35,9 +36,9 @@ def test_a_crashed_run_goes_on_from_memory_and_changes_no_bit(run_folder: Path) 
     crash(run_folder, "kill:1@reduce=18")
     assert len(left() - others) == 1
     job = crash(run_folder, "kill:0@reduce=33")
-    assert "resuming at step 15 (epoch 1) from memory" in job.err
+    assert resumed_step(job.err, "memory") == 15
     done = mpidl(2, *command(run_folder, "lost", "--auto-resume"))
-    assert done.status == 0 and "resuming at step 30 (epoch 2) from memory" in done.err, done.err
+    assert done.status == 0 and resumed_step(done.err, "memory") == 30, done.err
     assert left() == others
     assert mpidl(2, *command(run_folder, "whole")).status == 0
     found, whole = (
@@ -49,6 +50,7 @@ def test_a_crashed_run_goes_on_from_memory_and_changes_no_bit(run_folder: Path) 
         np.testing.assert_array_equal(found.buffers[name], array, err_msg=name)
 
 
+@pytest.mark.full
 def test_a_lost_node_leaves_its_state_with_its_partner(run_folder: Path) -> None:
     with Hosts(2, cluster="7") as hosts:
         local = "--set", "checkpoint.local=$TMPDIR"
@@ -60,6 +62,4 @@ def test_a_lost_node_leaves_its_state_with_its_partner(run_folder: Path) -> None
         assert len(list(kept.iterdir())) == 4  # two steps of this rank, and of its partner
         shutil.rmtree(lost)
         done = hosts.run(2, *words)
-        assert done.status == 0 and "resuming at step 15 (epoch 1) from memory" in done.err, (
-            done.err
-        )
+        assert done.status == 0 and resumed_step(done.err, "memory") == 15, done.err

@@ -90,7 +90,7 @@ def main(folder: Path) -> None:
     number = 3 if world.rank == 2 else 5
     found = learn(number, folder / f"model {number}")
     assert abs(found - number) < 0.01, (world.rank, found)
-    print(f"rank {world.rank} of {fleet.worker_num()} has learned {number}", flush=True)
+    print(f"rank={world.rank} workers={fleet.worker_num()} weight={number}\n", end="", flush=True)
 
 
 if __name__ == "__main__":

@@ -16,12 +16,13 @@ from typing import Any
 
 import pytest
 
-from tests.jobs.helpers import environment, mpidl, wait_until
+from tests.jobs.helpers import FRESH, POOLS, STARTUP, environment, mpidl, wait_until
 from tests.jobs.manual.pages import Block, output_pattern
 
 TIME_LIMIT = 390  # seconds per block
 # The reader has no settings of mpidl, no enclosing batch job, and only the default directories
 HIDDEN = ("MPIDL_", "XDG_", "SLURM_", "MAKE", "MFLAGS", "PYTHONDONTWRITEBYTECODE")
+PLAIN_COMMAND = re.compile(r"(?:mpirun -n (\d+) )?mpidl ([^$`|&;<>~*]+)")
 
 
 class Process:
@@ -118,6 +119,33 @@ class Terminal:
             self.env = dict(variable.split("=", 1) for variable in variables)
         return output
 
+    def run_pooled(self, source: Block | str) -> str:
+        """Like `run`, but give plain mpidl commands to ranks that have their libraries loaded.
+
+        Each line must be a complete command. `make test-fresh` runs them all in fresh processes.
+        """
+        if FRESH:
+            return self.run(source)
+        lines = self.text(source).replace("\\\n", " ").splitlines()
+        return "".join(self._run_line(line) for line in lines if shlex.split(line, comments=True))
+
+    def _run_line(self, line: str) -> str:
+        match = PLAIN_COMMAND.fullmatch(line.partition(" #")[0])
+        if not match:
+            return self.run(line)
+        variables = {name: self.env[name] for name in ("HOME", "MPLCONFIGDIR")}
+        variables |= {name: str(self.home / name) for name in os.environ if "XDG_" in name}
+        with contextlib.chdir(self.folder):
+            pool = POOLS.get(int(match[1] or 1), environment())
+            status, out, err = pool.run(tuple(shlex.split(match[2])), variables=variables)
+        print(f"$ {line}\n{err}{out}")
+        assert status == 0, err
+        return err + out
+
+    def draw_curves(self) -> None:
+        """Let later training runs draw training.png; see tests/jobs/startup."""
+        self.env["TEST_CURVES"] = "1"
+
     def save(self, name: str, *sources: Block | str) -> None:
         """Write blocks, and lines of the test between them, to a file."""
         (self.folder / name).write_text("\n".join(map(self.text, sources)) + "\n")
@@ -155,7 +183,8 @@ class Terminal:
         folder = self.base / "site"
         folder.mkdir()
         (folder / "sitecustomize.py").write_text(code)
-        paths = str(folder), self.env.get("PYTHONPATH")
+        paths = self.env["PYTHONPATH"].split(os.pathsep)
+        paths.insert(int(STARTUP in paths), str(folder))  # the module in STARTUP runs the next
         self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
     def log_in(self, user: str) -> None:

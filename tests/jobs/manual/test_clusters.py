@@ -7,7 +7,10 @@ import sys
 import tomllib
 import venv
 
+import pytest
+
 from mpidl.cluster.sweep import read_sweep
+from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks
@@ -35,7 +38,7 @@ def test_examine_submit_and_list(terminal, slurm, commands):
     probe, training = slurm.jobs
     assert (probe["options"]["nodes"], training["options"]["nodes"]) == ("2", "4")
     assert training["id"] in output
-    assert "done after 2 epoch" in slurm.wait(training)
+    assert epochs_done(slurm.wait(training)) == 2
 
 
 @checks(PAGE, commands="--dry-run", grid="lr = [", tasks="[[task]]")
@@ -75,21 +78,32 @@ def test_error_stands_out_in_the_log(terminal, shown):
     terminal.assert_shown(shown, terminal.run("mpirun -n 2 mpidl train run.toml", status=1))
 
 
-@checks(PAGE, commands="train.sbatch")
-def test_batch_script(terminal, slurm, commands):
+def submit_batch_scripts(terminal, slurm, commands):
+    """Run the page's sbatch commands, and return their jobs, which are still pending."""
     make_clone(terminal)
-    terminal.run("make data")
-    shrink(terminal, "fashion-mnist/cnn.toml", epochs=1)
     inputs.prepare_run(terminal)
     (terminal.folder / "run.toml").rename(terminal.folder / "my-run.toml")
     slurm.hold()
     terminal.run(commands)
-    sample, custom, gpus, array = slurm.jobs
+    return slurm.jobs
+
+
+@checks(PAGE, commands="train.sbatch")
+def test_batch_script(terminal, slurm, commands):
+    _, _, gpus, array = submit_batch_scripts(terminal, slurm, commands)
     assert gpus["options"]["gpus-per-node"] == gpus["options"]["ntasks-per-node"]
-    assert "runs/fashion-cnn" in slurm.release(sample)
-    assert "4 rank" in slurm.release(custom)
     slurm.release(array, task="3")
     assert terminal.read_json("runs/mine/task-3/config.json")["train"]["seed"] == 3
+
+
+@pytest.mark.full
+@checks(PAGE, commands="train.sbatch")
+def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
+    sample, custom, _, _ = submit_batch_scripts(terminal, slurm, commands)
+    terminal.run("make data")
+    shrink(terminal, "fashion-mnist/cnn.toml", epochs=1)
+    assert "runs/fashion-cnn" in slurm.release(sample)
+    assert "4 rank" in slurm.release(custom)
 
 
 @checks(PAGE, commands="stage-env")
@@ -110,5 +124,5 @@ def test_staged_environment(terminal, commands):
     terminal.env["TMPDIR"] = str(node_disk)
     terminal.env["LD_LIBRARY_PATH"] = f"{sys.prefix}/lib"  # the MPI library of the outer one
     terminal.run(f"source {small}/bin/activate")
-    assert "done after 2 epoch" in terminal.run(commands)
+    assert epochs_done(terminal.run(commands)) == 2
     assert terminal.run("command -v mpidl").startswith(str(node_disk))

@@ -69,7 +69,7 @@ def test_declared_block_must_be_used(terminal: Terminal) -> None:
     def test(terminal: Terminal, block: Block) -> None:
         pass
 
-    with pytest.raises(AssertionError, match="declared but not checked"):
+    with pytest.raises(AssertionError, match="not checked"):
         test(terminal=terminal)
 
 

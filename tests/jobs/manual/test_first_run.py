@@ -32,13 +32,14 @@ def final(output, metric):
 @checks("README.md", train="make train", shown="done after")
 @checks(PAGE, same="make train", compare="fashion-slow")
 def test_make_train_and_compare(terminal, train, shown, same, compare):
+    terminal.draw_curves()
     terminal.assert_shown(shown, terminal.run(train))
     assert terminal.text(same).split() == train.text.partition("#")[0].split()
     for name in ("checkpoints/best.h5", "metrics.jsonl", "config.json", "training.png"):
         assert (terminal.folder / "runs/fashion-cnn" / name).is_file()
     assert list((terminal.folder / "runs/fashion-cnn/tensorboard").iterdir())
 
-    terminal.run(compare)
+    terminal.run_pooled(compare)
     report = (terminal.folder / "report.html").read_text()
     assert "fashion-cnn" in report and "fashion-slow" in report
 
@@ -46,7 +47,7 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
 @checks(PAGE, commands="augmented.toml")
 def test_augmented_images(terminal, commands):
     shrink(terminal, "fashion-mnist/augmented.toml", epochs=2)
-    output = terminal.run(commands)
+    output = terminal.run_pooled(commands)
     assert "resnet" in output and final(output, "loss") < 3
 
 
@@ -54,39 +55,41 @@ def test_augmented_images(terminal, commands):
 def test_language_model(terminal, commands):
     shrink(terminal, "king-james/run.toml", epoch_samples=960)
     terminal.save("data/kjv.txt", inputs.corpus(4000))
-    assert final(terminal.run(commands), "bits per byte") < 4  # an untrained model needs 8
+    assert final(terminal.run_pooled(commands), "bits per byte") < 4  # an untrained model needs 8
 
 
 @checks(PAGE, commands="diabetes")
 def test_table_regression(terminal, commands):
-    assert final(terminal.run(commands), "r2") == pytest.approx(stated(PAGE, "R2 is {}"), abs=0.05)
+    assert final(terminal.run_pooled(commands), "r2") == pytest.approx(
+        stated(PAGE, "R2 is {}"), abs=0.05
+    )
 
 
 @checks(PAGE, commands="shapes")
 def test_segmentation(terminal, commands):
     shrink(terminal, "shapes/make_data.py", count=400)
     shrink(terminal, "shapes/run.toml", epochs=3)
-    assert final(terminal.run(commands), "mean iou") > 30
+    assert final(terminal.run_pooled(commands), "mean iou") > 30
 
 
 @checks(PAGE, commands="sunspots")
 def test_time_series(terminal, commands):
     expected = stated(PAGE, "R2 {}, RMSE")
-    assert final(terminal.run(commands), "r2") == pytest.approx(expected, abs=0.05)
+    assert final(terminal.run_pooled(commands), "r2") == pytest.approx(expected, abs=0.05)
 
 
 @checks(PAGE, commands="burgers")
 def test_neural_operator(terminal, commands):
     shrink(terminal, "burgers/make_data.py", samples=192, test_samples=32)
     shrink(terminal, "burgers/run.toml", epochs=6, width=16)
-    assert final(terminal.run(commands), "relative l2") < 0.25
+    assert final(terminal.run_pooled(commands), "relative l2") < 0.25
 
 
 @checks(PAGE, commands="vorticity")
 def test_rollout(terminal, commands):
     shrink(terminal, "vorticity/make_data.py", samples=48, test_samples=8, frames=5, size=16)
     shrink(terminal, "vorticity/run.toml", epochs=4, width=12, modes=5)
-    error = final(terminal.run(commands), "relative l2")
+    error = final(terminal.run_pooled(commands), "relative l2")
     with h5py.File(terminal.folder / "data/vorticity/test.h5") as file:
         frames = file["vorticity"][:].reshape(8, 5, -1)
     later = frames[:, 1:]

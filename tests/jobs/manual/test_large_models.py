@@ -21,7 +21,7 @@ def test_plan_predict_and_serve(terminal, plan, commands):
     config = (folder / "large.toml").read_text()
     terminal.save("run.toml", config.replace("batch = 16", "batch = 64, micro_batches = 64"))
     terminal.save("machine.json", "{}")
-    section = terminal.run(plan).rpartition("[parallel]")[2]
+    section = terminal.run_pooled(plan).rpartition("[parallel]")[2]
     assert math.prod(map(int, re.findall(r"^\w+ = (\d+)$", section, re.MULTILINE))) == 64
 
     (folder / "data/new").symlink_to("large/test")

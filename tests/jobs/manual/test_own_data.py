@@ -8,6 +8,7 @@ import zipfile
 import numpy as np
 import pandas as pd
 
+from tests.jobs.helpers import has_line
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
@@ -28,13 +29,13 @@ def test_table_to_predictions(terminal, commands, compare):
     folder, new = terminal.folder, inputs.plants(12, seed=1)
     inputs.plants(150).to_csv(folder / "plants.csv", index=False)
     new.drop(columns="species").to_csv(folder / "new.csv", index=False)
-    output = terminal.run(commands)
+    output = terminal.run_pooled(commands)
     assert all(name in output for name in (*new.columns, *inputs.SPECIES))
     assert terminal.read_json("data/plants/test/manifest.json")["samples"] == 15
     assert tomllib.loads((folder / "run.toml").read_text())["model"]["name"] == "mlp"
     assert list(pd.read_csv(folder / "predictions.csv")["class"]) == list(new["species"])
 
-    output = terminal.run(compare)
+    output = terminal.run_pooled(compare)
     assert "plants-low" in output and "0.0006" in output
     assert (folder / "runs.png").read_bytes().startswith(b"\x89PNG")
 
@@ -42,18 +43,18 @@ def test_table_to_predictions(terminal, commands, compare):
 @checks(PAGE, commands="final.toml", shown="with best.h5")
 def test_validation_and_test_sets(terminal, commands, shown):
     inputs.plants(150).to_csv(terminal.folder / "plants.csv", index=False)
-    output = terminal.run(commands)
+    output = terminal.run_pooled(commands)
     terminal.assert_shown(shown, output)
     assert output.count("test accuracy") == 1 < output.count("validation accuracy")
-    assert "on 30 samples, with best.h5" in output
+    assert has_line(output, "30 samples", "best.h5")
 
 
 @checks(PAGE, commands="look photos")
 def test_photos_to_predictions(terminal, commands):
     inputs.write_photos(terminal.folder / "photos", 10)
     inputs.write_photos(terminal.folder / "new", 1, seed=1)
-    assert "128" in terminal.run(commands)
-    terminal.run(
+    assert "128" in terminal.run_pooled(commands)
+    terminal.run_pooled(
         "mpidl init data/photos\n"
         "mpirun -n 2 mpidl train run.toml --set train.epochs=2\n"
         "mpidl predict runs/photos new --out predictions.csv"
@@ -96,11 +97,11 @@ def test_several_files_then_fine_tuning(terminal, first, later):
     write_workbook(folder / "february.xlsx", inputs.reactor(100, 2))
     inputs.reactor(100, 3).iloc[:, ::-1].to_parquet(folder / "march.parquet")
     inputs.reactor(60, 4).iloc[:, ::-1].to_csv(folder / "april.csv", index=False)
-    terminal.run(first)
+    terminal.run_pooled(first)
     assert terminal.read_json("data/reactor/train/manifest.json")["samples"] == 240
     assert terminal.prepare("init data/reactor", "train run.toml --set train.epochs=8")["r2"] > 0.95
 
-    terminal.run(later)
+    terminal.run_pooled(later)
     terminal.prepare("predict runs/reactor-april april.csv --out april-predicted.csv")
     predicted = pd.read_csv(folder / "april-predicted.csv")["value"]
     assert np.abs(predicted - inputs.reactor(60, 4)["yield"]).mean() < 2

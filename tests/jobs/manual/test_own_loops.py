@@ -10,9 +10,11 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.errors import LOST, STOPPED
-from tests.jobs.helpers import finish, signal_mpirun, start, wait_until
+from tests.jobs.faults.scripts import LATE_RANK
+from tests.jobs.helpers import finish, has_line, signal_mpirun, start, wait_until
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.full
 EXAMPLE = ROOT / "examples" / "heat" / "in_situ.py"
 
 
@@ -34,32 +36,39 @@ def test_a_simulation_trains_in_place_and_goes_on_in_the_next_job(tmp_path: Path
 def test_some_ranks_train_while_others_simulate(tmp_path: Path) -> None:
     ended = finish(start(3, sys.executable, "-m", "tests.jobs.manual.parts", str(tmp_path)))
     assert ended.status == 0, ended.err
-    assert ended.out.count("of 2 has learned 5") == 2
-    assert ended.out.count("rank 2 of 1 has learned 3") == 1
+    results = sorted(ended.out.splitlines())
+    assert [line for line in results if line.startswith("rank=")] == [
+        "rank=0 workers=2 weight=5",
+        "rank=1 workers=2 weight=5",
+        "rank=2 workers=1 weight=3",
+    ]
 
 
-@pytest.mark.parametrize("begun", [False, True], ids=["MPI_Init", "init"])
-def test_a_rank_that_does_not_come_to_init_is_named(begun: bool) -> None:
-    """It is waited for; who never comes ends the job."""
-    code = f"""
-import os, time
-if {begun}:
-    from mpi4py import MPI
-    part = MPI.COMM_WORLD.Split(int(MPI.COMM_WORLD.rank == 0), MPI.COMM_WORLD.rank)
-if os.environ["OMPI_COMM_WORLD_RANK"] == "1": time.sleep(3 if {begun} else 60)
+def test_a_rank_that_never_initializes_mpi_ends_the_job() -> None:
+    code = """
+import os, signal
+if os.environ["OMPI_COMM_WORLD_RANK"] == "1": signal.pause()
 import mpidl
-if {begun}:
-    mpidl.fleet.init(comm=part, watchdog=0.5)
-    print("all have come", flush=True)
+mpidl.distributed.init(watchdog_seconds=0.2)
+"""
+    ended = finish(start(2, sys.executable, "-c", code))
+    assert has_line(ended.err, "warning", "MPI_Init", "0.2 s", "rank 1;", " 2 s"), ended.err
+    assert ended.status == LOST, ended.err
+
+
+def test_a_rank_that_is_late_for_init_is_reported_and_awaited(tmp_path: Path) -> None:
+    code = f"""{LATE_RANK}
+from mpi4py import MPI
+part = MPI.COMM_WORLD.Split(int(MPI.COMM_WORLD.rank == 0), MPI.COMM_WORLD.rank)
+wait_for_warning(MPI.COMM_WORLD.rank == 1)
+import mpidl
+mpidl.fleet.init(comm=part, watchdog=0.5)
+print("initialized", flush=True)
 mpidl.distributed.init(watchdog_seconds=0.5)
 """
-    ended = finish(start(3, sys.executable, "-c", code))
-    if begun:
-        assert "init has waited for over 0.5 s for rank 0 (rank 1 of the job) of 2" in ended.err
-        assert ended.status == 0 and ended.out.count("all have come") == 3, ended.err
-    else:
-        assert "MPI_Init has waited for over 0.5 s for rank 1; the job ends after 5 s" in ended.err
-        assert ended.status == LOST, ended.err
+    ended = finish(start(3, sys.executable, "-c", code, str(tmp_path / "warned")))
+    assert has_line(ended.err, "warning", "0.5 s", "rank 0 (rank 1 "), ended.err
+    assert ended.status == 0 and ended.out.count("initialized") == 3, ended.err
 
 
 def test_a_lost_rank_ends_the_waiting_of_a_loop() -> None:
@@ -68,8 +77,6 @@ def test_a_lost_rank_ends_the_waiting_of_a_loop() -> None:
 import os, signal
 import numpy as np
 import mpidl.distributed as dist
-import pytest
-
 from mpidl.errors import RankLostError
 dist.init()
 try:
@@ -82,4 +89,4 @@ if dist.rank() == 0: dist.all_reduce(np.ones(10))
 """
     ended = finish(start(3, sys.executable, "-c", code, launcher=("--with-ft", "ulfm")))
     assert ended.status != 0 and ended.out.count("caught") == 2, ended.err
-    assert "lost rank 1 of the job" in ended.err, ended.err
+    assert "lost rank 1 " in ended.err, ended.err

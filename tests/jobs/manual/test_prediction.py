@@ -14,20 +14,21 @@ from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
 PAGE = "docs/how-to/prediction.md"
+PROMPT = "In the beginning"  # exact: the prompt of the examples
 
 
 @checks(PAGE, book="book.txt", overview="mpidl quantize", shown="before: accuracy")
 def test_overview_and_text_generation(terminal, book, overview, shown):
     folder, new = terminal.folder, inputs.plants(9, seed=1)
     terminal.save("book.txt", inputs.corpus(1200))
-    assert "\nIn the beginning" in terminal.run(book)
+    assert f"\n{PROMPT}" in terminal.run_pooled(book)
 
     inputs.plants(150).to_csv(folder / "plants.csv", index=False)
     new.drop(columns="species").to_csv(folder / "new.csv", index=False)
     inputs.train_model(terminal, "mine", "plants.csv", '{ name = "mlp" }', "--label species")
-    output = terminal.run(overview)
+    output = terminal.run_pooled(overview)
     terminal.assert_shown(shown, output)
-    assert "In the beginning" in output and (folder / "model.onnx").is_file()
+    assert PROMPT in output and (folder / "model.onnx").is_file()
     with h5py.File(folder / "predictions.h5") as file:
         assert list(file["class_names"].asstr()[:][file["label"][:]]) == list(new["species"])
         assert list(file["sample"]) == list(range(9))
@@ -39,7 +40,7 @@ def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     folder, scans = terminal.folder, inputs.vectors(12, classes=6, seed=1)
     inputs.prepare_run(terminal, epochs=6, classes=6)
     terminal.prepare("train run.toml")
-    terminal.run(outputs)
+    terminal.run_pooled(outputs)
     with h5py.File(folder / "p.h5") as file:
         assert file["top_label"].shape == file["top_probability"].shape == (120, 5)
         assert np.all(np.diff(file["top_probability"], axis=1) <= 0)
@@ -47,7 +48,7 @@ def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     (folder / "p.h5").unlink()
 
     np.savez(folder / "scans.npz", x=scans["x"], truth=scans["y"])
-    output = terminal.run(metrics)
+    output = terminal.run_pooled(metrics)
     with h5py.File(folder / "p.h5") as file:
         labels = file["label"][:]
     assert f"accuracy {100 * np.mean(labels == scans['y']):.2f} %" in output
@@ -72,7 +73,7 @@ def test_predictions_joined_to_tables(terminal, join):
     for name, table in zip(("may.csv", "june.csv"), tables, strict=True):
         table.to_csv(folder / name, index=False)
     inputs.train_model(terminal, "mine", "may.csv", '{ name = "mlp" }', "--label flow")
-    terminal.run(join)
+    terminal.run_pooled(join)
     joined = pd.read_csv(folder / "flow.csv")
     assert joined.drop(columns="flow_predicted").equals(pd.concat(tables, ignore_index=True))
     assert joined["flow"].corr(joined["flow_predicted"]) > 0.9

@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 
 from mpidl import checkpoint as ckpt
+from tests.jobs.helpers import epochs_done, require
 from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks, stated
 
@@ -42,6 +43,7 @@ assert predictor.predict(samples)["probability"].shape == (10, 3)
 @checks(PAGE, settings="batch_size=128", resume="mpidl.load(", error="epoch=5")
 @checks(PAGE, names="mpidl.Trainer(", commands="mpidl evaluate runs/mine")
 def test_session(terminal, fit, results, table, settings, resume, error, names, commands):
+    terminal.draw_curves()
     output = terminal.python(
         *(fit, results, RESULTS),
         *(table, "assert trees.predict(table[:9].drop(columns='tree')).shape == (9,)"),
@@ -51,12 +53,13 @@ def test_session(terminal, fit, results, table, settings, resume, error, names, 
         "pd.DataFrame(x[:9]).add_prefix('x').to_csv('new.csv', index=False)",
         "np.save('truth.npy', y[:9])",
     )
-    assert "has no argument 'epoch'" in output and "did you mean 'epochs'?" in output
+    assert "argument 'epoch'" in output and "'epochs'?" in output
 
+    del terminal.env["TEST_CURVES"]
     terminal.isolate_network()
     with terminal.serving(commands, "runs/mine/endpoint.json") as server:
         assert terminal.read_json("runs/mine/endpoint.json")["models"] == ["mine"]
-        assert "done after 20 epoch" in server.output
+        assert epochs_done(server.output) == 20
     predicted = pd.read_csv(terminal.folder / "predictions.csv")["class"]
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 
@@ -91,13 +94,16 @@ def test_in_situ_lines(terminal, simulation, part):
 
 @checks(PAGE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
-    paddle = pytest.importorskip("paddle")
-    models = []
+    require("paddle")
+    keep = "np.savez(f'{dist.get_world_size()}-{dist.get_rank()}.npz', **weights)"
+    weights = "weights = {name: value.numpy() for name, value in model.state_dict().items()}"
     for ranks in (1, 2):
-        terminal.python("import paddle; paddle.seed(3)", program, ranks=ranks)
-        models.append(paddle.load(str(terminal.folder / f"model-{ranks - 1}.pdparams")))
-    for name, expected in models[0].items():
-        np.testing.assert_allclose(models[1][name], expected, rtol=1e-4, atol=1e-5)
+        terminal.python("import paddle; paddle.seed(3)", program, weights, keep, ranks=ranks)
+    assert (terminal.folder / "model-1.pdparams").is_file()
+    single, second = (np.load(terminal.folder / name) for name in ("1-0.npz", "2-1.npz"))
+    assert len(single) == 4
+    for name, expected in single.items():
+        np.testing.assert_allclose(second[name], expected, rtol=1e-4, atol=1e-5)
 
 
 @checks(PAGE, program="async_op=True")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,11 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.comm.context import init
 from mpidl.data import Reader
-from tests.jobs.helpers import Job, mpidl
+from tests.jobs.helpers import Job, mpidl, resumed_step
 from tests.jobs.manual.pages import checks, find_block
 from tests.jobs.manual.terminal import Terminal
 
-pytest.importorskip("torch")
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 PAGE = "docs/how-to/pytorch.md"
 FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[model]"}
 NAMES = "data.py", "net.py", "loss.py", "run.toml"
@@ -29,7 +30,7 @@ def test_module(terminal, data, net, loss, config, commands):
     folder = terminal.folder
     for name, block in zip(NAMES, (data, net, loss, config), strict=True):
         terminal.save(name, block)
-    terminal.run(commands)
+    terminal.run_pooled(commands)
     assert (folder / "runs/houses/code/net.py").read_bytes() == (folder / "net.py").read_bytes()
     rows = Reader(folder / "data/houses/test", context=init()).read([(0, 400)])
     predicted = pd.read_csv(folder / "prices.csv")["value"]
@@ -55,30 +56,6 @@ if hvd.rank() == 0:
     np.savez("new.npz", x=x.numpy())
     np.save("expected.npy", model(x).argmax(1).numpy())
 """
-
-
-@checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
-def test_custom_loop(terminal, loop, loader, save, commands):
-    folder = terminal.folder
-    keep = "torch.save(model.state_dict(), f'{hvd.rank()}.pt')"
-    terminal.python(loop, SAME_ON_ALL_RANKS, keep, ranks=2)
-    for path in ckpt.list_checkpoints(folder / "runs/loop")[:2]:  # as if killed after epoch 3
-        path.unlink()
-    terminal.python(
-        loop,
-        "straight = torch.load(f'{hvd.rank()}.pt')",
-        "assert all(map(torch.equal, model.parameters(), straight.values()))",
-        *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS, save, NEW_SAMPLES),
-        ranks=2,
-    )
-    terminal.isolate_network()
-    with terminal.serving(commands, "runs/loop/endpoint.json"):
-        assert terminal.read_json("runs/loop/endpoint.json")["models"] == ["loop"]
-    labels = pd.read_csv(folder / "predictions.csv")["label"]
-    np.testing.assert_array_equal(labels, np.load(folder / "expected.npy"))
-    assert (folder / "loop.onnx").is_file()
-
-
 DDP = """
 import torch
 torch.distributed.init_process_group("gloo")  # has no effect
@@ -88,9 +65,30 @@ assert model.module.weight.grad.item() == 0.5
 """
 
 
-@checks(PAGE, lines="init_process_group()")
-def test_process_group(terminal, lines):
-    terminal.python(lines, DDP, ranks=2)
+@checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
+@checks(PAGE, group="init_process_group()")
+def test_custom_loop(terminal, loop, loader, save, commands, group):
+    """The blocks share two scripts, because importing PyTorch takes seconds on each rank."""
+    folder = terminal.folder
+    keep = "torch.save(model.state_dict(), f'{hvd.rank()}.pt')"
+    terminal.python(group, DDP, loop, SAME_ON_ALL_RANKS, keep, ranks=2)
+    for path in ckpt.list_checkpoints(folder / "runs/loop")[:2]:  # as if killed after epoch 3
+        path.unlink()
+    terminal.python(
+        loop,
+        "straight = torch.load(f'{hvd.rank()}.pt')",
+        "assert all(map(torch.equal, model.parameters(), straight.values()))",
+        *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS, save, NEW_SAMPLES),
+        ranks=2,
+    )
+    *others, serve = terminal.text(commands).splitlines()
+    terminal.run_pooled("\n".join(others))
+    terminal.isolate_network()
+    with terminal.serving(serve, "runs/loop/endpoint.json"):
+        assert terminal.read_json("runs/loop/endpoint.json")["models"] == ["loop"]
+    labels = pd.read_csv(folder / "predictions.csv")["label"]
+    np.testing.assert_array_equal(labels, np.load(folder / "expected.npy"))
+    assert (folder / "loop.onnx").is_file()
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +115,7 @@ def test_an_interrupted_run_ends_with_the_same_bits(
     again = "--set", "train.output=runs/again"
     assert train(*again, "--set", "train.max_steps=30").status == 0
     resumed = train(*again, "--resume")
-    assert resumed.status == 0 and "resuming at step 30" in resumed.err
+    assert resumed.status == 0 and resumed_step(resumed.err) == 30
     straight, halves = (
         ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "runs" / run / "checkpoints")[0])
         for run in ("houses", "again")
@@ -140,13 +138,13 @@ class Other(Net):
 @pytest.mark.parametrize(
     ("file", "change", "words", "message"),
     [
-        ("net.py", ("", "# changed"), ("--resume",), "net.py:Net has changed since this check"),
-        ("net.py", (), ("--resume",), "there is no file 'net.py'"),
+        ("net.py", ("", "# changed"), ("--resume",), "net.py:Net.*changed"),
+        ("net.py", (), ("--resume",), "no file 'net.py'"),
         ("net.py", ("e).flat", "es).flat"), ("--overwrite",), "NameError: name 'pictures'"),
-        ("net.py", ("+ 16, 1", "+ 16, 3"), ("--overwrite",), r"outputs of shape \(3,\)"),
+        ("net.py", ("+ 16, 1", "+ 16, 3"), ("--overwrite",), r"outputs.*\(3,\)"),
         ("net.py", ("", OTHER), ("--overwrite", "--set", "model.name=net.py:Other"), "on rank 1"),
-        ("net.py", ("channels:", "width:"), ("--overwrite",), "has no argument 'channels'"),
-        ("loss.py", (".mean()", ""), ("--overwrite",), r"returns a tensor of shape \(2, 1\), not"),
+        ("net.py", ("channels:", "width:"), ("--overwrite",), "argument 'channels'"),
+        ("loss.py", (".mean()", ""), ("--overwrite",), r"shape \(2, 1\)"),
     ],
 )
 def test_mistakes_have_one_message(
@@ -161,7 +159,8 @@ def test_mistakes_have_one_message(
             (folder / file).write_text(text.replace(old, new, 1) if old else text + new)
         else:
             (folder / file).unlink()
-        job = train(*words)
+        output = ["--set", "train.output=runs/mistake"] * ("--overwrite" in words)
+        job = train(*words, *output)
     finally:
         (folder / file).write_text(text)
     assert job.status == 1 and re.search(message, job.err), job.err

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from mpidl import checkpoint as ckpt
+from tests.jobs.helpers import epochs_done, resumed_step
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks
@@ -28,7 +29,7 @@ def test_resume(terminal, keepalive, commands):
     terminal.prepare("train run.toml --set train.max_steps=30")
     terminal.run(keepalive)
     assert terminal.env["PRTE_MCA_oob_tcp_keepalive_probes"] == "8"
-    assert "resuming at step 30" in terminal.run(commands)
+    assert resumed_step(terminal.run_pooled(commands)) == 30
     assert last_step(terminal.folder / "runs/mine") == 40
 
 
@@ -52,7 +53,7 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     inputs.prepare_run(terminal, epochs=3)
     assert "SIMULATED FAULT" in terminal.run(command, status=KILLED)
     terminal.assert_shown(shown, terminal.run("mpidl why runs/mine"))
-    assert "resuming at step 40" in terminal.run(command)
+    assert resumed_step(terminal.run(command)) == 40
     assert (terminal.folder / "runs/mine/simulated-faults.txt").is_file()
     assert last_step(terminal.folder / "runs/mine") == 60
 
@@ -60,7 +61,7 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
 @checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
 def test_fault_tolerance(terminal, plain, faults, shown):
     inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')
-    assert "done after 3 epoch" in terminal.run(plain)
+    assert epochs_done(terminal.run(plain)) == 3
     terminal.assert_shown(shown, terminal.run(faults))
     assert len(recoveries(terminal.folder / "runs/shrink")) == 2
     assert last_step(terminal.folder / "runs/shrink") == 60

@@ -20,14 +20,17 @@ def test_diagnosis(terminal, diagnose, rates, profile):
     terminal.prepare(
         "train run.toml", "train run.toml --set train.output=runs/other --set train.seed=7"
     )
-    for block, terms in ((diagnose, ("train.seed", "recall", "precision")), (profile, ("MPI",))):
+    for run, block, terms in (
+        (terminal.run_pooled, diagnose, ("train.seed", "recall", "precision")),
+        (terminal.run, profile, ("MPI",)),  # mpidl doctor examines its own process
+    ):
         (folder / "runs/mine/report.html").unlink()
-        output = terminal.run(block)
+        output = run(block)
         assert all(term in output for term in terms)
         assert (folder / "runs/mine/report.html").is_file()
     assert is_png(folder / "p.png")
 
-    comparison = terminal.run(rates).rpartition("done after")[2]
+    comparison = terminal.run_pooled(rates).rpartition("done after")[2]
     assert "0.002" in comparison and "0.0002" in comparison and is_png(folder / "rates.png")
 
 
@@ -40,7 +43,7 @@ def test_all_reduce_benchmark_and_tuning(terminal, commands):
 
 @checks(SLOW, heterogeneous="--unlike", scaling="bench network")
 def test_planning(terminal, heterogeneous, scaling):
-    output = terminal.run(heterogeneous)
-    assert "equal shares" in output and "shares by speed" in output
-    assert "4096" in terminal.run(scaling).replace(",", "")
+    output = terminal.run_pooled(heterogeneous)
+    assert "equal shares" in output and "by speed" in output
+    assert "4096" in terminal.run_pooled(scaling).replace(",", "")
     assert terminal.read_json("machine.json")

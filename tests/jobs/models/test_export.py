@@ -31,4 +31,4 @@ def test_an_exported_run_predicts_as_the_run_itself(run_folder: Path) -> None:
     about = session.get_modelmeta().custom_metadata_map
     assert about["task"] == "classification" and about["model"] == "cnn"
     refused = mpidl(2, "export", run, str(run_folder / "model.pt"))
-    assert refused.status == 1 and refused.err.count("unknown kind of file") == 1, refused.err
+    assert refused.status == 1 and refused.err.count("unknown kind") == 1, refused.err

@@ -90,7 +90,7 @@ def test_a_quantized_model_writes_with_a_small_cache(run: str, tmp_path: Path) -
         (["--prompt", ""], "got 0"),
         (["--prompt", "a", "--temperature", "-1"], "temperature is -1.0"),
         (["--prompt", "a", "--stop", "abc"], "has 3 tokens"),
-        (["--prompt", "a", "--tokenizer", "none.json"], "the tokenizer does not exist"),
+        (["--prompt", "a", "--tokenizer", "none.json"], "not exist"),
         (["--prompts", "none.txt"], "none.txt"),
     ],
 )
@@ -104,9 +104,10 @@ def test_a_classifier_writes_no_texts(run_folder: Path) -> None:
     toml = str(run_folder / "run.toml")
     assert mpidl(2, "train", toml, "--set", "train.max_steps=2").status == 0
     job = mpidl(2, "generate", str(run_folder / "run"), "--prompt", "a")
-    assert job.status == 1 and "writes no texts" in job.err
+    assert job.status == 1 and "no texts" in job.err
 
 
+@pytest.mark.full
 def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     (tmp_path / "models.toml").write_text(f'[models.gpt]\npath = "{run}"\n')
     server = Serving(tmp_path / "models.toml", ranks=3)
@@ -123,11 +124,19 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
         )
         events = [json.loads(line[6:]) for line in streamed.splitlines() if line]
         assert events[-1]["done"] and "".join(event["text_output"] for event in events)
-        if CHROMIUM:
-            _try_a_prompt(server, tmp_path / "profile")
     finally:
         job = server.stop()
     assert job.status == 75, job.err
+
+
+@pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
+@pytest.mark.full
+def test_the_page_generates_text(run: str, tmp_path: Path) -> None:
+    server = Serving(Path(run), ranks=1)
+    try:
+        _try_a_prompt(server, tmp_path / "profile")
+    finally:
+        server.stop()
 
 
 def _post(url: str, body: bytes) -> str:
@@ -148,7 +157,7 @@ def _try_a_prompt(server: Serving, profile: Path) -> None:
         browser.run("document.getElementById('send').click()")
         details = browser.wait("document.querySelector('#outputs small')?.textContent")
         assert browser.run("document.querySelector('#outputs pre').textContent") == "fghabcdefgha"
-        assert details.startswith("9 tokens, length, seed ")
+        assert details.startswith("9 tokens, length, ") and "seed" in details
         browser.run("document.querySelector('input[name=max_tokens]').value = 0")
         browser.run("document.getElementById('try').noValidate = true")
         browser.run("document.getElementById('send').click()")

@@ -13,10 +13,11 @@ import numpy as np
 import pytest
 
 from tests.jobs.data.test_bad_input import expect
-from tests.jobs.helpers import finish, mpidl, start
+from tests.jobs.helpers import finish, has_line, mpidl, start
 from tests.jobs.models.test_generate import CONFIG
 from tests.jobs.serving.test_serve import Serving
 
+pytestmark = pytest.mark.full
 STUCK = """
 import sys
 from pathlib import Path
@@ -62,6 +63,7 @@ def test_groups_predict_as_single_ranks(run: str, tmp_path: Path) -> None:
         assert job.status == 0, job.err
         with h5py.File(tmp_path / f"{ranks}.h5") as file:
             found[ranks] = {name: np.array(file[name]) for name in file if name[0] != "."}
+    assert any(array.dtype.kind == "f" for array in found[1].values())
     for ranks in (4, 3, 2):
         for name, array in found[1].items():
             if array.dtype.kind == "f":
@@ -105,6 +107,7 @@ def test_groups_evaluate_as_single_ranks(run: str) -> None:
         (4, "tensor=2,pipeline=2", "float"),
     ],
 )
+@pytest.mark.quick("2-tensor=2-float")
 def test_groups_write_the_same_texts(run: str, ranks: int, parallel: str, cache: str) -> None:
     """Of more prompts than fit into a pass, drawn with the probabilities of the model."""
     options = ("--prompt", "cde", "--prompt", "ha", "--texts", "9", "--max-tokens", "9", "--json")
@@ -147,7 +150,7 @@ def test_groups_of_gpus_write_what_a_cpu_does(run: str, parallel: str) -> None:
 def post(url: str, body: Any = None) -> Any:
     """The answer of a server, in JSON where there is one."""
     request = urllib.request.Request(url, json.dumps(body or {}).encode())
-    with urllib.request.urlopen(request, timeout=20) as answer:
+    with urllib.request.urlopen(request, timeout=120) as answer:
         return json.loads(answer.read() or b"null")
 
 
@@ -155,16 +158,16 @@ def test_a_rank_that_leaves_a_pass_ends_the_job(run: str) -> None:
     """The others wait for it: nobody can go on."""
     job = finish(start(2, "python", "-c", STUCK, run))
     assert job.status not in (0, 124), job.err
-    assert "error on rank 1" in job.err and "out of memory" in job.err, job.err
+    assert has_line(job.err, "error", "rank 1", "memory"), job.err
 
 
 @pytest.mark.parametrize(
     ("ranks", "parallel", "wanted"),
     [
-        (3, "tensor=2", "start 2 or 4 ranks"),
+        (3, "tensor=2", "2 or 4"),
         (2, "tensor:2", "write tensor=2"),
-        (2, "data=2", "the axes are tensor"),
-        (2, "sequence=2", "use tensor=N, pipeline=N or both"),
+        (2, "data=2", "axes"),
+        (2, "sequence=2", "tensor=N, pipeline=N"),
     ],
 )
 def test_what_groups_cannot_do_is_refused(run: str, ranks: int, parallel: str, wanted: str) -> None:

@@ -6,8 +6,6 @@ import fcntl
 import json
 import os
 import signal
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +17,7 @@ from mpidl.cli.predict import STOPPED
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
 from tests.jobs.conftest import blobs, write, write_run
-from tests.jobs.helpers import finish, mpidl, start
+from tests.jobs.helpers import finish, mpidl, start, wait_until
 from tests.jobs.training.test_train import children_of
 
 SAMPLES = 3000
@@ -98,13 +96,11 @@ def done(path: Path) -> int:
 
 def ranks_at_work(job: int, out: Path) -> list[int]:
     """The processes of a job, once it has written some predictions."""
-    for _ in range(6000):
-        if done(out.with_name(f"{out.name}.partial")) > 4000:
-            break
-        time.sleep(0.01)
+    wait_until(lambda: done(out.with_name(f"{out.name}.partial")) > 4000, out.exists)
     return [pid for pid in children_of(job) if b"predict" in _command(pid)]
 
 
+@pytest.mark.full
 def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path: Path) -> None:
     out = tmp_path / "p.h5"
     command = "predict", str(trained / "run"), str(trained / "many"), "--json", "--out", str(out)
@@ -116,6 +112,7 @@ def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path:
 
 
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1 to all"])
+@pytest.mark.quick("kill -9 of one rank")
 def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: str) -> None:
     run, data, out = str(trained / "run"), str(trained / "many"), tmp_path / "p.h5"
     command = ("predict", run, data, "--json", "--metrics", "--out")
@@ -131,7 +128,7 @@ def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: s
     if how == "SIGUSR1 to all":
         assert job.status == STOPPED and 0 < job.result["done"] < job.result["chunks"]
     other = mpidl(2, "predict", run, data, "--out", str(out))
-    assert other.status != 0 and "with another metrics" in other.err
+    assert other.status != 0 and "another metrics" in other.err
     resumed = mpidl(3, *command, str(out))
     assert resumed.status == 0, resumed.err
     straight = tmp_path / "straight.h5"
@@ -140,6 +137,7 @@ def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: s
     assert not list(tmp_path.glob("*.partial"))
 
 
+@pytest.mark.full
 def test_files_are_scored_as_they_arrive(trained: Path, tmp_path: Path) -> None:
     """Each once, bad ones are reported; an interrupted one is gone on with by the next job."""
     run, inbox, out = str(trained / "run"), tmp_path / "in", tmp_path / "out"
@@ -150,12 +148,13 @@ def test_files_are_scored_as_they_arrive(trained: Path, tmp_path: Path) -> None:
     np.savez(inbox / "first.npz", image=images[:40])
     (inbox / "bad.npz").write_bytes(b"no archive")
     process = start(2, "mpidl", *command)
-    wait(lambda: (out / "first.npz.predictions.h5").exists())
+    wait_until(lambda: (out / "first.npz.predictions.h5").exists())
     with (inbox / "second.npz.tmp").open("wb") as file:
         np.savez(file, image=images)
     (inbox / "second.npz.tmp").rename(inbox / "second.npz")
-    wait(lambda: (out / "second.npz.predictions.h5").exists())
-    wait(lambda: (out / "predictions.jsonl").read_bytes().count(b"\n") >= 3)
+    wait_until(lambda: (out / "second.npz.predictions.h5").exists())
+    wait_until((out / "predictions.jsonl").exists)
+    wait_until(lambda: (out / "predictions.jsonl").read_bytes().count(b"\n") >= 3)
     ranks = [pid for pid in children_of(process.pid) if b"predict" in _command(pid)]
     os.kill(ranks[-1], signal.SIGTERM)  # one rank is enough
     job = finish(process)
@@ -182,15 +181,7 @@ def test_two_jobs_do_not_write_one_file(trained: Path, tmp_path: Path) -> None:
     with partial.open("rb+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         job = mpidl(2, "predict", run, data, "--out", str(out))
-    assert job.status != 0 and job.err.count("another prediction writes this file") == 1, job.err
-
-
-def wait(happened: Callable[[], bool]) -> None:
-    for _ in range(3000):
-        if happened():
-            return
-        time.sleep(0.01)
-    raise AssertionError("it did not happen in 30 s")
+    assert job.status != 0 and job.err.count("another prediction") == 1, job.err
 
 
 def _command(pid: int) -> bytes:
@@ -209,4 +200,4 @@ def test_outputs_are_chosen(trained: Path, tmp_path: Path) -> None:
         assert file["top_label"].shape == (SAMPLES, 2)
         assert file["embedding_dense1"].shape == (SAMPLES, 16)
     job = mpidl(2, "predict", run, data, "--out", str(tmp_path / "q.h5"), "--output", "value")
-    assert job.status != 0 and job.err.count("is no output of the task") == 1, job.err
+    assert job.status != 0 and job.err.count("no output") == 1, job.err

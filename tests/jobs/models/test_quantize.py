@@ -53,7 +53,7 @@ def test_a_quantized_model_stands_in_for_its_run(run_folder: Path) -> None:
         "only predicts": ("train", str(run_folder / "run.toml"), "--resume-from", out),
         "quantized already": ("quantize", out, "--out", str(run_folder / "again.h5")),
         "exists already": ("quantize", run, "--out", out),
-        "and below 1": ("quantize", run, "--out", str(run_folder / "x.h5"), "--prune", "1"),
+        "below 1": ("quantize", run, "--out", str(run_folder / "x.h5"), "--prune", "1"),
         "unknown suffix": ("quantize", run, "--out", str(run_folder / "x.bin")),
     }.items():
         refused = mpidl(2, *arguments)

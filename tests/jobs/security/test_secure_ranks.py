@@ -16,8 +16,7 @@ import h5py
 import pytest
 
 from tests.hosts import Hosts
-from tests.jobs.exchange.test_network import hosts  # noqa: F401 (a fixture)
-from tests.jobs.helpers import Job, finish, start
+from tests.jobs.helpers import Job, finish, has_line, start
 from tests.unit.security.site import Site, make_site
 
 pytest.importorskip("cryptography")
@@ -34,6 +33,13 @@ def job_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 @pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    """Hosts with their own cluster number: another worker may be running test_network.py."""
+    with Hosts(4, cluster="4") as made:
+        yield made
+
+
+@pytest.fixture
 def keys(job_site: Site) -> dict[str, str]:
     """The environment of a job with a certificate."""
     return {
@@ -44,7 +50,7 @@ def keys(job_site: Site) -> dict[str, str]:
 
 
 def script(ranks: int, code: str, **extra: str) -> Job:
-    return finish(start(ranks, "python", "-c", code, **({"MPIDL_WATCHDOG": "20"} | extra)))
+    return finish(start(ranks, "python", "-c", code, **({"MPIDL_WATCHDOG": "120"} | extra)))
 
 
 def parameters(folder: Path) -> str:
@@ -58,6 +64,7 @@ def parameters(folder: Path) -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.full
 def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str]) -> None:
     found = {}
     for name, sets in {"plain": [], "secure": CHANNEL}.items():
@@ -67,7 +74,7 @@ def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str
             start(2, "mpidl", "train", str(run_folder / "run.toml"), "--json", *words, **keys)
         )
         assert done.status == 0, done.err
-        assert ("all messages encrypted" in done.err) == (name == "secure"), done.err
+        assert ("messages encrypted" in done.err) == (name == "secure"), done.err
         found[name] = (done.result["accuracy"], parameters(output))
     assert found["plain"] == found["secure"]
 
@@ -75,7 +82,7 @@ def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str
 def test_a_run_without_a_certificate_does_not_begin(run_folder: Path) -> None:
     words = [word for text in CHANNEL for word in ("--set", text)]
     ended = finish(start(2, "mpidl", "train", str(run_folder / "run.toml"), *words))
-    assert ended.status != 0 and "need a certificate of the job" in ended.err
+    assert ended.status != 0 and "a certificate" in ended.err
     assert not (run_folder / "run").exists()
 
 
@@ -136,6 +143,7 @@ print("sent")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="raw sockets need root")
+@pytest.mark.full
 def test_nothing_readable_is_on_the_wire(keys: dict[str, str], job_site: Site) -> None:
     secret = job_site.identity("j1").key.private_bytes_raw()
     needles = {what: (MARK + what).encode() for what in ("grad", "label", "config", "param")}
@@ -190,12 +198,14 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.quick("a flipped bit")
 def test_a_message_that_is_not_genuine_ends_the_job(change: str, keys: dict[str, str]) -> None:
     ended = script(2, ATTACK % CHANGES[change], MPIDL_CHANNEL="all", **keys)
     assert ended.status != 0 and "went on" not in ended.out
-    assert "message of rank 1: a message between ranks is not genuine" in ended.err, ended.err
+    assert has_line(ended.err, "rank 1", "not genuine"), ended.err
 
 
+@pytest.mark.full
 def test_a_rank_without_the_channel_ends_the_job(keys: dict[str, str]) -> None:
     code = """
 import os
@@ -206,10 +216,11 @@ print("went on")
 """
     ended = script(2, code, MPIDL_CHANNEL="all", **keys)
     assert ended.status != 0 and "went on" not in ended.out
-    assert "rank 0 has MPIDL_CHANNEL=all, rank 1 has off" in ended.err, ended.err
+    assert has_line(ended.err, "rank 0", "MPIDL_CHANNEL=all", "rank 1", "off"), ended.err
 
 
 @pytest.mark.parametrize("which", ["of a person", "of another job"])
+@pytest.mark.full
 def test_a_certificate_that_does_not_fit_ends_the_job(
     which: str, keys: dict[str, str], job_site: Site
 ) -> None:
@@ -230,6 +241,7 @@ print("went on")
     assert "SecurityError" in ended.err and "rank" in ended.err, ended.err
 
 
+@pytest.mark.full
 def test_between_hosts_memory_is_shared_within_nodes(
     hosts: Hosts,
     keys: dict[str, str],

@@ -14,7 +14,7 @@ from tritonclient.utils import InferenceServerException
 
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
-from tests.jobs.helpers import Job, mpidl
+from tests.jobs.helpers import Job, has_line, mpidl
 from tests.jobs.serving.test_serve import Serving
 from tests.unit.security.certified import new_ec, write_key
 
@@ -57,7 +57,7 @@ def audit(folder: Path, *args: str) -> list[str]:
 
 def test_signed_and_audited(secured: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unsigned = train(secured, 2)
-    assert unsigned.status == 1 and "is not signed: there is no model.sig" in unsigned.err
+    assert unsigned.status == 1 and has_line(unsigned.err, "not signed", "model.sig")
     sign(secured, "train", "test")
     first = train(secured, 2, "--set", "train.max_steps=21")
     assert first.status == 0, first.err
@@ -72,7 +72,7 @@ def test_signed_and_audited(secured: Path, capsys: pytest.CaptureFixture[str]) -
     capsys.readouterr()
     assert main(["train", str(secured / "run.toml"), "--resume"]) == 0
     said = capsys.readouterr().err
-    assert "is not signed" in said and "is of step 21: it was renamed" in said
+    assert "not signed" in said and has_line(said, "step 21", "renamed")
     last = ckpt.list_checkpoints(folder)[0]
     assert len(list(folder.glob("step-*.h5.sig"))) == len(ckpt.list_checkpoints(folder))
     capsys.readouterr()
@@ -98,7 +98,7 @@ def check_records(secured: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """What was denied, and who has read what."""
     assert main(audit(secured, "show", "--only", "decision=denied")) == 0
     (denied,) = json.loads(capsys.readouterr().out)["records"]
-    assert denied["action"] == "train.failed" and "is not signed" in denied["details"]["error"]
+    assert denied["action"] == "train.failed" and "not signed" in denied["details"]["error"]
     assert main(audit(secured, "show", "--only", "action=data.read")) == 0
     read = json.loads(capsys.readouterr().out)["records"]
     assert {event["rank"] for event in read} == {0, 1}
@@ -121,9 +121,9 @@ def test_commands_obey_the_site(
     (secured / "test" / "model.sig").unlink()
     data = [f"{secured}/train", "--out", f"{secured}/p.h5"]
     for command, words in [
-        (["evaluate", run], "is not signed"),
-        (["train", config, "--overwrite", *weaker], "is not signed"),
-        (["predict", str(newest), *data], "has changed since it was signed"),
+        (["evaluate", run], "not signed"),
+        (["train", config, "--overwrite", *weaker], "not signed"),
+        (["predict", str(newest), *data], "changed"),
     ]:
         capsys.readouterr()
         if command[0] == "predict":
@@ -178,6 +178,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert not (run_folder / "forged").exists()
 
 
+@pytest.mark.full
 def test_served_answers_are_counted(
     secured: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,7 +196,7 @@ def test_served_answers_are_counted(
     for path in (newest, secured / "run" / "checkpoints" / "best.h5"):
         path.with_name(path.name + ".sig").unlink(missing_ok=True)
     newest.touch()
-    with pytest.raises(InferenceServerException, match="is not signed"):
+    with pytest.raises(InferenceServerException, match="not signed"):
         client.load_model("cnn")
     client.infer("cnn", [image])
     client.close()

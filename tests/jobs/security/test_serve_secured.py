@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import http.client
 import json
+import shutil
 import socket
 import ssl
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,7 +22,7 @@ import tritonclient.grpc as grpc_client
 from tritonclient.utils import InferenceServerException
 
 from tests.jobs.browser import CHROMIUM, Browser, import_root
-from tests.jobs.helpers import mpidl
+from tests.jobs.helpers import mpidl, wait_until
 from tests.jobs.serving.test_serve import IMAGES, Serving, expected, folder, tensor  # noqa: F401
 from tests.unit.security.conftest import cheap_passphrases  # noqa: F401
 from tests.unit.security.site import Site, make_site, write
@@ -42,31 +42,50 @@ subjects = ["token:viewer"]
 """
 
 
-@pytest.fixture(scope="module")
-def site(
-    tmp_path_factory: pytest.TempPathFactory,
-    cheap_passphrases: None,
-) -> Iterator[Site]:
+def make_serving_site(folder: Path, patch: pytest.MonkeyPatch) -> Site:
+    """Create a site with a server identity, a signed policy and two tokens."""
     from mpidl.security.policy.signed_policy import sign_policy
     from mpidl.security.policy.tokens import make_token
 
+    made = make_site(folder, patch)
+    made.issue("service", "serve", hosts=("localhost", "127.0.0.1"))
+    write(made.folder / "site" / "policy.toml", POLICY.encode())
+    sign_policy(made.folder / "site" / "policy.toml", made.authority)
+    for name, role in (("lab", "client"), ("viewer", "member")):
+        text = make_token(made.identity("portal"), name, "serve", [role], timedelta(hours=1))
+        write(made.folder / f"{name}.token", text.encode())
+    return made
+
+
+def serve(run: Path) -> Iterator[Serving]:
+    made = Serving(run, options=("--identity", "serve"))
+    yield made
+    job = made.stop()
+    assert job.status == 75, job.err
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory, cheap_passphrases: None) -> Iterator[Site]:
     with pytest.MonkeyPatch.context() as patch:
-        made = make_site(tmp_path_factory.mktemp("secured"), patch)
-        made.issue("service", "serve", hosts=("localhost", "127.0.0.1"))
-        write(made.folder / "site" / "policy.toml", POLICY.encode())
-        sign_policy(made.folder / "site" / "policy.toml", made.authority)
-        for name, role in (("lab", "client"), ("viewer", "member")):
-            text = make_token(made.identity("portal"), name, "serve", [role], timedelta(hours=1))
-            write(made.folder / f"{name}.token", text.encode())
-        yield made
+        yield make_serving_site(tmp_path_factory.mktemp("secured"), patch)
 
 
 @pytest.fixture(scope="module")
 def server(site: Site, folder: Path) -> Iterator[Serving]:
-    made = Serving(folder / "run", options=("--identity", "serve"))
-    yield made
-    job = made.stop()
-    assert job.status == 75, job.err
+    yield from serve(folder / "run")
+
+
+@pytest.fixture
+def own_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cheap_passphrases: None) -> Site:
+    """A site for one test, which may replace its keys."""
+    return make_serving_site(tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def own_server(own_site: Site, folder: Path, tmp_path: Path) -> Iterator[Serving]:
+    """A server of `own_site`, with a copy of the run in `tmp_path`."""
+    shutil.copytree(folder / "run", tmp_path / "run", ignore=shutil.ignore_patterns("endpoint.*"))
+    yield from serve(tmp_path / "run")
 
 
 def root(site: Site) -> str:
@@ -134,10 +153,8 @@ def test_grpc(server: Serving, site: Site, expected: np.ndarray) -> None:
         assert len(client.get_model_repository_index(headers=headers).models) == 1
 
 
-@pytest.fixture(scope="module")
-def browser(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    """One that trusts what the site has for browsers, and nothing else of it."""
-    home = tmp_path_factory.mktemp("home")
+def open_browser(site: Site, home: Path) -> Iterator[Browser]:
+    """Start a browser that trusts only the site's root certificate for browsers."""
     if not CHROMIUM or not import_root(home, site.folder / "site" / "browser-root.pem"):
         pytest.skip("there is no Chromium, or no NSS")
     made = Browser(home / "profile", home=home)
@@ -145,6 +162,17 @@ def browser(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Br
     made.close()
 
 
+@pytest.fixture
+def browser(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    yield from open_browser(site, tmp_path_factory.mktemp("home"))
+
+
+@pytest.fixture
+def own_browser(own_site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    yield from open_browser(own_site, tmp_path_factory.mktemp("home"))
+
+
+@pytest.mark.full
 def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -> None:
     browser.open(f"https://{server.http}/ui/")
     browser.wait("document.getElementById('login')?.checkVisibility()")
@@ -154,6 +182,7 @@ def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -
     browser.wait("document.querySelectorAll('#models tr').length === 1")
 
 
+@pytest.mark.full
 def test_who_may_only_use_a_model_gets_its_form(
     server: Serving, site: Site, browser: Browser
 ) -> None:
@@ -163,7 +192,6 @@ def test_who_may_only_use_a_model_gets_its_form(
     browser.open(f"https://{server.http}/ui/?again")
     browser.wait("!!document.querySelector('#inputs textarea')")
     assert "metrics" in browser.run("document.getElementById('about').textContent")
-    browser.run("sessionStorage.clear()")
 
 
 def test_query(
@@ -173,6 +201,7 @@ def test_query(
     tmp_path: Path,
 ) -> None:
     np.save(tmp_path / "x.npy", IMAGES)
+    wait_until((folder / "run" / "endpoint.json").exists)
     ask = ("query", str(folder / "run"), "--input", str(tmp_path / "x.npy"), "--json")
     job = mpidl(1, *ask)
     assert job.status == 1 and "authentication failed" in job.err, job.err
@@ -185,7 +214,7 @@ def test_query(
     (site.folder / "lab.token").chmod(0o644)
     job = mpidl(1, *ask, "--token", str(site.folder / "lab.token"))
     (site.folder / "lab.token").chmod(0o600)
-    assert job.status == 1 and "others can read it" in job.err
+    assert job.status == 1 and "others" in job.err
     # endpoint.json may name a token
     place = folder / "run" / "endpoint.json"
     before = place.read_bytes()
@@ -202,30 +231,23 @@ def test_query(
     assert job.status == 1 and "another certificate" in job.err, job.err
 
 
-def wait_until(condition: Callable[[], bool], problem: str) -> None:
-    """The server looks for new keys and roots now and then."""
-    end = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < end, problem
-        time.sleep(0.1)
-
-
-def test_renewals_need_no_restart(
-    server: Serving, site: Site, folder: Path, tmp_path: Path
-) -> None:
-    """New roots, new keys of a client and of the server itself, while it runs."""
-    np.save(tmp_path / "x.npy", IMAGES)
-    place = folder / "run" / "endpoint.json"
-    ask = ("query", str(folder / "run"), "--input", str(tmp_path / "x.npy"), "--identity", "ada")
-    wait_until(place.exists, "the server leaves no endpoint.json")
-    before = json.loads(place.read_bytes())["fingerprint"]
+def renew_keys(endpoint: Path) -> None:
+    """Renew the root and the keys, and wait until the server uses its new certificate."""
+    wait_until(endpoint.exists)
+    before = json.loads(endpoint.read_bytes())["fingerprint"]
     for action in (("renew-root",), ("rotate", "ada"), ("rotate", "serve")):
         job = mpidl(1, "keys", *action)
         assert job.status == 0, job.err
-    wait_until(
-        lambda: json.loads(place.read_bytes())["fingerprint"] != before,
-        "the server keeps its old certificate",
-    )
+    wait_until(lambda: json.loads(endpoint.read_bytes())["fingerprint"] != before)
+
+
+@pytest.mark.full
+def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path: Path) -> None:
+    """New roots, new keys of a client and of the server itself, while it runs."""
+    server, site = own_server, own_site
+    np.save(tmp_path / "x.npy", IMAGES)
+    ask = ("query", str(tmp_path / "run"), "--input", str(tmp_path / "x.npy"), "--identity", "ada")
+    renew_keys(tmp_path / "run" / "endpoint.json")
     job = mpidl(1, *ask)
     assert job.status == 0, job.err
     job = mpidl(1, "keys", "renew-root", "--end-former")
@@ -246,10 +268,16 @@ def test_renewals_need_no_restart(
                 return True
             return False
 
-        wait_until(is_refused, "the server still takes tokens of the former root")
+        wait_until(is_refused)
 
 
-def test_browser_goes_on_after_the_renewal(server: Serving, browser: Browser) -> None:
-    """Its token was signed with a key of the former root."""
-    browser.open(f"https://{server.http}/ui/")
-    browser.wait("document.getElementById('login')?.checkVisibility()")
+@pytest.mark.full
+def test_browser_goes_on_after_the_renewal(
+    own_browser: Browser, own_server: Serving, tmp_path: Path
+) -> None:
+    """The browser imported its root certificate before the renewal."""
+    renew_keys(tmp_path / "run" / "endpoint.json")
+    job = mpidl(1, "keys", "renew-root", "--end-former")
+    assert job.status == 0, job.err
+    own_browser.open(f"https://{own_server.http}/ui/")
+    own_browser.wait("document.getElementById('login')?.checkVisibility()")

@@ -26,7 +26,7 @@ class Guard(Layer):
 
     def forward(self, x, *, train):
         if abs(x).max() > 1e6:
-            raise ValueError("out of range")
+            raise ValueError("too large")
         return x, lambda dy: dy
 
 def net(input_shape, outputs):
@@ -61,6 +61,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("ranks", "parallel"), [(2, ""), (3, "tensor=2"), (4, "pipeline=3"), (5, "tensor=2,pipeline=2")]
 )
+@pytest.mark.quick("2-")
 def test_only_the_bad_requests_of_a_batch_fail(folder: Path, ranks: int, parallel: str) -> None:
     def infer(sample: np.ndarray) -> list[float] | str:
         tensor = {"name": "x", "datatype": "FP32", "shape": [1, 3], "data": sample.tolist()}
@@ -84,7 +85,7 @@ def test_only_the_bad_requests_of_a_batch_fail(folder: Path, ranks: int, paralle
         expected = file["probability"][...]
     for index, response in enumerate(responses):
         if index in bad:
-            assert "out of range" in response
+            assert "too large" in response
         else:
             assert isinstance(response, list), response
             np.testing.assert_allclose(response, expected[index], atol=1e-5)

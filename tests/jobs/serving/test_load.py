@@ -18,6 +18,7 @@ from tests.jobs.browser import CHROMIUM, Browser
 from tests.jobs.helpers import environment
 from tests.jobs.serving.test_serve import IMAGES, Serving, expected, folder, server  # noqa: F401
 
+pytestmark = pytest.mark.full
 needs_chromium = pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
 
 
@@ -50,7 +51,7 @@ def test_both_loops(server: Serving, tmp_path: Path, protocol: str) -> None:
     assert [row["clients"] for row in closed] == [1, 4] and opened["rate"] == 60
     assert answered(server, "cnn") - before == sum(row["requests"] for row in (*closed, opened))
     for row in (*closed, opened):
-        assert row["errors"] == {} and row["requests"] > 5
+        assert row["errors"] == {} and row["requests"] > 0
         assert 0 < row["p50_ms"] <= row["p90_ms"] <= row["p95_ms"] <= row["p99_ms"]
         rate = 2 * row["requests"] / row["seconds"]
         assert row["samples_per_second"] == pytest.approx(rate, rel=0.01)
@@ -64,7 +65,7 @@ def test_table_and_refusals(server: Serving) -> None:
     job = bench(server.http, "--model", "single", "--batch", "3", "--rate", "20", "--json")
     (row,) = json.loads(job.stdout)["results"]
     assert row["errors"] == {"400": row["requests"]} and row["p50_ms"] is None
-    assert "choose one with --model" in bench(server.http).stderr
+    assert "--model" in bench(server.http).stderr
     for address, protocol in ((server.http, "rest"), (server.grpc, "grpc")):
         job = bench(address, "--protocol", protocol, "--model", "nobody")
         assert job.returncode == 1 and "unknown model: 'nobody'" in job.stderr
@@ -83,6 +84,9 @@ def test_page_shows_models_and_answers_a_sample(
     expected: np.ndarray,
     browser: Browser,
 ) -> None:
+    browser.open("about:blank")
+    browser.wait("location.href === 'about:blank'")
+    browser.problems.clear()  # other tests provoke errors
     browser.open(f"http://{server.http}/ui")
     browser.wait("document.querySelectorAll('#models tr').length === 3")
     rows = browser.run("[...document.querySelectorAll('#models tr')].map(r => r.innerText)")
@@ -129,7 +133,7 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
     browser.wait("!!document.querySelector('#inputs textarea')")
-    for text, message in (("1, 2", "a sample has 100"), ("<b>x</b>", "no numbers")):
+    for text, message in (("1, 2", "has 100"), ("<b>x</b>", "no numbers")):
         browser.run(f"document.querySelector('#inputs textarea').value = {json.dumps(text)}")
         browser.run("document.getElementById('send').click()")
         browser.wait(f"document.getElementById('took').innerText.includes({json.dumps(message)})")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import stat
 import subprocess
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ import numpy as np
 import pytest
 
 from tests.jobs.conftest import CONFIG, blobs, write
-from tests.jobs.helpers import Job, environment, finish, mpidl, start
+from tests.jobs.helpers import Job, environment, finish, has_line, mpidl, start
 
 STOPPED = 75
 
@@ -67,6 +68,7 @@ def predicted(folder: Path) -> dict[str, np.ndarray]:
         return {name: archive[name] for name in ("label", "probability")}
 
 
+@pytest.mark.full
 def test_a_server_is_found_and_asked(trained: Path, tmp_path: Path) -> None:
     run, images = trained / "run", blobs(101, 1)["image"]
     np.save(tmp_path / "x.npy", images)
@@ -89,9 +91,9 @@ def test_a_server_is_found_and_asked(trained: Path, tmp_path: Path) -> None:
     assert not (run / "endpoint.json").exists()
     (job,) = ended
     assert job.status == STOPPED, job.err
-    assert "mpidl: note: from a login node: ssh -N -L " in job.err and "ssh" not in job.out
+    assert "ssh -N -L " in job.err and "ssh" not in job.out
     refused = query(str(run), "--input", str(tmp_path / "x.npy"))
-    assert refused.status == 1 and "no server runs there" in refused.err
+    assert refused.status == 1 and "no server" in refused.err
     assert "serve.sbatch" in refused.err and "Traceback" not in refused.err
 
 
@@ -130,19 +132,27 @@ def check_other_forms(
 def check_refusals(run: Path, images: np.ndarray, folder: Path) -> None:
     np.save(folder / "flat.npy", images.reshape(101, 100))
     job = query(str(run), "--input", str(folder / "flat.npy"))
-    assert job.status == 1 and "has samples of another shape: [101, 100]" in job.err
-    assert "the model 'run' takes 'image' of shape (n, 10, 10" in job.err
+    assert job.status == 1 and "shape: [101, 100]" in job.err
+    assert has_line(job.err, "'run'", "'image'", "(n, 10, 10")
     job = query(str(run), "--input", str(folder / "x.npy"), "--model", "other")
     assert job.status == 1 and "'other'" in job.err and "server says" in job.err
     job = query(str(run), "--input", str(folder / "x.npy"), "--output", str(folder / "x.npz" / "y"))
     assert job.status == 1 and "unknown suffix ''" in job.err
 
 
-def test_a_server_that_was_killed_is_told_from_one_that_runs(trained: Path, tmp_path: Path) -> None:
+@pytest.fixture
+def port() -> Iterator[int]:
+    """Reserve a port on which nothing listens."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
+def test_a_server_that_was_killed_is_told_from_one_that_runs(port: int, tmp_path: Path) -> None:
     endpoint = {
         "host": os.uname().nodename,
         "address": "127.0.0.1",
-        "http_port": 1,
+        "http_port": port,
         "grpc_port": 2,
         "job": "17",
         "pid": 1,
@@ -153,10 +163,10 @@ def test_a_server_that_was_killed_is_told_from_one_that_runs(trained: Path, tmp_
     path.write_text(json.dumps(endpoint))
     np.save(tmp_path / "x.npy", np.zeros((2, 10, 10)))
     job = query(str(path), "--input", str(tmp_path / "x.npy"))
-    assert job.status == 1 and "http://127.0.0.1:1: no server answers" in job.err
-    assert "killed leaves its endpoint.json behind" in job.err
+    assert job.status == 1 and f"http://127.0.0.1:{port}: no server" in job.err
+    assert has_line(job.err, "killed", "endpoint.json")
     path.write_text(json.dumps(endpoint | {"host": "node17"}))
     job = query(str(tmp_path), "--input", str(tmp_path / "x.npy"))
     assert job.status == 1 and "srun --jobid=17 --overlap" in job.err
-    assert "ssh -N -L 1:127.0.0.1:1 -L 2:127.0.0.1:2 node17" in job.err
-    assert "--address 127.0.0.1:1" in job.err
+    assert f"ssh -N -L {port}:127.0.0.1:{port} -L 2:127.0.0.1:2 node17" in job.err
+    assert f"--address 127.0.0.1:{port}" in job.err

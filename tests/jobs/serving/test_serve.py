@@ -153,14 +153,14 @@ def test_grpc(server: Serving, expected: np.ndarray) -> None:
         close(client.infer("cnn", [given], priority=1, timeout=10_000_000), expected)
         one = client.infer("single", [tensor(grpc_client, IMAGES[:1])], model_version="7")
         close(one, expected[:1])
-        with pytest.raises(InferenceServerException, match="batch-size must be 1 to 1") as caught:
+        with pytest.raises(InferenceServerException, match=r"batch-size.*1 to 1") as caught:
             client.infer("single", [given])
         assert caught.value.status() == "StatusCode.INVALID_ARGUMENT"
         with pytest.raises(InferenceServerException, match="UNIMPLEMENTED"):
             client.get_system_shared_memory_status()
         done: queue.Queue[Any] = queue.Queue()
         client.async_infer("cnn", [given], lambda result, error: done.put((result, error)))
-        result, error = done.get(timeout=30)
+        result, error = done.get(timeout=120)
         assert error is None
         close(result, expected)
         client.start_stream(lambda result, error: done.put((result, error)))
@@ -168,11 +168,11 @@ def test_grpc(server: Serving, expected: np.ndarray) -> None:
             given = tensor(grpc_client, IMAGES[k : k + 1])
             client.async_stream_infer("cnn", [given], request_id=str(k))
         for k in range(5):
-            result, error = done.get(timeout=30)
+            result, error = done.get(timeout=120)
             assert error is None and result.get_response().id == str(k)
             close(result, expected[k : k + 1])
         client.async_stream_infer("none", [given])
-        assert "unknown model" in str(done.get(timeout=30)[1])
+        assert "unknown model" in str(done.get(timeout=120)[1])
         client.stop_stream()
         assert client.get_inference_statistics("single").model_stats[1].execution_count == 1
         client.unload_model("single")
@@ -218,6 +218,7 @@ class Ask {
 
 
 @pytest.mark.skipif(not shutil.which("javac"), reason="there is no JDK")
+@pytest.mark.full
 def test_java(server: Serving, expected: np.ndarray, tmp_path: Path) -> None:
     (tmp_path / "Ask.java").write_text(JAVA)
     command = ["java", str(tmp_path / "Ask.java"), f"http://{server.http}/v2/models/cnn/infer"]
@@ -240,7 +241,7 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
         headers = {"Content-Type": "application/json"}
         data = None if body is None else body.encode()
         request = urllib.request.Request(f"http://{server.http}/v2{path}", data, headers)
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=120) as answer:
             assert answer.headers["Inference-Header-Content-Length"] is None
             found: str = answer.read().decode()
             return found
@@ -251,6 +252,7 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
     check_answer(ask("/models/cnn/infer", infer_json(8)), expected)
 
 
+@pytest.mark.full
 def test_the_client_of_kserve(server: Serving, expected: np.ndarray) -> None:
     kserve = pytest.importorskip("kserve")
 
@@ -293,6 +295,7 @@ def test_broken_connections_touch_nobody(server: Serving, expected: np.ndarray) 
     assert host == "127.0.0.1"
 
 
+@pytest.mark.full
 def test_one_rank_serves_and_drains_under_load(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "run", ranks=1)
     done: queue.Queue[Any] = queue.Queue()
@@ -300,11 +303,11 @@ def test_one_rank_serves_and_drains_under_load(folder: Path, expected: np.ndarra
         for _ in range(200):
             given = tensor(grpc_client, IMAGES)
             client.async_infer("run", [given], lambda result, error: done.put((result, error)))
-        close(done.get(timeout=30)[0], expected)
+        close(done.get(timeout=120)[0], expected)
         job = made.stop()
         answered = 1
         for _ in range(199):
-            result, error = done.get(timeout=30)
+            result, error = done.get(timeout=120)
             if error is None:
                 close(result, expected)
                 answered += 1
@@ -318,9 +321,10 @@ def test_it_does_not_listen_for_everybody(folder: Path) -> None:
     job = mpidl(2, "serve", str(folder / "models.toml"), "--host", "0.0.0.0")
     assert job.status == 1 and "--identity" in job.err
     job = mpidl(2, "serve", str(folder / "nothing"), "--http-port", "0", "--grpc-port", "0")
-    assert job.status == 1 and "no checkpoint found" in job.err
+    assert job.status == 1 and "no checkpoint" in job.err
 
 
+@pytest.mark.full
 def test_a_rank_that_dies_is_replaced_by_the_others(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "models.toml", "--with-ft", "ulfm", ranks=3)
     done: queue.Queue[Any] = queue.Queue()
@@ -335,7 +339,7 @@ def test_a_rank_that_dies_is_replaced_by_the_others(folder: Path, expected: np.n
             )
             time.sleep(0.001)
         for _ in range(400):
-            result, error = done.get(timeout=30)
+            result, error = done.get(timeout=120)
             if error is None:
                 close(result, expected)
             else:

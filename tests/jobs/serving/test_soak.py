@@ -6,10 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.jobs.helpers import environment
 from tests.jobs.serving.test_serve import folder  # noqa: F401
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.full
 SCRIPT = ROOT / "scripts" / "soak_serve.py"
 
 

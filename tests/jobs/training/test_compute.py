@@ -35,6 +35,7 @@ def newest(folder: Path) -> ckpt.Checkpoint:
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "lamb"])
+@pytest.mark.quick("adamw")
 def test_residual_networks_learn_and_resume(run_folder: Path, optimizer: str) -> None:
     """Batch norm over the ranks, running statistics in the checkpoint.
 
@@ -110,4 +111,4 @@ def test_summary_needs_no_launcher() -> None:
     assert job.result["totals"]["parameters"] == 25_557_032  # as published
     assert mpidl(1, "summary", "cnn", "--input", "a,b").err.count("mpidl: error") == 1
     refused = mpidl(1, "summary", "vit", "--input", "8,8,3")
-    assert refused.status == 1 and "a patch of 16" in refused.err
+    assert refused.status == 1 and "patch of 16" in refused.err

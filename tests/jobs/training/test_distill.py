@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.helpers import mpidl
+from tests.jobs.helpers import has_line, mpidl
 from tests.jobs.resuming import check_resumed
 
 CONFIG = """
@@ -77,7 +78,7 @@ def test_a_run_learns_from_a_teacher_and_resumes(folder: Path) -> None:
     halves = ("--set", f"train.output={folder}/halves")
     for setting in (f"{folder}/alone", ""):
         job = mpidl(2, "train", config, *halves, "--resume", "--set", f"task.distill.run={setting}")
-        assert job.status != 0 and "has another teacher than task.distill names" in job.err
+        assert job.status != 0 and has_line(job.err, "another teacher", "task.distill")
 
 
 def test_teachers_that_are_of_no_use(folder: Path, tmp_path: Path) -> None:
@@ -91,10 +92,10 @@ def test_teachers_that_are_of_no_use(folder: Path, tmp_path: Path) -> None:
     job = mpidl(1, "quantize", f"{folder}/teacher", "--out", quantized)
     assert job.status == 0, job.err
     for run, words in {
-        f"{folder}/two": "this number of classes 2, this run has 4",
-        f"{folder}/none": "no checkpoint found",
-        f"{folder}/student": "lies in the output folder of the run itself",
+        f"{folder}/two": r"classes 2\D+4",
+        f"{folder}/none": "no checkpoint",
+        f"{folder}/student": "output folder",
         quantized: "only predicts",
     }.items():
         job = mpidl(2, "train", write(folder, "student", task=f'distill = "{run}"'), "--overwrite")
-        assert job.status != 0 and words in job.err, job.err
+        assert job.status != 0 and re.search(words, job.err), job.err

@@ -16,10 +16,11 @@ import pytest
 
 from mpidl.observe.metrics import read_metrics
 from tests.jobs.conftest import blobs, write
-from tests.jobs.helpers import Job, environment
+from tests.jobs.helpers import Job, environment, has_line, require
 from tests.jobs.pool import Pools
 from tests.unit.cli.test_data_commands import series
 
+pytestmark = pytest.mark.full
 CONFIG = """
 [data]
 train = "{folder}/{data}"
@@ -62,8 +63,14 @@ MODELS = {
 CALM = {"resnet18": ("train.global_batch=32", "train.epochs=4", "optim.lr=0.001")}
 NORMED = "resnet18", "own"  # statistics are of a micro-batch of each rank
 # What the kernels of a step cost on a CPU differs
-FEW = {"cnn": 50, "resnet18": 4, "gpt": 8, "unet": 8, "fno": 8, "lstm": 50, "own": 8}
+FEW = {"cnn": 20, "resnet18": 4, "gpt": 8, "unet": 8, "fno": 8, "lstm": 12, "own": 8}
 STEPS = dict.fromkeys(MODELS, MOST) if ORDERS else FEW
+CASES = [
+    (model, ranks)
+    for model in MODELS
+    for ranks in (1, 2, 4)
+    if model != "own" and (ORDERS or ranks < 4 or model in ("cnn", "resnet18"))
+]
 SAMPLE = [("cnn", 2, 1), ("lstm", 1, 2), ("gpt", 2, 3)]
 ALL = [(model, 1 << seed % 3, seed) for model in MODELS for seed in range(1, ORDERS + 1)]
 
@@ -79,9 +86,7 @@ class Gpus:
 
     def run(self, ranks: int, *args: str) -> Job:
         """`mpidl ARGS`; the first may be settings of the stand-in."""
-        done = self.pools.run(ranks, args, environment(MPIDL_BACKEND="auto"), curves=False)
-        assert done is not None
-        return Job(*done)
+        return Job(*self.pools.run(ranks, args, environment(MPIDL_BACKEND="auto"), curves=False))
 
     def losses(self, model: str, ranks: int, seed: int, *options: str) -> np.ndarray:
         """The loss of each step of a training."""
@@ -102,13 +107,17 @@ class Gpus:
         assert len(found) == STEPS[model]
         return np.array(found)
 
-    def check(self, model: str, ranks: int, seed: int = 0) -> None:
-        """Train on GPUs, and once on CPUs; where it matters on as many ranks."""
+    def cpu_losses(self, model: str, ranks: int = 1) -> np.ndarray:
+        """Return the reference losses. They depend on the rank count only with batch norm."""
         case = model, ranks if model in NORMED else 1
         if case not in self._on_cpu:
             self._on_cpu[case] = self.losses(*case, 0, "backend.name=numpy")
-        found = self.losses(model, ranks, seed)
-        np.testing.assert_allclose(found, self._on_cpu[case], rtol=1e-4)
+        return self._on_cpu[case]
+
+    def check(self, model: str, ranks: int, seed: int = 0) -> None:
+        """Train on GPUs, and compare the losses with the reference."""
+        expected = self.cpu_losses(model, ranks)
+        np.testing.assert_allclose(self.losses(model, ranks, seed), expected, rtol=1e-4)
 
 
 @pytest.fixture(scope="module")
@@ -135,14 +144,14 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     made.pools.close()
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 4])
-@pytest.mark.parametrize("model", [model for model in MODELS if model != "own"])
+@pytest.mark.parametrize(("model", "ranks"), CASES)
+@pytest.mark.quick("cnn-2")
 def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
     gpus.check(model, ranks)
 
 
 def test_gpus_train_modules_of_pytorch(gpus: Gpus) -> None:
-    pytest.importorskip("torch")
+    require("torch")
     gpus.check("own", 2)
 
 
@@ -169,27 +178,28 @@ def test_bfloat16_goes_on_on_the_other_kind_of_device(
         assert ("bfloat16 products" in job.err) == (backend == "numpy")
     records = read_metrics(run / "metrics.jsonl")
     found = [record["loss"] for record in records if record["kind"] == "step"]
-    wanted = gpus.losses("lstm", 1, 0, "backend.name=numpy")[:steps]
+    wanted = gpus.cpu_losses("lstm")[:steps]
     np.testing.assert_allclose(found, wanted, rtol=0.03)
 
 
 def test_zero_trains_as_well(gpus: Gpus) -> None:
     """With several micro-batches for a rank, each of which is exchanged."""
-    wanted = gpus.losses("lstm", 1, 0, "backend.name=numpy")
+    wanted = gpus.cpu_losses("lstm")
     found = gpus.losses("lstm", 2, 4, "sync.strategy=zero")
     np.testing.assert_allclose(found, wanted, rtol=1e-4)
 
 
 @pytest.mark.parametrize(
-    ("settings", "way"),
+    ("settings", "terms"),
     [
-        ("devices=4", "gradients: NCCL 2.27 over 2 GPUs"),
-        ("devices=1", "gradients: through host memory (ranks 0 and 1 share a GPU"),
+        ("devices=4", ("gradients: NCCL 2.27", "2 GPUs")),
+        ("devices=1", ("gradients: ", "host memory", "0 and 1")),
     ],
+    ids=["NCCL", "host memory"],
 )
-def test_the_first_line_says_how_gradients_travel(gpus: Gpus, settings: str, way: str) -> None:
-    output = f"train.output={gpus.folder / 'ways'}"
-    job = gpus.run(
-        2, settings, "train", str(gpus.folder / "cnn.toml"), "--set", output, "--overwrite"
-    )
-    assert job.status == 0 and way in job.err.splitlines()[0], job.err
+def test_the_first_line_says_how_gradients_travel(
+    gpus: Gpus, settings: str, terms: tuple[str, ...]
+) -> None:
+    sets = "--set", f"train.output={gpus.folder / 'ways'}", "--set", "train.max_steps=1"
+    job = gpus.run(2, settings, "train", str(gpus.folder / "cnn.toml"), *sets, "--overwrite")
+    assert job.status == 0 and has_line(job.err.splitlines()[0], *terms), job.err

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.jobs.helpers import environment, finish, mpidl, start
+from tests.jobs.helpers import REMEDY, environment, finish, mpidl, start
 
 PREDICT_FIRST = """
 import os, sys, numpy as np, mpidl
@@ -29,7 +29,7 @@ from mpidl.errors import DataError
 def fail(name, command):
     context = init()
     if sys.argv[1] == "all" or context.rank == 1:
-        raise DataError("bad input", remedy="correct it")
+        raise DataError("bad-input", remedy="correct it")
     context.barrier()
 main.perform = fail
 sys.exit(main.main(["look", "data"]))
@@ -45,6 +45,7 @@ def test_a_prediction_does_not_split_the_job(run_folder):
     assert [path.name for path in run_folder.glob("*copy*")] == ["run-copy"]
 
 
+@pytest.mark.full
 def test_only_parallel_commands_warn_without_a_launcher(run_folder):
     def run(*arguments):
         variables = environment(SLURM_JOB_ID="7", SLURM_NTASKS="16", SLURM_PROCID="0")
@@ -52,7 +53,7 @@ def test_only_parallel_commands_warn_without_a_launcher(run_folder):
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
 
     trained = run("train", run_folder / "run.toml", "--set", "train.max_steps=1")
-    assert trained.stderr.count("srun or mpirun") == 1
+    assert sum("mpirun" in line for line in trained.stderr.splitlines()) == 1, trained.stderr
     exported = run("export", run_folder / "run", run_folder / "model.safetensors")
     assert "mpirun" not in exported.stderr
 
@@ -60,15 +61,16 @@ def test_only_parallel_commands_warn_without_a_launcher(run_folder):
 @pytest.mark.parametrize(
     ("program", "status", "term"),
     [
-        (("mpidl", "train", "missing.toml", "--json"), 1, "what to do:"),
-        (("mpidl", "why", "missing-run"), 1, "what to do:"),
+        (("mpidl", "train", "missing.toml", "--json"), 1, REMEDY),
+        (("mpidl", "why", "missing-run"), 1, REMEDY),
         (("mpidl", "train", "--no-such-option"), 2, "error:"),
-        (("python", "-c", FAILING_COMMAND, "all"), 1, "mpidl: error: bad input"),
-        (("python", "-c", FAILING_COMMAND, "one"), 1, "mpidl: error on rank 1: bad input"),
-        (("python", "-c", UNCAUGHT), 1, "what to do:"),
+        (("python", "-c", FAILING_COMMAND, "all"), 1, "error: bad-input"),
+        (("python", "-c", FAILING_COMMAND, "one"), 1, "rank 1: bad-input"),
+        (("python", "-c", UNCAUGHT), 1, REMEDY),
     ],
     ids=["agreed", "without MPI", "command line", "same on all", "on one rank", "script"],
 )
+@pytest.mark.quick("on one rank")
 def test_an_error_is_framed_and_printed_once(program, status, term, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     job = finish(start(2, *program))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.helpers import Job, mpidl
+from tests.jobs.helpers import Job, mpidl, resumed_step
 
 CONFIG = """
 [data]
@@ -55,6 +55,7 @@ def train(folder: Path, ranks: int, *settings: str, resume: bool = False) -> Job
 
 
 @pytest.mark.parametrize("window_bytes", [1 << 30, 6000])
+@pytest.mark.quick("6000")
 def test_a_mixture_is_resumed_on_other_ranks_bit_for_bit(folder: Path, window_bytes: int) -> None:
     window = f"data.window_bytes={window_bytes}"
     whole = train(folder, 2, window)
@@ -62,7 +63,7 @@ def test_a_mixture_is_resumed_on_other_ranks_bit_for_bit(folder: Path, window_by
     output = f"train.output={folder}/halves"
     assert train(folder, 1, window, output, f"train.max_steps={STEPS + 5}").status == 0
     resumed = train(folder, 2, window, output, resume=True)
-    assert resumed.status == 0 and f"resuming at step {STEPS + 5}" in resumed.err, resumed.err
+    assert resumed.status == 0 and resumed_step(resumed.err) == STEPS + 5, resumed.err
     ends = [
         ckpt.read_checkpoint(ckpt.list_checkpoints(folder / name / "checkpoints")[0])
         for name in ("run", "halves")

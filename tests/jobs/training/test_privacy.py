@@ -12,7 +12,7 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import Job, mpidl
+from tests.jobs.helpers import Job, has_line, mpidl
 
 STEPS = 21
 
@@ -48,6 +48,7 @@ def test_the_ranks_change_nothing(run_folder: Path) -> None:
 
 
 @pytest.mark.parametrize("sampling", ["poisson", "shuffle"])
+@pytest.mark.quick("poisson")
 def test_a_run_keeps_to_its_epsilon_over_a_resume(
     run_folder: Path, sampling: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -61,7 +62,7 @@ def test_a_run_keeps_to_its_epsilon_over_a_resume(
 
     whole, said = run("privacy.epsilon=8.0")
     assert whole["epsilon"] == pytest.approx(8, abs=0.01) and whole["epsilon"] <= 8
-    assert "differential privacy: epsilon" in said
+    assert has_line(said, "privacy", "epsilon")
     promised, first = newest(run_folder).meta.privacy, newest(run_folder).buffers["parameters"]
     assert promised is not None and promised.epsilon == whole["epsilon"]
 
@@ -74,4 +75,4 @@ def test_a_run_keeps_to_its_epsilon_over_a_resume(
     spent = [record["epsilon"] for record in records if record["kind"] == "step"]
     assert len(spent) == 3 * STEPS and spent == sorted(spent) and spent[-1] <= 8
     assert not np.array_equal(first, newest(run_folder).buffers["parameters"])  # secret noise
-    assert "private in another way" in run("privacy.noise=0.1", flag="--resume", status=1)[1]
+    assert "another way" in run("privacy.noise=0.1", flag="--resume", status=1)[1]

@@ -9,7 +9,7 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import Job, mpidl
+from tests.jobs.helpers import REMEDY, Job, mpidl
 from tests.jobs.resuming import check_resumed
 
 CONFIG = """
@@ -54,7 +54,7 @@ def folder(tmp_path: Path) -> Path:
         np.savez(tmp_path / f"{name}.npz", **fields(samples, seed))
         arguments = ("--out", str(tmp_path / name), "--label", "target", "--json")
         job = mpidl(2, "shard", str(tmp_path / f"{name}.npz"), *arguments)
-        assert job.status == 0 and "learn a regression" in job.err, job.err
+        assert job.status == 0 and "regression" in job.err, job.err
     (tmp_path / "run.toml").write_text(CONFIG.format(folder=tmp_path))
     return tmp_path
 
@@ -63,6 +63,7 @@ def train(folder: Path, ranks: int, *args: str) -> Job:
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *args)
 
 
+@pytest.mark.full
 def test_a_field_is_learned_evaluated_and_predicted(folder: Path) -> None:
     job = mpidl(2, "train", str(folder / "run.toml"), "--json", curves=True)
     assert job.status == 0, job.err
@@ -96,10 +97,10 @@ def test_a_regression_is_resumed_bit_for_bit(folder: Path) -> None:
     ("settings", "words"),
     [
         (("loss.name=cross_entropy",), "compares classes"),
-        (("loss.name=msee",), "did you mean 'mse'?"),
-        (("loss.name=mse", "data.label=field"), "both the feature and the label"),
+        (("loss.name=msee",), "'mse'?"),
+        (("loss.name=mse", "data.label=field"), "both"),
     ],
 )
 def test_what_does_not_fit_is_refused(folder: Path, settings: tuple[str, ...], words: str) -> None:
     job = train(folder, 2, *(word for each in settings for word in ("--set", each)))
-    assert job.status == 1 and words in job.err and job.err.count("what to do") == 1, job.err
+    assert job.status == 1 and words in job.err and job.err.count(REMEDY) == 1, job.err

@@ -10,6 +10,8 @@ import pytest
 from tests.jobs.helpers import mpidl
 from tests.unit.cli.test_data_commands import configure, series
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def run(tmp_path: Path) -> str:

@@ -149,6 +149,7 @@ def _finish(name: str, folder: Path) -> None:
     save_manifest(folder, replace(manifest, fields=fields))
 
 
+@pytest.mark.quick("multilabel")
 def test_a_task_learns_evaluates_predicts_and_resumes(task: str, tmp_path: Path) -> None:
     case, config = TASKS[task], str(tmp_path / "run.toml")
     job = mpidl(2, "train", config, "--json", curves=True)
@@ -172,7 +173,7 @@ def test_a_task_learns_evaluates_predicts_and_resumes(task: str, tmp_path: Path)
     if "confusion_matrix" in found[0]:
         assert job.status == 0 and picture.stat().st_size > 10_000, job.err
     else:
-        assert job.status != 0 and "has no confusion matrix" in job.err
+        assert job.status != 0 and "confusion matrix" in job.err
     out = tmp_path / "p.npz"
     job = mpidl(3, "predict", str(tmp_path / "run"), str(tmp_path / "test"), "--out", str(out))
     assert job.status == 0, job.err

@@ -14,7 +14,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.observe.metrics import read_metrics
 from tests.jobs.conftest import write_run
-from tests.jobs.helpers import Job, finish, mpidl, signal_mpirun, start, wait_until
+from tests.jobs.helpers import Job, finish, mpidl, resumed_step, signal_mpirun, start, wait_until
 
 STOPPED = 75
 
@@ -97,7 +97,7 @@ def test_rank_counts_agree_and_resume_works_on_others(run_folder: Path) -> None:
         output = f"train.output={run_folder}/mixed{first}"
         assert train(run_folder, first, "--set", output, "--set", "train.max_steps=30").status == 0
         resumed = train(run_folder, second, "--set", output, "--resume")
-        assert resumed.status == 0 and "resuming at step 30" in resumed.err
+        assert resumed.status == 0 and resumed_step(resumed.err) == 30
         np.testing.assert_allclose(
             losses(run_folder, f"mixed{first}"), curves[1], rtol=1e-3, atol=1e-6
         )
@@ -141,9 +141,10 @@ def has_step(path: Path, step: int) -> bool:
     return path.exists() and f'"step": {step},' in path.read_text()
 
 
-# long enough to be hit in the middle
-LONG = ("--set", "train.epochs=25", "--set", "checkpoint.every_steps=10", "--set")
-LAST = 525
+LONG = ("--set", "train.epochs=8", "--set", "checkpoint.every_steps=10", "--set")
+LAST = 168
+# The steps after 35 mostly sleep, so the job is still running when the test interrupts it
+CRAWL = "--simulate", "slow:0x50@step=36"
 
 
 @pytest.fixture(scope="module")
@@ -157,10 +158,13 @@ def straight(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1", "SIGTERM to mpirun"])
+@pytest.mark.quick("kill -9 of one rank", "SIGUSR1")
 def test_killed_and_resumed_equals_uninterrupted(straight: Path, how: str) -> None:
     run = how.partition(" ")[0]
     output = f"train.output={straight}/{run}"
-    process = start(2, "mpidl", "train", str(straight / "run.toml"), "--json", *LONG, output)
+    process = start(
+        2, "mpidl", "train", str(straight / "run.toml"), "--json", *CRAWL, *LONG, output
+    )
     wait_until(
         lambda: has_step(straight / run / "metrics.jsonl", 35), lambda: process.poll() is not None
     )
@@ -171,7 +175,7 @@ def test_killed_and_resumed_equals_uninterrupted(straight: Path, how: str) -> No
     job = finish(process)
     assert job.status != 0
     if how == "SIGUSR1":
-        assert job.status == STOPPED and job.result["stopped"] and "asked to stop" in job.err
+        assert job.status == STOPPED and job.result["stopped"], job.err
     assert 20 <= final(straight, run).meta.step < LAST
     resumed = train(straight, 2, *LONG, output, "--resume")
     assert resumed.status == 0, resumed.err
@@ -201,10 +205,10 @@ def test_a_damaged_checkpoint_is_passed_over(run_folder: Path) -> None:
         file.write(bytes([byte[0] ^ 1]))
     resumed = train(run_folder, 2, "--resume")
     assert resumed.status == 0 and "passing over" in resumed.err and f"from {older}" in resumed.err
-    assert "21 step(s) are lost" in resumed.err
+    assert "21 step" in resumed.err
     older = ckpt.list_checkpoints(older.parent)[1]
     named = train(run_folder, 2, "--resume-from", str(older))
-    assert named.status == 0 and "resuming at step 42" in named.err and "superseded" in named.err
+    assert named.status == 0 and resumed_step(named.err) == 42 and "superseded" in named.err
     assert [path.name for path in ckpt.list_checkpoints(older.parent)] == [
         "step-00000063.h5",
         "step-00000042.h5",

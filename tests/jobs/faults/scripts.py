@@ -1,0 +1,31 @@
+"""Beginnings of job scripts that test timeouts, written so that a busy machine cannot fail them."""
+
+# Defines shorten_watchdog(seconds). The job starts with a long timeout, which a slow start does not
+# exceed, and the ranks are synchronized when the short timeout takes effect.
+SHORT_WATCHDOG = """
+def shorten_watchdog(seconds):
+    from mpi4py import MPI
+    from mpidl.collectives.safety import watchdog
+    MPI.COMM_WORLD.Barrier()
+    watchdog._watchdog.limit, watchdog._watchdog.tick = lambda: seconds, seconds / 10
+"""
+
+# Defines wait_for_warning(late), which holds a late rank back until another rank has warned about
+# it. No timeout ends the job. The first argument of the script is the path of a marker file.
+LATE_RANK = """
+import faulthandler, pathlib, sys, time
+from mpidl.collectives.safety import watchdog
+from mpidl.comm.startup import arrival, mpi_init
+from mpidl.errors import notice
+marker = pathlib.Path(sys.argv[1])
+def warn(*args):
+    notice(*args)
+    marker.touch()
+def wait_for_warning(late):
+    while late and not marker.exists():
+        time.sleep(0.02)
+arrival.notice = mpi_init.notice = warn
+arrival.PATIENCE = mpi_init.PATIENCE = 1000
+watchdog.Watchdog._stalled = lambda *args: False
+faulthandler.dump_traceback_later = lambda *args, **options: None
+"""

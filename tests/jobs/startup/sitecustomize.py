@@ -1,0 +1,54 @@
+"""Shortcuts for the Python processes of test jobs, which have this directory on PYTHONPATH.
+
+Each module in `PATCHES` is patched when the process imports it. Nothing is imported early.
+"""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+
+def skip_curves(module):
+    """Do not draw training.png unless TEST_CURVES is set: it takes half the time of a small job."""
+    if not os.environ.get("TEST_CURVES"):
+        module.plot_run = lambda *args, **options: None
+
+
+def weaken_passphrases(module):
+    """Derive keys quickly. Each key file records the scrypt parameters that it was written with."""
+    module.SCRYPT_COST, module.SCRYPT_PARALLEL = 1 << 4, 1
+
+
+PATCHES = {
+    "mpidl.train.observers.metrics": skip_curves,
+    "mpidl.security.identity.keystore": weaken_passphrases,
+}
+
+
+class PatchingFinder:
+    """An import hook that applies `PATCHES`."""
+
+    @staticmethod
+    def find_spec(name, path, target=None):
+        spec = PathFinder.find_spec(name, path) if name in PATCHES else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_patch(module):
+                execute(module)
+                PATCHES[name](module)
+
+            spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+def run_shadowed_module():
+    """Run the next `sitecustomize` on the path, such as that of a coverage tool."""
+    here = os.path.dirname(__file__)  # noqa: PTH120 (importing pathlib would slow every start)
+    later = [folder for folder in sys.path[sys.path.index(here) :] if folder != here]
+    if spec := PathFinder.find_spec(__name__, later):
+        exec(spec.loader.get_code(__name__), {"__name__": __name__, "__file__": spec.origin})
+
+
+sys.meta_path.insert(0, PatchingFinder)
+run_shadowed_module()
