@@ -12,9 +12,10 @@ import h5py
 import numpy as np
 import pytest
 
+from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
-from tests.jobs.manual.pages import checks, stated
+from tests.jobs.manual.pages import checks, find_block, stated
 
 PAGE = "docs/start/first-run.md"
 
@@ -44,6 +45,34 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     assert "fashion-cnn" in report and "fashion-slow" in report
 
 
+# An excerpt of each example's block -> the smallest sizes at which the example runs, by file
+SMALLEST = {
+    "augmented.toml": {"fashion-mnist/augmented.toml": {"epochs": 1}},
+    "king-james": {"king-james/run.toml": {"epoch_samples": 64}},
+    "diabetes": {"diabetes/run.toml": {"epochs": 1}},
+    "shapes": {"shapes/make_data.py": {"count": 80}, "shapes/run.toml": {"epochs": 1}},
+    "sunspots": {"sunspots/run.toml": {"epochs": 1}},
+    "burgers": {
+        "burgers/make_data.py": {"samples": 32, "test_samples": 4},
+        "burgers/run.toml": {"epochs": 1, "width": 8},
+    },
+    "vorticity": {
+        "vorticity/make_data.py": {"samples": 16, "test_samples": 2, "frames": 5, "size": 16},
+        "vorticity/run.toml": {"epochs": 1, "width": 4, "modes": 3},
+    },
+}
+
+
+@pytest.mark.parametrize("excerpt", SMALLEST)
+def test_example_runs(terminal, excerpt):
+    """The tests below train for longer, and check what each example learns."""
+    terminal.save("data/kjv.txt", inputs.corpus(2500))
+    for name, sizes in SMALLEST[excerpt].items():
+        shrink(terminal, name, **sizes)
+    assert epochs_done(terminal.run_pooled(find_block(PAGE, excerpt))) == 1
+
+
+@pytest.mark.full
 @checks(PAGE, commands="augmented.toml")
 def test_augmented_images(terminal, commands):
     shrink(terminal, "fashion-mnist/augmented.toml", epochs=2)
@@ -51,6 +80,7 @@ def test_augmented_images(terminal, commands):
     assert "resnet" in output and final(output, "loss") < 3
 
 
+@pytest.mark.full
 @checks(PAGE, commands="king-james")
 def test_language_model(terminal, commands):
     shrink(terminal, "king-james/run.toml", epoch_samples=960)
@@ -58,6 +88,7 @@ def test_language_model(terminal, commands):
     assert final(terminal.run_pooled(commands), "bits per byte") < 4  # an untrained model needs 8
 
 
+@pytest.mark.full
 @checks(PAGE, commands="diabetes")
 def test_table_regression(terminal, commands):
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(
@@ -65,6 +96,7 @@ def test_table_regression(terminal, commands):
     )
 
 
+@pytest.mark.full
 @checks(PAGE, commands="shapes")
 def test_segmentation(terminal, commands):
     shrink(terminal, "shapes/make_data.py", count=400)
@@ -72,12 +104,14 @@ def test_segmentation(terminal, commands):
     assert final(terminal.run_pooled(commands), "mean iou") > 30
 
 
+@pytest.mark.full
 @checks(PAGE, commands="sunspots")
 def test_time_series(terminal, commands):
     expected = stated(PAGE, "R2 {}, RMSE")
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(expected, abs=0.05)
 
 
+@pytest.mark.full
 @checks(PAGE, commands="burgers")
 def test_neural_operator(terminal, commands):
     shrink(terminal, "burgers/make_data.py", samples=192, test_samples=32)
@@ -85,6 +119,7 @@ def test_neural_operator(terminal, commands):
     assert final(terminal.run_pooled(commands), "relative l2") < 0.25
 
 
+@pytest.mark.full
 @checks(PAGE, commands="vorticity")
 def test_rollout(terminal, commands):
     shrink(terminal, "vorticity/make_data.py", samples=48, test_samples=8, frames=5, size=16)
