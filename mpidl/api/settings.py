@@ -172,7 +172,9 @@ def choose_settings(
     for name, section in given.items():
         found[name] = _merge(name, found.get(name, {}), section)
     if "warmup_epochs" in found["optim"] and "warmup_epochs" not in given.get("optim", {}):
-        found["optim"]["warmup_epochs"] = min(0.5, found["train"]["epochs"] / 20)
+        epochs = found["train"]["epochs"]
+        if isinstance(epochs, int | float) and epochs > 0:  # else `build` reports the epochs
+            found["optim"]["warmup_epochs"] = min(0.5, epochs / 20)
     return found
 
 

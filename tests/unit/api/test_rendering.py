@@ -78,7 +78,11 @@ def test_errors_of_an_importer_name_arguments(tmp_path, table, label, argument) 
 
 @pytest.mark.parametrize(
     ("argument", "value", "setting"),
-    [("epochs", -1, "train.epochs"), ("batch_size", -1, "train.global_batch")],
+    [
+        ("epochs", -1, "train.epochs"),
+        ("epochs", "3", "train.epochs"),
+        ("batch_size", -1, "train.global_batch"),
+    ],
 )
 def test_errors_in_settings_name_arguments(tmp_path, argument, value, setting) -> None:
     with raises(ConfigError, setting=setting, match=argument) as caught:
