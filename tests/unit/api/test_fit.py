@@ -130,7 +130,7 @@ def test_code_that_only_a_checkpoint_names_does_not_run(
     assert mpidl.load(path).predict(X).shape == (300,)
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(folder / "somebody"))
-    with raises(ConfigError, match="MPIDL_CODE", file=folder / "net.py"):
+    with raises(ConfigError, match="MPIDL_CODE", file="net.py"):
         mpidl.load(run.path)
 
 

@@ -320,8 +320,9 @@ def test_a_table_is_made_again_after_a_full_disk(
     assert [path.name for path in trained.glob("p.*")] == ["p.csv"]
 
 
+@pytest.mark.usefixtures("curves")
 def test_curves_that_cannot_be_drawn_do_not_fail_a_run(trained: Path, mpidl: Run) -> None:
-    (trained / "run" / "training.png").unlink()
+    (trained / "run" / "training.png").unlink(missing_ok=True)
     (trained / "run" / "training.png").mkdir()
     status, result, err = mpidl("train", configure(trained), "--overwrite")
     assert status == 0 and result["checkpoint"] and re.search("note: .*curves", err)

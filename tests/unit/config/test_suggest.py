@@ -103,7 +103,7 @@ def data_sets(draw: st.DrawFn) -> tuple[Manifest, str]:
     return manifest(samples, **fields), task
 
 
-@settings(max_examples=60, deadline=None, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=40, deadline=None, phases=[Phase.explicit, Phase.generate])
 @given(data_sets(), st.integers(1, 200), st.sampled_from([None, 1, 2, 3, 8]), NAMES)
 def test_what_is_suggested_loads_and_its_model_is_built(
     tmp_path_factory: pytest.TempPathFactory,

@@ -207,7 +207,7 @@ def test_runs_are_shown_as_far_as_they_went(tmp_path: Path) -> None:
     assert (facts.repeats[0].steps, facts.repeats[0].ranks) == (490, 2)
     text = Page(render([facts])).text
     assert "1 damaged line" in text and "490" in text
-    with raises(DataError, file=tmp_path / "metrics.jsonl"):
+    with raises(DataError, match="train.output", file=tmp_path):
         read_facts(tmp_path)
 
 

@@ -146,8 +146,8 @@ def test_metrics_are_those_of_the_whole_arrays(frames: int) -> None:
     ("shape", "dtype", "options", "error", "message"),
     [
         ((9, 8, 8), "float32", {}, ConfigError, "task.dimensions to 1 or 2"),
-        ((9, 8), "float32", {"dimensions": 2}, ConfigError, r"(?s)task\.dimensions.*to 1$"),
-        ((9, 8, 8, 2), "float32", {"dimensions": 1}, ConfigError, r"(?s)task\.dimensions.*to 3$"),
+        ((9, 8), "float32", {"dimensions": 2}, ConfigError, "to 1 .* 0"),
+        ((9, 8, 8, 2), "float32", {"dimensions": 1}, ConfigError, "to 3 .* 2"),
         ((9, 8), "float32", {"history": 4, "steps": 6}, ConfigError, "task.history"),
         ((9,), "float32", {}, DataError, "real numbers"),
         ((9, 8), "uint8", {}, DataError, "real numbers"),

@@ -64,7 +64,7 @@ def test_a_teacher_tells_nothing_of_the_same_samples(
         train(tmp_path / f"{name}-teacher", source, **sections)
         taught = PRIVATE | {"task": {"distill": {"run": str(tmp_path / f"{name}-teacher")}}}
         if name == "open":
-            with raises(ConfigError, match="differential privacy", setting="task.distill.run"):
+            with raises(ConfigError, match="differential privacy", setting="task.distill"):
                 train(tmp_path / name, data, **taught)
         else:
             (said,) = train(tmp_path / name, data, **taught)

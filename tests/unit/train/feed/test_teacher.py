@@ -139,8 +139,8 @@ def test_a_teacher_that_is_refused(tmp_path: Path, rng: np.random.Generator) -> 
     labels = write(tmp_path / "labels", arrays, "abcdef")
     teacher = trained(tmp_path / "teacher", labels)
     other = write(tmp_path / "other", {"x": arrays["x"][:, :5], "label": arrays["label"]})
-    with raises(MpidlError, match="inputs", setting="task.distill.run"):
+    with raises(MpidlError, match="inputs", setting="task.distill"):
         trainer(tmp_path / "run", other, task={"distill": {"run": teacher}})
     turned = write(tmp_path / "turned", arrays, "bacdef")
-    with raises(MpidlError, match=r"columns.*'x'", setting="task.distill.run"):
+    with raises(MpidlError, match=r"columns.*'x'", setting="task.distill"):
         trainer(tmp_path / "run", turned, task={"distill": {"run": teacher}})

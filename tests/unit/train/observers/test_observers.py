@@ -108,6 +108,7 @@ def test_progress_says_what_happens(capfd: pytest.CaptureFixture[str]) -> None:
     assert re.search(r"2/3: test loss 0\.2000", said) and re.search("signal.*step 2", said)
 
 
+@pytest.mark.usefixtures("curves")
 def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None:
     said: list[str] = []
     CurvesObserver(tmp_path, "a run", said.append).run_finished(result())
@@ -115,6 +116,7 @@ def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("accuracy", [0.5, None])
+@pytest.mark.usefixtures("curves")
 def test_curves_are_drawn(tmp_path: Path, accuracy: float | None) -> None:
     pytest.importorskip("matplotlib")
     metrics = MetricsObserver(tmp_path, log_every=1)
