@@ -7,10 +7,12 @@ import json
 import os
 import re
 import resource
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -92,7 +94,9 @@ def full_disk(limit: int = 10_000) -> Iterator[None]:
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, before[1]))
     try:
-        yield
+        # A module that is first imported now would leave a truncated .pyc file behind.
+        with mock.patch.object(sys, "dont_write_bytecode", True):
+            yield
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
@@ -291,6 +295,8 @@ def trained(tmp_path: Path, mpidl: Run) -> Path:
 def test_a_full_disk_leaves_nothing_and_says_so(
     trained: Path, mpidl: Run, command: tuple[str, ...]
 ) -> None:
+    if command[0] == "plan":
+        pytest.importorskip("matplotlib.font_manager")  # which may write its cache
     before = sorted(trained.iterdir())
     with full_disk():
         status, _, err = mpidl(*(part.format(trained) for part in command))
