@@ -72,10 +72,12 @@ class Registry(Mapping[str, T], Generic[T]):
             words = str(name).replace("+", ",").split(",")
             several = any(word.strip() in self.entries for word in words)
             what = f"choose one {self.kind}" if several else f"there is no such {self.kind}"
+            is_option = self.setting.startswith("--")
             raise ConfigError(
                 f"{self.setting} is {name!r}: {what}",
                 where=where,
-                setting=self.setting,
+                setting="" if is_option else self.setting,
+                option=self.setting if is_option else "",
                 remedy=nearest(str(name), self.entries),
             )
 

@@ -32,7 +32,7 @@ def open_tree(
     version: Any = tree.get("version")
     if not is_old(kind, version):
         what, remedy = refuse(kind, version, tree.get("release"))
-        raise error(what, where=where, remedy=remedy + otherwise)
+        raise error(what, file=where, remedy=remedy + otherwise)
     found = migrate(kind, tree, current)
     _note(kind, version, where)
     return found

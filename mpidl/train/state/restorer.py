@@ -196,9 +196,7 @@ class Restorer:
         if set(meta.frozen) != set(self.arrays.frozen().get("frozen", {})):
             what = "other parameters are frozen than in the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
-            raise ConfigError(
-                what, where=where, setting="model.frozen", file=where, remedy=remedy, agreed=True
-            )
+            raise _mismatch(what, "model.frozen", where, remedy)
         inputs = ckpt.read_input_spec(meta, where).named_as(self.task.spec)
         is_same_model = meta.parameters == self.arrays.layout()
         if not is_same_model or inputs != self.task.spec:
@@ -215,6 +213,10 @@ class Restorer:
             raise CheckpointError(what, file=where, remedy=remedy, agreed=True)
         for section in (self.config.model, self.config.loss):
             section.check_same(meta.config.get(section.SECTION, {}), where)
+        self._check_training(meta, datasets, where)
+
+    def _check_training(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
+        """Reject a checkpoint with another data order, teacher, privacy budget or optimizer."""
         before = meta.config["train"]
         for key in ("global_batch", "seed"):
             now = getattr(self.config.train, key)
@@ -224,26 +226,20 @@ class Restorer:
                     Setting(setting), f" is {now}, but the run to resume has {before[key]}"
                 )
                 remedy = "the order of the data depends on it: keep it, or start a new run"
-                raise ConfigError(
-                    what,
-                    where=where,
-                    setting=setting,
-                    file=where,
-                    remedy=remedy,
-                    agreed=True,
-                )
+                raise _mismatch(what, setting, where, remedy)
         if meta.teacher != self.teacher:
             what = "the run to resume has another teacher than task.distill names"
             remedy = "resume with the teacher that it had, unchanged, or start a new run"
-            raise ConfigError(
-                what, where=where, setting="task.distill", file=where, remedy=remedy, agreed=True
-            )
+            raise _mismatch(what, "task.distill", where, remedy)
         check_resumed(meta.privacy, self.private, where)
         buffers = {name for name in datasets if not name.startswith((ckpt.OWN, ckpt.SHARED))}
         if self.arrays.names() != buffers - {"parameters"}:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]
             what = f"optim.name is {optim!r}, but the run to resume has {had!r}"
             remedy = "resume with the optimizer it was made with, or start a new run"
-            raise ConfigError(
-                what, where=where, setting="optim.name", file=where, remedy=remedy, agreed=True
-            )
+            raise _mismatch(what, "optim.name", where, remedy)
+
+
+def _mismatch(what: str, setting: str, file: str, remedy: str) -> ConfigError:
+    """Return the error for a setting that differs from the checkpoint's; all ranks raise it."""
+    return ConfigError(what, where=file, setting=setting, file=file, remedy=remedy, agreed=True)
