@@ -109,7 +109,7 @@ def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certi
 @checks(PAGE, shown="differential privacy: epsilon")
 def test_differential_privacy(terminal, shown):
     inputs.prepare_run(terminal, more="privacy = { clip = 1.0, epsilon = 3.0 }")
-    terminal.assert_shown(shown, terminal.run("mpidl train run.toml"))
+    terminal.assert_shown(shown, terminal.run_pooled("mpidl train run.toml"))
 
 
 @checks(PAGE, setup="ada.request", policy="roles.annotator", queries="policy check")

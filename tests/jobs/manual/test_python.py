@@ -55,11 +55,11 @@ def test_session(terminal, fit, results, table, settings, resume, error, names, 
     )
     assert "argument 'epoch'" in output and "'epochs'?" in output
 
-    del terminal.env["TEST_CURVES"]
+    *others, serve = terminal.text(commands).splitlines()
+    assert epochs_done(terminal.run_pooled("\n".join(others))) == 20
     terminal.isolate_network()
-    with terminal.serving(commands, "runs/mine/endpoint.json") as server:
+    with terminal.serving(serve, "runs/mine/endpoint.json"):
         assert terminal.read_json("runs/mine/endpoint.json")["models"] == ["mine"]
-        assert epochs_done(server.output) == 20
     predicted = pd.read_csv(terminal.folder / "predictions.csv")["class"]
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 

@@ -40,12 +40,19 @@ def test_module(terminal, data, net, loss, config, commands):
     assert np.mean((predicted - rows["price"]) ** 2) < 0.5 * np.var(rows["price"])
 
 
-@checks(PAGE, program="from_torch(net")
-def test_conversion(terminal, program):
-    expected = "net(torch.zeros(4, 3, 16, 16)).detach()"
-    terminal.python(program, f"np.testing.assert_allclose(outputs, {expected}, atol=1e-5)")
-
-
+CONVERTED = """
+np.testing.assert_allclose(outputs, net(torch.zeros(4, 3, 16, 16)).detach(), atol=1e-5)
+"""
+AS_IF_KILLED_AFTER_EPOCH_3 = """
+from pathlib import Path
+from mpidl import checkpoint
+straight = model
+if hvd.rank() == 0:
+    for path in checkpoint.list_checkpoints(Path("runs/loop"))[:2]:
+        path.unlink()
+hvd.barrier()
+"""
+RESUMED = "assert all(map(torch.equal, model.parameters(), straight.parameters()))"
 SAME_ON_ALL_RANKS = """
 replicas = hvd.allgather(model[0].weight.detach()[None])
 assert len(replicas) == 2 and torch.equal(*replicas)
@@ -66,19 +73,14 @@ assert model.module.weight.grad.item() == 0.5
 
 
 @checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
-@checks(PAGE, group="init_process_group()")
-def test_custom_loop(terminal, loop, loader, save, commands, group):
-    """The blocks share two scripts, because importing PyTorch takes seconds on each rank."""
+@checks(PAGE, group="init_process_group()", conversion="from_torch(net")
+def test_custom_loop(terminal, loop, loader, save, commands, group, conversion):
+    """The blocks share one script, because importing PyTorch takes seconds on each rank."""
     folder = terminal.folder
-    keep = "torch.save(model.state_dict(), f'{hvd.rank()}.pt')"
-    terminal.python(group, DDP, loop, SAME_ON_ALL_RANKS, keep, ranks=2)
-    for path in ckpt.list_checkpoints(folder / "runs/loop")[:2]:  # as if killed after epoch 3
-        path.unlink()
     terminal.python(
-        loop,
-        "straight = torch.load(f'{hvd.rank()}.pt')",
-        "assert all(map(torch.equal, model.parameters(), straight.values()))",
+        *(group, DDP, loop, SAME_ON_ALL_RANKS, AS_IF_KILLED_AFTER_EPOCH_3, loop, RESUMED),
         *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS, save, NEW_SAMPLES),
+        *("if hvd.rank() != 0: raise SystemExit", conversion, CONVERTED),
         ranks=2,
     )
     *others, serve = terminal.text(commands).splitlines()
@@ -108,6 +110,7 @@ def train(*words: str, ranks: int = 2) -> Job:
     return mpidl(ranks, "train", "run.toml", *words)
 
 
+@pytest.mark.full
 def test_an_interrupted_run_ends_with_the_same_bits(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +150,7 @@ class Other(Net):
         ("loss.py", (".mean()", ""), ("--overwrite",), r"shape \(2, 1\)"),
     ],
 )
+@pytest.mark.full
 def test_mistakes_have_one_message(
     folder: Path, monkeypatch: pytest.MonkeyPatch, file: str, change: Any, words: Any, message: str
 ) -> None:
