@@ -49,15 +49,7 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
         wanted = arguments.choose(inputs, wanted)
     features = _choose(manifest, "feature", wanted, where)
     labels = _choose_labels(manifest, config, features, where)
-    both = [name for name in labels if name in features]
-    if both:
-        raise DataError(
-            f"{both[0]!r} is both the feature and the label: a model would only copy it",
-            where=where,
-            setting="data.label",
-            column=both[0],
-            remedy="set data.feature and data.label to different fields",
-        )
+    _check_disjoint(features, labels, where)
     refuse_gaps(manifest, [*features, *labels], where, note)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
@@ -128,6 +120,19 @@ def _choose_labels(
     if task == AUTO and tokens and not labelled:
         return {}
     return _choose(manifest, "label", wanted, where)
+
+
+def _check_disjoint(features: dict[str, Field], labels: dict[str, Field], where: str) -> None:
+    """Reject a field that is both a feature and a label."""
+    both = [name for name in labels if name in features]
+    if both:
+        raise DataError(
+            f"{both[0]!r} is both the feature and the label: a model would only copy it",
+            where=where,
+            setting="data.label",
+            column=both[0],
+            remedy="set data.feature and data.label to different fields",
+        )
 
 
 def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
