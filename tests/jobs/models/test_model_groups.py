@@ -107,7 +107,6 @@ def test_groups_evaluate_as_single_ranks(run: str) -> None:
         (4, "tensor=2,pipeline=2", "float"),
     ],
 )
-@pytest.mark.quick("2-tensor=2-float")
 def test_groups_write_the_same_texts(run: str, ranks: int, parallel: str, cache: str) -> None:
     """Of more prompts than fit into a pass, drawn with the probabilities of the model."""
     options = ("--prompt", "cde", "--prompt", "ha", "--texts", "9", "--max-tokens", "9", "--json")

@@ -48,7 +48,7 @@ def test_the_ranks_change_nothing(run_folder: Path) -> None:
 
 
 @pytest.mark.parametrize("sampling", ["poisson", "shuffle"])
-@pytest.mark.quick("poisson")
+@pytest.mark.full
 def test_a_run_keeps_to_its_epsilon_over_a_resume(
     run_folder: Path, sampling: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
