@@ -86,7 +86,17 @@ class MpidlError(Exception):
         self.option = option
         self.rank: int | None = None
         self.location = (setting or self.file or option) if where is None else where
-        self.where = self.location
+
+    @property
+    def where(self) -> str:
+        """The prefix of the printed message. Assigning it also replaces the rank."""
+        if self.rank is None:
+            return self.location
+        return f"rank {self.rank}, {self.location}" if self.location else f"rank {self.rank}"
+
+    @where.setter
+    def where(self, where: str) -> None:
+        self.rank, self.location = None, where
 
     def replace(
         self,
@@ -110,18 +120,15 @@ class MpidlError(Exception):
             where=where or self.location or setting or str(file) or option,
             remedy=remedy or self.remedy,
             agreed=self.agreed if agreed is None else agreed,
-            setting=setting or self.setting,
-            file=file or self.file,
-            column=column or self.column,
-            option=option or self.option,
         )
+        # The constructor of a custom subclass may accept only the four arguments above.
+        copy.setting, copy.file = setting or self.setting, str(file) or self.file
+        copy.column, copy.option = column or self.column, option or self.option
         return copy.with_rank(None if where else self.rank)
 
     def with_rank(self, rank: int | None) -> Self:
         """Set the rank that the message names, and return this error."""
-        self.rank, self.where = rank, self.location
-        if rank is not None:
-            self.where = f"rank {rank}, {self.location}" if self.location else f"rank {rank}"
+        self.rank = rank
         return self
 
     def __str__(self) -> str:

@@ -150,7 +150,7 @@ def render(
         text = write_toml(suggestion.blocks, header).encode()
     except UnicodeEncodeError as error:
         raise ConfigError(
-            "a path or a name is no UTF-8, as TOML needs it", where=data, remedy="rename it"
+            "a path or a name is no UTF-8, as TOML needs it", file=data, remedy="rename it"
         ) from error
     return text, tomllib.loads(body), parameters
 

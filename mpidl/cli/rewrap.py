@@ -88,6 +88,6 @@ def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
         if unknown := sorted(set(names) - held):
             raise SecurityError(
                 f"no file is sealed for {', '.join(unknown)}, but for {', '.join(sorted(held))}",
-                where=", ".join(map(str, paths)),
+                file=", ".join(map(str, paths)),
                 remedy="name one of them",
             )

@@ -85,6 +85,8 @@ def _encode(value: Any) -> Any:
         return value.item()
     if isinstance(value, Path):
         return os.fsencode(value)  # names of files may be no Unicode
+    if isinstance(value, Message):
+        return str(value)
     raise TypeError(f"a {type(value).__name__} does not travel between ranks")
 
 
@@ -265,12 +267,15 @@ class ErrorRecord(msgspec.Struct, frozen=True):
     def error(self) -> MpidlError:
         """Rebuild the error; a class that is not known here becomes an MpidlError."""
         known = {kind.__name__: kind for kind in _family(MpidlError)}
-        fields = msgspec.structs.asdict(self)
-        for name in ("what", "remedy"):
-            if not isinstance(fields[name], str):
-                fields[name] = join_parts(fields[name])
-        kind, rank = known.get(fields.pop("name"), MpidlError), fields.pop("rank")
-        return kind(**fields).with_rank(rank)
+        what, remedy = (
+            text if isinstance(text, str) else join_parts(text) for text in (self.what, self.remedy)
+        )
+        kind = known.get(self.name, MpidlError)
+        error = kind(what, where=self.where, remedy=remedy, agreed=self.agreed)
+        # The constructor of a custom subclass may accept only the four arguments above.
+        error.setting, error.file = self.setting, self.file
+        error.column, error.option = self.column, self.option
+        return error.with_rank(self.rank)
 
 
 def _encodable(text: str) -> str | Parts:

@@ -192,7 +192,7 @@ def _with_original(code: Code, consented: list[Path]) -> Code:
     if len(projects) > 1:
         raise ConfigError(
             f"{code.name!r} imports local modules, and you have trained with it in several folders",
-            where=", ".join(map(str, projects)),
+            file=", ".join(map(str, projects)),
             remedy=f"name the file of the right project: {CODE.name}=FILE",
         )
     return replace(code, original=next(iter(projects.values()), consented[-1]))

@@ -86,12 +86,12 @@ def _admitting() -> Iterator[None]:
     except SecurityError as error:
         raise NotAdmitted(
             error.what,
-            where=error.where,
+            where=error.location,
             remedy=error.remedy,
             setting=error.setting,
             file=error.file,
             option=error.option,
-        ) from error
+        ).with_rank(error.rank) from error
 
 
 def _read_head(path: Path) -> _Head:

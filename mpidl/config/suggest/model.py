@@ -33,7 +33,7 @@ def _suited(facts: Facts) -> Block:
     if facts.is_rollout and (facts.kind == "other" or min(facts.shape[:-1], default=9) < FEWEST):
         raise ConfigError(
             f"no model goes from frames {facts.shape} to the next ones",
-            where=", ".join(facts.folders),
+            file=", ".join(facts.folders),
             remedy=f"frames have one or two axes of space of {FEWEST} points or more, or none",
         )
     if facts.kind == "image":

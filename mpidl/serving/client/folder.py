@@ -54,7 +54,7 @@ class FolderClient:
     def no_model(self, name: str, models: list[str]) -> ConfigError:
         """The error for a model that is not served."""
         remedy = f"choose one with --model: {', '.join(models[:20])}"
-        return ConfigError(f"there is no model {name!r}", where=self.where, remedy=remedy)
+        return ConfigError(f"there is no model {name!r}", file=self.where, remedy=remedy)
 
     def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
         """The outputs for some samples.
@@ -79,7 +79,7 @@ class FolderClient:
                 what = (
                     f"the server says: {_decode(refusal, dict[str, str]).get('error', '')[:2000]}"
                 )
-                raise ConfigError(what, where=self.where)
+                raise ConfigError(what, file=self.where)
             try:
                 with np.load(answer, allow_pickle=False) as archive:
                     return {one: archive[one] for one in archive.files}
@@ -93,7 +93,7 @@ class FolderClient:
     def malformed(self, what: str) -> PlatformError:
         """The error for an answer that does not fit the request."""
         remedy = "see which program writes into that folder"
-        return PlatformError(f"the answer does not fit: {what}", where=self.where, remedy=remedy)
+        return PlatformError(f"the answer does not fit: {what}", file=self.where, remedy=remedy)
 
     def _await(self, path: Path, other: Path, what: str) -> Path:
         """The first of two files that is there."""
@@ -105,7 +105,7 @@ class FolderClient:
             if time.monotonic() >= end:
                 raise PlatformError(
                     f"{what} within {self._wait:g} s",
-                    where=self.where,
+                    file=self.where,
                     remedy="see whether a server runs with --channel and this folder (squeue), or "
                     "wait longer with --wait",
                 )

@@ -82,7 +82,7 @@ class Application:
         except (ClientGone, asyncio.CancelledError):
             raise
         except Exception as error:
-            text = wrap(error, "answering a request").what
+            text = str(wrap(error, "answering a request").what)
             return Answer(msgspec.json.encode({"error": text}), 500)
 
     async def _route(self, scope: dict[str, Any], receive: Receive, held: _Held) -> Answer:

@@ -21,7 +21,7 @@ class ServingError(MpidlError):
     @property
     def text(self) -> str:
         """The message in one line."""
-        head = f"{self.where}: {self.what}" if self.where else self.what
+        head = f"{self.where}: {self.what}" if self.where else str(self.what)
         return f"{head}; {self.remedy}" if self.remedy else head
 
 
