@@ -406,6 +406,6 @@ def test_a_rank_of_another_job_or_configuration_is_refused_on_all(
         scope = "nodes" if changed == "scope" and last else "all"
         channel = EncryptedRanks(EncryptedRanks.Options(scope=scope))
         binding = b"other" if changed == "binding" and last else b""
-        with pytest.raises(SecurityError, match=r"trusted|site") as caught:
+        with pytest.raises(SecurityError, match=r"not trusted|this site") as caught:
             channel.open(plain, binding)
         assert caught.value.agreed

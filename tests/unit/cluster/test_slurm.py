@@ -132,7 +132,7 @@ def test_the_signal_before_the_time_limit_saves_and_requeues(
     ended = wait(slurm, job, run_folder)
     log = (run_folder / "err.txt").read_text()
     assert ended["JobState"] == "COMPLETED" and ended["Restarts"] == "1", log
-    assert "signal" in log and "resuming" in log
+    assert " signal" in log and "resuming" in log
     assert result(run_folder)["steps"] == 3 * 21
     assert '"kind": "resume"' in metrics.read_text()
 

@@ -329,7 +329,7 @@ def test_several_fields_are_joined_or_one_must_be_named() -> None:
 
 
 def test_no_label_says_how_to_get_one() -> None:
-    with pytest.raises(DataError, match="label") as caught:
+    with pytest.raises(DataError, match="no field") as caught:
         facts_of(9, real(3))
     assert "--label NAME" in caught.value.remedy
 

@@ -96,7 +96,7 @@ def test_a_change_within_an_epoch(tmp_path: Path, make: Callable[..., Path], nam
     next(batches)
     change, words = CHANGES[name]
     change(path)
-    with raises(DataError, match=f"{words}|manifest", file=path):
+    with raises(DataError, match=f"{words}|manifest says", file=path):
         list(batches)
     loader.close()
 
@@ -119,7 +119,7 @@ def test_a_change_between_indexing_and_training(
 ) -> None:
     path = make()
     CHANGES[name][0](path)
-    with pytest.raises(DataError, match=r"indexed|manifest") as caught:
+    with pytest.raises(DataError, match=r"was indexed|manifest says") as caught:
         Reader(tmp_path / "set")
     assert caught.value.file == str(path) and "mpidl index" in caught.value.remedy
 

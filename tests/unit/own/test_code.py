@@ -95,7 +95,7 @@ def test_changed_or_missing_code_is_refused_and_a_copy_can_be_given(
         read(**tree)
     assert "MPIDL_CODE=FILE" in caught.value.remedy
     Path("net.py").write_text(NET + "\n# changed\n")
-    with pytest.raises(ConfigError, match="changed"):
+    with pytest.raises(ConfigError, match=r"\bchanged\b"):
         read(**tree)
     monkeypatch.setenv("MPIDL_CODE", "copy.py")
     assert kinds(read(**tree)) == ["flatten", "dense", "relu", "dense"]

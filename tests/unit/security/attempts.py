@@ -296,7 +296,7 @@ OTHERS: dict[str, Attempt] = {
     "another's certificate under a name": (published, "person:bob", "seal"),
     "a wrong passphrase": (
         lambda site: load_identity(site.keys("ada"), b"guess"),
-        "passphrase",
+        "wrong",
         "sign",
     ),
     "a request for a name that is taken": (taken_name, "a person", "keys"),

@@ -78,7 +78,7 @@ def test_impossible_manifests(make_dataset: Any, name: str) -> None:
 def test_a_manifest_that_is_nested_without_end(make_dataset: Any) -> None:
     folder, _ = make_dataset(50, 3)
     (folder / "manifest.json").write_text("[" * 100_000)
-    with raises(DataError, match="nested", file=folder / "manifest.json"):
+    with raises(DataError, match=r"\bnested\b", file=folder / "manifest.json"):
         load_manifest(folder)
 
 

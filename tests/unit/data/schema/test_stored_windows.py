@@ -126,7 +126,7 @@ def test_wrong_windows_are_refused(
     for old, new in (('"frames": 12', '"frames": 13'), ('"ahead": 2', '"ahead": 40')):
         head, mark, rest = text.rpartition(old)
         assert mark
-        with raises(DataError, match="windows", file=path):
+        with raises(DataError, match=r"\bwindows\b", file=path):
             parse_manifest(f"{head}{new}{rest}".encode(), path)
 
 

@@ -182,5 +182,5 @@ def test_targets_that_cannot_be_written(tmp_path: Path, name: str) -> None:
 
 def test_a_folder_with_the_name_of_a_file(tmp_path: Path) -> None:
     (tmp_path / "p.csv").mkdir()
-    with raises(ConfigError, match="folder", file=tmp_path / "p.csv"):
+    with raises(ConfigError, match=r"\bfolder\b", file=tmp_path / "p.csv"):
         check_target(tmp_path / "p.csv")

@@ -75,7 +75,7 @@ def test_what_another_version_has_begun_goes_on(
     store.close()
     again = PredictionFile(tmp_path / "p.h5", now, init(), restart=False)
     assert again.pending.tolist() == [0, 2, 3, 4]
-    assert "version" in capsys.readouterr().err
+    assert "another version" in capsys.readouterr().err
     again.close()
 
 

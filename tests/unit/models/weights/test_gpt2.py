@@ -73,7 +73,7 @@ def test_the_settings_beside_a_file_count(tmp_path: Path, rng: np.random.Generat
     for text, what in (
         ('{"activation_function": "relu"}', "activation_function = relu"),
         ('{"scale_attn_by_inverse_layer_idx": true}', "inverse_layer_idx"),
-        ('{"n_head": ', "config.json"),
+        ('{"n_head": ', "config.json.*Expecting"),
     ):
         config.write_text(text)
         with pytest.raises(CheckpointError, match=what):

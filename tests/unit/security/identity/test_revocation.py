@@ -40,19 +40,19 @@ def serials(site: Site, name: str) -> set[int]:
 
 def test_revoked_certificates_are_refused(own_site: Site) -> None:
     assert own_site.authority.revoke(serials(own_site, "bob")) == 2
-    assert "revoked" in refused(own_site, "bob")
+    assert "was revoked" in refused(own_site, "bob")
     own_site.trust().verify(own_site.identity("ada").chain, "sign")
     own_site.authority.revoke(set())  # a new list forgets nobody
-    assert "revoked" in refused(own_site, "bob")
+    assert "was revoked" in refused(own_site, "bob")
 
 
 def test_a_job_falls_with_its_submitter_or_alone(own_site: Site) -> None:
     own_site.job("run-8")
     own_site.authority.revoke({own_site.identity("run-8").chain[0].serial_number})
-    assert "revoked" in refused(own_site, "run-8", "job-rank")
+    assert "was revoked" in refused(own_site, "run-8", "job-rank")
     own_site.trust().verify(own_site.identity("run-7").chain, "job-rank")
     own_site.authority.revoke(serials(own_site, "ada"))
-    assert "revoked" in refused(own_site, "run-7", "job-rank")
+    assert "was revoked" in refused(own_site, "run-7", "job-rank")
 
 
 def test_a_stale_list_is_refused(own_site: Site) -> None:

@@ -112,7 +112,7 @@ def test_progress_says_what_happens(capfd: pytest.CaptureFixture[str]) -> None:
 def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None:
     said: list[str] = []
     CurvesObserver(tmp_path, "a run", said.append).run_finished(result())
-    assert len(said) == 1 and "curves" in said[0]
+    assert len(said) == 1 and " curves" in said[0]
 
 
 @pytest.mark.parametrize("accuracy", [0.5, None])
