@@ -47,7 +47,7 @@ test: setup-torch ## every feature once, in under 10 minutes (SEED=N: in a rando
 	@scripts/test.sh --tier quick jobs unit mpi slurm style
 
 test-rest: setup-torch ## what test-full adds: matrices, other MPIs, CUDA, aarch64, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm data docs alone
+	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm data docs
 
 test-full: test ## all tests: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
@@ -67,7 +67,7 @@ test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
 	@scripts/test.sh unit
 
 test-mpi: setup-torch ## tests on 1 to 4 ranks and whole jobs, of both tiers
-	@scripts/test.sh jobs mpi alone
+	@scripts/test.sh jobs mpi
 
 test-fresh: setup-torch ## whole jobs, each command under a new mpirun (JOBS="-k ..." chooses)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)

@@ -87,17 +87,12 @@ start_sections() {  # start_sections NAME
             scripts/setup.sh mpi mpich@5.0.2
             needs "jobs under MPICH" "it could not be installed" test -d "$venv/mpi/mpich@5.0.2"
         fi
-        section "jobs under mpirun" tests --timeout=400 "${workers[@]}" -m "not alone" tests/jobs
+        section "jobs under mpirun" tests --timeout=400 "${workers[@]}" tests/jobs
         ;;
     data)
         needs "sample data" "the package dataset-fashion-mnist is not installed" \
             dpkg -L dataset-fashion-mnist &&
             section "sample data" make --no-print-directory -o setup-run data
-        ;;
-    alone)
-        wait
-        section "jobs that need idle cores" tests --timeout=400 -m alone tests/jobs/exchange
-        wait
         ;;
     fresh)
         MPIDL_TEST_POOL=0 section "jobs without the rank pool" \

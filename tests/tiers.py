@@ -59,7 +59,7 @@ def _is_quick(item, ranks):
     marker = item.get_closest_marker("quick")
     if marker is not None:
         return not marker.args or item.callspec.id in marker.args
-    return not any(item.get_closest_marker(name) for name in ("full", "alone"))
+    return item.get_closest_marker("full") is None
 
 
 def _check_quick_ids(cases):

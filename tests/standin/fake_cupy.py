@@ -18,6 +18,7 @@ import numpy as np
 
 from tests.standin import cublas, cublaslt, device, functions, memory, nccl, pinned, streams
 from tests.standin.array import DeviceArray, from_host, to_host
+from tests.standin.compiler import require_compiler
 from tests.standin.errors import CUDADriverError, CUDARuntimeError
 from tests.standin.kernels import CompileException, RawModule
 from tests.standin.settings import settings
@@ -195,6 +196,7 @@ def install() -> None:
         import pytest
 
         pytest.skip("needs the stand-in, and a GPU is here")
+    require_compiler()
     os.environ.setdefault("MPIDL_GPU_TRIALS", "off")  # tests/unit/backend/test_prove.py has them
     cupy, cupyx = make()
     sys.modules.update({"cupy": cupy, "cupyx": cupyx, "cupy.cuda": cupy.cuda})

@@ -22,6 +22,7 @@ import numpy as np
 
 from mpidl.backend.headers import structs
 from tests.paths import cache_folder
+from tests.standin.compiler import require_compiler
 
 HEADER = Path(__file__).with_name("host_cuda.h")
 KERNEL = re.compile(
@@ -161,6 +162,7 @@ def _meeting(code: str) -> Callable[[str], bool]:
 
 @cache
 def _compiler_version() -> str:
+    require_compiler()
     command = ["g++", "-dumpfullversion", "-dumpmachine"]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 

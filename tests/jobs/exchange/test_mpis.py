@@ -1,7 +1,7 @@
 """The same job under each MPI: it trains, loses a rank, is stopped at its time limit, and goes on.
 
 `make test-mpis` installs all of them (`scripts/setup.sh mpi NAME...`) and runs these tests with
-each; `make test` with the one that MPIDL_TEST_MPIS names by default.
+each; `make test-full` with the one that MPIDL_TEST_MPIS names by default.
 """
 
 from __future__ import annotations

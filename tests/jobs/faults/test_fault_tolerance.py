@@ -11,6 +11,7 @@ import pytest
 from mpidl.checkpoint import read_checkpoint
 from mpidl.observe.metrics import read_metrics
 from tests.jobs.helpers import MODULE, Job, finish, has_line, mpidl, require, resumed_step, start
+from tests.standin.compiler import require_compiler
 
 pytestmark = pytest.mark.full
 SPARE = "fault.mode=spare", "fault.spares=1"
@@ -108,6 +109,7 @@ def test_the_best_checkpoint_comes_after_a_loss_while_it_is_written(run_folder: 
 
 def test_gpus_that_exchange_by_nccl_go_on_without_a_rank(run_folder: Path) -> None:
     """A sum that waits for the lost one ends, and those that are left connect anew."""
+    require_compiler()
     played = sys.executable, "-m", "tests.standin.run", "devices=3"
     lost = train(
         3, run_folder, *SHRINK, faults="kill:1@reduce=5", program=played, MPIDL_BACKEND="auto"

@@ -16,6 +16,7 @@ from tests.jobs.data.test_bad_input import expect
 from tests.jobs.helpers import finish, has_line, mpidl, start
 from tests.jobs.models.test_generate import CONFIG
 from tests.jobs.serving.test_serve import Serving
+from tests.standin.compiler import require_compiler
 
 pytestmark = pytest.mark.full
 STUCK = """
@@ -139,6 +140,7 @@ def test_a_server_lets_groups_compute(run: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("parallel", ["tensor=2", "pipeline=2"])
 def test_groups_of_gpus_write_what_a_cpu_does(run: str, parallel: str) -> None:
     """The prompt goes through them in one pass."""
+    require_compiler()
     text = "--prompt", "cdefghabcdefghabcdef", *TEXT[2:]
     command = "-m", "tests.standin.run", "devices=2", "generate", run, *text
     job = finish(start(2, sys.executable, *command, "--parallel", parallel, MPIDL_BACKEND="auto"))

@@ -18,6 +18,7 @@ from mpidl.observe.metrics import read_metrics
 from tests.jobs.conftest import blobs, write
 from tests.jobs.helpers import Job, environment, has_line, require
 from tests.jobs.pool import Pools
+from tests.standin.compiler import require_compiler
 from tests.unit.cli.test_data_commands import series
 
 pytestmark = pytest.mark.full
@@ -79,6 +80,7 @@ class Gpus:
     """Ranks whose GPUs are played, for all tests of this file."""
 
     def __init__(self, folder: Path) -> None:
+        require_compiler()
         self.folder = folder
         self.pools = Pools("tests.standin.run")
         self._count = 0

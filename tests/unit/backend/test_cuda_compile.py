@@ -4,8 +4,6 @@ and spills no register.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from mpidl.backend import kernels
@@ -27,19 +25,14 @@ def _on_tensor_cores(family: str) -> bool:
     return kernels.TENSOR_HEADER in kernels.cuda_source(family)
 
 
-def _cases() -> Iterator[tuple[str, str, str]]:
-    """Each type of elements of each family, on both where registers are short, else on one in turn.
-
-    A family has both, and so has a type: what differs between GPUs is in the headers of all.
-    """
-    for index, family in enumerate(kernels.cuda_families()):
-        for number, real in enumerate(kernels.element_types(family)):
-            for turn, architecture in enumerate(ARCHITECTURES):
-                if _on_tensor_cores(family) or (index + number) % 2 == turn:
-                    yield family, real, architecture
+CASES = [
+    (family, real) for family in kernels.cuda_families() for real in kernels.element_types(family)
+]
 
 
-@pytest.mark.parametrize(("family", "real", "architecture"), list(_cases()))
+@pytest.mark.quick("sm_80-optim-float", "sm_90-pointwise-f16")
+@pytest.mark.parametrize(("family", "real"), CASES)
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> None:
     names = [name for name, _ in KERNEL.findall(kernels.cuda_source(family))]
     cubin, log, found = report(family, real, architecture)
@@ -52,6 +45,7 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 @pytest.mark.parametrize("family", ["flash", "flash_back"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(

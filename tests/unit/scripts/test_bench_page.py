@@ -51,7 +51,7 @@ def test_benchmarks_without_a_place_or_a_table_are_refused(monkeypatch: pytest.M
     page = load("page", monkeypatch)
     with pytest.raises(ValueError, match="other"):
         page.update(PAGE, {"other": "| a |"}, "")
-    with pytest.raises(ValueError, match="loader.*table"):
+    with pytest.raises(ValueError, match=r"loader.*table"):
         page.update(PAGE, {"loader": "Killed"}, "")
 
 
