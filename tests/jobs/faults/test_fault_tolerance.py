@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import MODULE, Job, finish, has_line, mpidl, require, resumed_step, start
+from tests.jobs.helpers import MODULE, Job, finish, has_line, mpidl, require, start
 from tests.standin.compiler import require_compiler
 
 pytestmark = pytest.mark.full
@@ -89,7 +90,7 @@ def test_other_strategies_go_on_from_copies(run_folder: Path, strategy: str, fau
     settings = f"sync.strategy={strategy}", "fault.copy_steps=5"
     lost = train(4, run_folder, *SHRINK, *settings, faults=faults)
     assert lost.status == 0 and lost.result["steps"] == 21, lost.err
-    assert resumed_step(lost.err, "memory") == 10, lost.err
+    assert re.search(r"resuming\D*10\b.*memory", lost.err), lost.err
 
 
 def test_a_stopped_rank_does_not_keep_the_others_from_going_on(run_folder: Path) -> None:
