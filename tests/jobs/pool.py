@@ -215,6 +215,8 @@ def serve(folder: Path, main: Callable[[list[str]], int]) -> None:
     from mpidl.comm import context
     from mpidl.comm.startup import launcher
 
+    # `mpidl serve` lowers the priority of its workers, which would starve them in later commands
+    os.nice = lambda increment: 0
     rank = launcher.rank()
     for count, line in enumerate((folder / f"rank{rank}").open(), 1):
         request = Path(line.strip())
