@@ -16,7 +16,7 @@ from typing import Self
 
 import msgspec
 
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 
 # What msgspec raises for bytes that are none of the wanted type, and for texts nested too deeply
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -287,9 +287,9 @@ def _write(text: str) -> None:
     print(text, end="", file=sys.stderr, flush=True)
 
 
-FEWER_SAMPLES = Message(
+FEWER_SAMPLES = MessageText(
     "lower ",
-    Setting("train.global_batch"),
+    SettingName("train.global_batch"),
     " or data.window_bytes, raise train.micro_batches, or use more nodes",
 )
 MEMORY = {  # what was going on -> what needs less

@@ -1,10 +1,10 @@
 """Messages that refer to options and settings, so that each front end can use its own names.
 
-A `Message` is a string with the text for the command line. It also keeps the parts that it was
+A `MessageText` is a string with the text for the command line. It also keeps the parts that it was
 built from, which `mpidl.api.rendering` renders with the argument names of the Python API.
 
 Example:
-    >>> Message("fill the gaps, or add ", Option("--missing", "mean"))
+    >>> MessageText("fill the gaps, or add ", Option("--missing", "mean"))
     'fill the gaps, or add --missing mean'
 """
 
@@ -27,7 +27,7 @@ class Option(msgspec.Struct, frozen=True, tag=True):
         return f"{self.name} {self.value}" if self.value else self.name
 
 
-class Setting(msgspec.Struct, frozen=True, tag=True):
+class SettingName(msgspec.Struct, frozen=True, tag=True):
     """A reference to a setting, such as `train.epochs`."""
 
     name: str
@@ -53,11 +53,11 @@ class Phrase(msgspec.Struct, frozen=True, tag=True):
         return self.text
 
 
-Reference = Option | Setting | Phrase
+Reference = Option | SettingName | Phrase
 Parts = tuple[str | Reference, ...]
 
 
-class Message(str):
+class MessageText(str):
     """A string that keeps its references to options and settings.
 
     Combine messages with `+` or by nesting them: f-strings and string methods return plain strings.
@@ -72,26 +72,26 @@ class Message(str):
         message.parts = tuple(inner for part in parts for inner in parts_of(part))
         return message
 
-    def __add__(self, other: str) -> Message:
+    def __add__(self, other: str) -> MessageText:
         """Append a text, keeping the references."""
-        return Message(self, other)
+        return MessageText(self, other)
 
-    def __radd__(self, other: str) -> Message:
+    def __radd__(self, other: str) -> MessageText:
         """Prepend a text, keeping the references."""
-        return Message(other, self)
+        return MessageText(other, self)
 
 
 def parts_of(text: str | Reference) -> Parts:
     """Return the plain strings and the references that a text consists of."""
-    return text.parts if isinstance(text, Message) else (text,)
+    return text.parts if isinstance(text, MessageText) else (text,)
 
 
-def join_parts(parts: Parts) -> str:
+def text_from_parts(parts: Parts) -> str:
     """Invert `parts_of`. The result is a plain string if there are no references."""
-    message = Message(*parts)
+    message = MessageText(*parts)
     return str(message) if all(isinstance(part, str) for part in parts) else message
 
 
-def render(text: str, name: Callable[[Reference], str]) -> str:
+def render_references(text: str, name: Callable[[Reference], str]) -> str:
     """Return a text in which each reference is replaced by `name(reference)`."""
     return "".join(part if isinstance(part, str) else name(part) for part in parts_of(text))

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import ConfigError, nearest
-from mpidl.messages import Message, Option, Setting
+from mpidl.messages import MessageText, Option, SettingName
 
 CORRECT = "correct that value (see docs/reference/settings.md)"
 LARGEST = 1 << 53  # of whole numbers: larger ones are no count of anything
@@ -267,8 +267,10 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     words = [choice for choice in names if isinstance(choice, str)]
     if words and isinstance(value, str):
         remedy = nearest(value, words)
-    subject = Option(name) if name.startswith("--") else Setting(name)
-    what = Message(subject, f" is {value!r}, but must be {describe(kind) if finite else 'finite'}")
+    subject = Option(name) if name.startswith("--") else SettingName(name)
+    what = MessageText(
+        subject, f" is {value!r}, but must be {describe(kind) if finite else 'finite'}"
+    )
     raise _setting_error(what, name, where, remedy)
 
 

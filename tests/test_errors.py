@@ -12,7 +12,7 @@ import pytest
 from mpidl.comm.objects import ErrorRecord, pack, unpack
 from mpidl.data.prepare.apart import run_apart
 from mpidl.errors import CollectiveError, DataError, MpidlError, notice, unreadable, wrap
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from tests.raising import raises
 
 
@@ -43,7 +43,7 @@ def test_notices_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 FIELDS = {"setting": "data.train", "file": "a.csv", "column": "age", "option": "--label"}
-REMEDY = Message("add ", Option("--missing", "mean"))
+REMEDY = MessageText("add ", Option("--missing", "mean"))
 
 
 @pytest.mark.parametrize(

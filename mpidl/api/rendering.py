@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from mpidl.errors import MpidlError
-from mpidl.messages import Option, Phrase, Reference, Setting, parts_of, render
+from mpidl.messages import Option, Phrase, Reference, SettingName, parts_of, render_references
 
 # Reference -> its name in Python. A reference with a value uses the entry for that value, or else
 # the entry for "{}", which is formatted with the value. An empty text suppresses a note.
@@ -22,10 +22,10 @@ ARGUMENTS: dict[Reference, str] = {
     Option("--real-labels"): 'task="regression"',
     Option("--resume"): "resume=True",
     Option("--resume-from", "{}"): 'mpidl.load("{}").fit(x, y)',
-    Setting("train.epochs"): "epochs",
-    Setting("train.global_batch"): "batch_size",
-    Setting("train.output"): "output",
-    Setting("train.seed"): "seed",
+    SettingName("train.epochs"): "epochs",
+    SettingName("train.global_batch"): "batch_size",
+    SettingName("train.output"): "output",
+    SettingName("train.seed"): "seed",
 }
 PHRASES = {
     "shard": "try again",
@@ -51,7 +51,7 @@ def render_note(text: str) -> str:
     parts = parts_of(text)
     if any(isinstance(part, Phrase) and not python_name(part) for part in parts):
         return ""
-    return render(text, python_name)
+    return render_references(text, python_name)
 
 
 def render_error(error: MpidlError, *, single_rank: bool) -> MpidlError:
@@ -62,13 +62,13 @@ def render_error(error: MpidlError, *, single_rank: bool) -> MpidlError:
     """
     location = error.location
     if location and location == error.setting:
-        location = python_name(Setting(location))
+        location = python_name(SettingName(location))
     elif location and location == error.option:
         location = python_name(Option(location))
     rendered = error.replace(
-        what=render(error.what, python_name),
+        what=render_references(error.what, python_name),
         where=location,
-        remedy=render(error.remedy, python_name),
+        remedy=render_references(error.remedy, python_name),
     )
     return rendered.with_rank(None if single_rank else error.rank)
 

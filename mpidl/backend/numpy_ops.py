@@ -27,7 +27,7 @@ from mpidl.backend.recording import CallRecorder, Work
 from mpidl.backend.signature import Argument, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 
 try:
     from mpidl._kernels.product import multiply as _multiply
@@ -277,7 +277,8 @@ class NumpyOps(Ops):
 
 def _raise_out_of_memory(kernel: str) -> NoReturn:
     raise BackendError(
-        f"out of memory in kernel {kernel}", remedy=Message("lower ", Setting("train.global_batch"))
+        f"out of memory in kernel {kernel}",
+        remedy=MessageText("lower ", SettingName("train.global_batch")),
     )
 
 

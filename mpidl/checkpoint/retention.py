@@ -14,7 +14,7 @@ from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, Me
 from mpidl.checkpoint.file.reader import read_checkpoint, read_step
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.security.signing.statement import signature_path
 
 _NAME = re.compile(r"step-(\d{8,})\.h5")
@@ -170,7 +170,7 @@ def newest_intact(
     raise CheckpointError(
         "no usable checkpoint found",
         file=folder,
-        remedy=Message("train without ", Option("--resume")),
+        remedy=MessageText("train without ", Option("--resume")),
         agreed=True,
     )
 

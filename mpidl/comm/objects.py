@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from mpidl.comm import mpi
 from mpidl.comm.monitoring.activity import recorded
 from mpidl.errors import CollectiveError, MpidlError, as_unicode
-from mpidl.messages import Message, Parts, join_parts
+from mpidl.messages import MessageText, Parts, text_from_parts
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -85,7 +85,7 @@ def _encode(value: Any) -> Any:
         return value.item()
     if isinstance(value, Path):
         return os.fsencode(value)  # names of files may be no Unicode
-    if isinstance(value, Message):
+    if isinstance(value, MessageText):
         return str(value)
     raise TypeError(f"a {type(value).__name__} does not travel between ranks")
 
@@ -268,7 +268,8 @@ class ErrorRecord(msgspec.Struct, frozen=True):
         """Rebuild the error; a class that is not known here becomes an MpidlError."""
         known = {kind.__name__: kind for kind in _family(MpidlError)}
         what, remedy = (
-            text if isinstance(text, str) else join_parts(text) for text in (self.what, self.remedy)
+            text if isinstance(text, str) else text_from_parts(text)
+            for text in (self.what, self.remedy)
         )
         kind = known.get(self.name, MpidlError)
         error = kind(what, where=self.where, remedy=remedy, agreed=self.agreed)
@@ -281,7 +282,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
 def _encodable(text: str) -> str | Parts:
     """Return a text with its references, or without them if it contains invalid Unicode."""
     escaped = as_unicode(text)
-    return text.parts if isinstance(text, Message) and escaped == text else escaped
+    return text.parts if isinstance(text, MessageText) and escaped == text else escaped
 
 
 def _family(kind: type[MpidlError]) -> list[type[MpidlError]]:

@@ -16,7 +16,7 @@ from typing import Any
 
 from mpidl.errors import PlatformError, notice
 from mpidl.extras import hidden, load_extra
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 
 MOST_WAITING = 1000  # records of steps: the run waits at its end until they are written
 
@@ -98,7 +98,7 @@ class _Board(threading.Thread):
                 tensorboard = load_extra("tensorboardX", "writing TensorBoard events")
         except PlatformError as error:
             text = f"{error.what}; metrics.jsonl has all metrics ({error.remedy})"
-            self._note(Message(Phrase("tensorboard_note", text)))
+            self._note(MessageText(Phrase("tensorboard_note", text)))
             return
         finally:
             self.ready.set()

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import NotNegative, Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.distill import SoftClasses
@@ -164,7 +164,7 @@ def count_classes(field: Field, name: str, where: str) -> int:
         f"the field {name!r} was not sharded as a label, so that its classes were not counted",
         file=where,
         column=name,
-        remedy=Message(
+        remedy=MessageText(
             Phrase("shard_again", "shard the data again"), " with ", Option("--label", name)
         ),
     )

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 from mpidl.options import Fraction, Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.classification import is_real
@@ -50,7 +50,7 @@ class Multilabel(Task):
                     f"the label {name!r} lacks values, which the task 'multilabel' needs",
                     file=where,
                     column=name,
-                    remedy=Message(
+                    remedy=MessageText(
                         "leave out samples without all labels, and ",
                         Phrase("shard_again", "shard the data again"),
                     ),

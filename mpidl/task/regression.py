@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 from mpidl.nn import Loss, LossResult
 from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.options import Section
@@ -66,7 +66,7 @@ class Regression(Task):
                     f"numbers ({field.dtype})",
                     file=where,
                     column=name,
-                    remedy=Message(
+                    remedy=MessageText(
                         'for classes set task.name = "classification" (loss '
                         "cross_entropy); for a regression ",
                         Phrase("shard_again", "shard it again"),

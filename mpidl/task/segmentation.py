@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 from mpidl.nn import CrossEntropy, Loss
 from mpidl.nn.losses.base import squeeze
 from mpidl.options import NotNegative, Section
@@ -130,7 +130,7 @@ def _stray(number: int, classes: int, where: str) -> DataError:
         f"masks hold the number {number}, which is neither one of the {classes} classes nor "
         "task.ignore",
         file=where,
-        remedy=Message(
+        remedy=MessageText(
             f"find the masks with {number}, correct them and ",
             Phrase("shard_again", "shard them again"),
             "; or count it as a class in task.classes",

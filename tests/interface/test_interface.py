@@ -20,6 +20,7 @@ HINT = (
 )
 
 
+@pytest.mark.quick("0.1.0")
 @pytest.mark.parametrize("name", lists.NAMES)
 def test_nothing_public_is_lost(name: str) -> None:
     lost = lists.losses(name)
@@ -62,6 +63,7 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
 }
 
 
+@pytest.mark.full
 def test_changes_of_the_interface_are_noticed(tmp_path: Path) -> None:
     """Of arguments, flags, settings, defaults, routes, exit statuses and variables."""
     shutil.copytree(

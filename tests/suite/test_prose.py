@@ -8,6 +8,7 @@ from tests.prose import find_prose, report
 PHRASE = "the file is not there"
 
 
+@pytest.mark.full
 def test_no_test_expects_a_phrase():
     assert report([ROOT / "tests"]) == []
 

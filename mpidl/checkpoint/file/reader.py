@@ -31,7 +31,7 @@ from mpidl.comm.device import transport
 from mpidl.data.storage import hdf5
 from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
 from mpidl.files import reading
-from mpidl.messages import Message
+from mpidl.messages import MessageText
 from mpidl.models.added import add_former_defaults
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import RunState
@@ -154,7 +154,7 @@ def open_checkpoint(path: Path) -> Iterator[Any]:
             yield file
     except UnreadableError as error:
         earlier = "; then try again, or name an earlier one with --resume-from FILE"
-        remedy = Message(error.remedy, earlier)
+        remedy = MessageText(error.remedy, earlier)
         raise CheckpointError(error.what, file=path, remedy=remedy) from error
     except (DataError, msgspec.MsgspecError, ValueError, TypeError) as error:
         raise damaged(path, getattr(error, "what", str(error))) from error

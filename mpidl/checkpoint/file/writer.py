@@ -27,7 +27,7 @@ from mpidl.checkpoint.snapshot.snapshot import Snapshot
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import partial_path, publish
-from mpidl.messages import Message
+from mpidl.messages import MessageText
 from mpidl.optim import RunState
 
 Task = tuple[str, Callable[[], Any]]  # what it does, for error messages, and the work itself
@@ -193,7 +193,7 @@ def _write(
         remedy = error.remedy or "check the file system"
         if step_in_name(path) >= 0 and any(path.parent.glob(f"*{SUFFIX}")):
             intact = f"; earlier checkpoints in {path.parent} are intact: use --resume"
-            remedy = Message(remedy, intact)
+            remedy = MessageText(remedy, intact)
         what = f"it could not be written: {error.what}"
         raise CheckpointError(what, file=path, remedy=remedy, agreed=error.agreed) from error
 

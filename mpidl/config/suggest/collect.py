@@ -20,7 +20,7 @@ from mpidl.data.schema.meaning import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
 from mpidl.task.spec import join_shapes
@@ -35,14 +35,14 @@ LOOKED_AT = 64 << 20  # bytes of labels of each sample with many
 COMPARED = 1 << 16  # bytes of series that are compared with their labels, at every distance
 BYTE_MASK = 256  # values of masks in bytes
 FEW = 20  # whole numbers: they look like classes
-ROLLOUT_OR_LABEL = Message(
+ROLLOUT_OR_LABEL = MessageText(
     "where samples are trajectories (t, ...), whose next frame is "
     "predicted, add --task rollout; else ",
     Phrase("shard_again", "shard the data again"),
     " with ",
     Option("--label", "NAME"),
 )
-OTHER_LABEL = Message(
+OTHER_LABEL = MessageText(
     "shard the data with another ",
     Option("--label"),
     ", or name one: mpidl init ",
@@ -231,7 +231,7 @@ def _labels(
         raise DataError(
             f"has several labels, of which not all are real numbers: {', '.join(labels)}",
             file=where,
-            remedy=Message(
+            remedy=MessageText(
                 "name one with ",
                 Option("--label"),
                 ", or several of real numbers; for labels of 0 and 1 choose --task multilabel",
@@ -244,7 +244,7 @@ def _labels(
             f"{both[0]!r} is both the feature and the label: a model would only copy it",
             file=where,
             column=both[0],
-            remedy=Message(
+            remedy=MessageText(
                 "name different fields with ", Option("--feature"), " and ", Option("--label")
             ),
         )
@@ -258,7 +258,7 @@ def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
     except DataError as error:
         raise error.replace(
             file=where,
-            remedy=Message(f"name one of {', '.join(fields)} with ", Option(f"--{role}")),
+            remedy=MessageText(f"name one of {', '.join(fields)} with ", Option(f"--{role}")),
         ) from None
 
 

@@ -26,7 +26,7 @@ from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.files import meant
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 
@@ -277,7 +277,9 @@ def _check_roles(roles: Roles, where: str) -> None:
             f"{sorted(both)[0]!r} is both a feature and a label",
             file=where,
             column=sorted(both)[0],
-            remedy=Message("name it with ", Option("--feature"), " or with ", Option("--label")),
+            remedy=MessageText(
+                "name it with ", Option("--feature"), " or with ", Option("--label")
+            ),
         )
 
 

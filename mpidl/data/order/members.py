@@ -21,7 +21,7 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -189,5 +189,7 @@ def _refuse_others(
             f"sample {number} has {label!r} = {values[row]}, but labels must lie in [0, {classes})",
             file=file,
             column=label,
-            remedy=Message("correct the source data and ", Phrase("shard_again", "shard it again")),
+            remedy=MessageText(
+                "correct the source data and ", Phrase("shard_again", "shard it again")
+            ),
         )

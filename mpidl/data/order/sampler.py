@@ -25,7 +25,7 @@ from mpidl.data.order.drawing import Drawing, DrawnLanes, ascending
 from mpidl.data.order.strata import Strata
 from mpidl.errors import DataError
 from mpidl.former import with_former_names
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 
 Indices = NDArray[np.int64]
 EVALUATION_BATCHES = 64  # of a data set that is not large: as many ranks can share them
@@ -105,7 +105,9 @@ class LaneSampler:
                 f"{self.samples} samples are too few for a global batch of {self.global_batch}",
                 where="",
                 setting="train.global_batch",
-                remedy=Message("lower ", Setting("train.global_batch"), ", or use more data"),
+                remedy=MessageText(
+                    "lower ", SettingName("train.global_batch"), ", or use more data"
+                ),
             )
         if self.global_batch < self.size:
             raise DataError(
@@ -113,9 +115,9 @@ class LaneSampler:
                 "some would never have a sample",
                 where="",
                 setting="train.global_batch",
-                remedy=Message(
+                remedy=MessageText(
                     "raise ",
-                    Setting("train.global_batch"),
+                    SettingName("train.global_batch"),
                     f" to {self.size} or more, or use fewer ranks",
                 ),
             )
@@ -125,9 +127,9 @@ class LaneSampler:
                 "of one step",
                 where="",
                 setting="data.window_bytes",
-                remedy=Message(
+                remedy=MessageText(
                     "raise data.window_bytes, lower ",
-                    Setting("train.global_batch"),
+                    SettingName("train.global_batch"),
                     ", or remove augment.mixup and augment.cutmix",
                 ),
             )

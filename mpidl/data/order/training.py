@@ -20,7 +20,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 
 Balance = Literal["none", "classes", "sqrt"]
 # Samples of an epoch, as times of those there are, and at all: more are a slip
@@ -89,7 +89,7 @@ class Draw:
             raise ConfigError(
                 f"data.epoch_samples is {total:,}, and the data have {samples:,} samples",
                 setting="data.epoch_samples",
-                remedy=Message("lower it, and raise ", Setting("train.epochs"), " instead"),
+                remedy=MessageText("lower it, and raise ", SettingName("train.epochs"), " instead"),
                 agreed=True,
             )
         if self.weights is None:

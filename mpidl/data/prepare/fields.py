@@ -19,7 +19,7 @@ from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 
 # Labels with more classes must use a tenth of them, or they are something else: years, postcodes
 SPARSE_CLASSES = 1000
@@ -124,7 +124,7 @@ def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Fi
         kind = np.dtype(field.dtype).kind
         if kind in "SUO" and field.role == "other":
             note(
-                Message(
+                MessageText(
                     f"{name!r} holds texts, and is left out; if they name classes, add ",
                     Option("--label", name),
                 )
@@ -193,7 +193,7 @@ def complete_fields(
         completed[name] = field
     if not any(field.role == "feature" for field in fields.values()):
         note(
-            Message(
+            MessageText(
                 "no field is a feature, which every task needs: name it with ",
                 Option("--feature", "NAME"),
             )
@@ -203,7 +203,7 @@ def complete_fields(
         others = [name for name, field in fields.items() if field.role == "other"]
         known = ", ".join(candidates or others or fields)
         note(
-            Message(
+            MessageText(
                 "no field is a label, which every task but rollout and "
                 "language_model needs: name it with ",
                 Option("--label", "NAME"),
@@ -275,7 +275,7 @@ def _report_empty(name: str, field: Field, elements: Any, note: Note) -> None:
         raise DataError(
             what,
             column=name,
-            remedy=Message("leave it out: name the others with ", Option("--feature")),
+            remedy=MessageText("leave it out: name the others with ", Option("--feature")),
         )
     if field.columns:
         note(f"{what}: models take the mean of all columns")
@@ -324,7 +324,7 @@ def _count_classes(
     """
     if np.dtype(field.dtype).kind == "f":
         text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
-        note(Message(Phrase("regression_note", text)))
+        note(MessageText(Phrase("regression_note", text)))
         return None
     lowest = min(tally.lowest for tally in tallies)
     highest = max(tally.highest for tally in tallies)
@@ -332,7 +332,7 @@ def _count_classes(
         raise DataError(
             f"label {name!r} has the negative value {lowest}",
             column=name,
-            remedy=Message(
+            remedy=MessageText(
                 "number the classes from 0; if these are amounts, add ", Option("--real-labels")
             ),
         )
@@ -350,7 +350,7 @@ def _count_classes(
     if scalar and samples >= 20 and 2 * len(values) > samples:
         number = f"{'' if counted else 'at least '}{len(values):,}"
         note(
-            Message(
+            MessageText(
                 f"{name!r} has {number} different values in {samples:,} samples: with "
                 "one or two samples a class nothing can be learned; if these are "
                 "amounts, ",
@@ -371,7 +371,7 @@ def _too_sparse(
         f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered from "
         f"0 they would be {classes:,}{rest}",
         column=name,
-        remedy=Message(
+        remedy=MessageText(
             "number the classes from 0 without gaps: numpy.unique(y, "
             "return_inverse=True)[1]; if these are amounts, add ",
             Option("--real-labels"),

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 READ_BYTES = 32 << 20  # of samples whose labels are read, in memory at a time
 Numbers = NDArray[np.int64]
@@ -190,7 +190,7 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
             f"cannot be stratified: {', '.join(labels) or 'no field'} is not a single label of "
             "classes",
             option="--stratify",
-            remedy=Message(
+            remedy=MessageText(
                 "name the class label with ", Option("--label"), ", or leave out --stratify"
             ),
         )

@@ -14,7 +14,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 
 Pieces = Sequence[tuple[int, int]]
 BLOCK = 1 << 16  # elements that are looked at together
@@ -98,7 +98,7 @@ def _error(
         f"({int(bad.sum())} bad value(s) in this part of the data), but {rule}",
         file=file,
         column=name,
-        remedy=Message("correct the source data and ", Phrase("shard_again", "shard it again")),
+        remedy=MessageText("correct the source data and ", Phrase("shard_again", "shard it again")),
     )
 
 

@@ -37,7 +37,7 @@ from mpidl.data.storage.chunks import CHUNK_BYTES
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.security.sealing.keys import SealingKey, envelope_for
 from mpidl.security.sealing.reader import content_sha256, content_size
 
@@ -419,7 +419,7 @@ def _refuse_nonfinite(
                 f"field {name!r} of sample {number} of the source holds "
                 f"{'an infinity' if missing else 'a NaN or an infinity'}",
                 column=name,
-                remedy=Message(
+                remedy=MessageText(
                     "repair or remove that sample; with ",
                     Option("--missing", "mean"),
                     " features may have gaps",

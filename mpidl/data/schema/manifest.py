@@ -17,7 +17,7 @@ from mpidl.data.schema.field import Count, Field, Statistics, plain_name
 from mpidl.data.schema.stored_windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 from mpidl.security.sealing.files import write_sealed
 from mpidl.security.sealing.reader import read_bytes
 
@@ -129,7 +129,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         else:
             what = f"has no field that is a {role}; its fields are {known}"
             if role == "label":
-                remedy = Message(
+                remedy = MessageText(
                     Phrase("shard_again", "shard the data again"),
                     " with ",
                     Option("--label", "NAME"),
@@ -299,7 +299,7 @@ def _check_statistics(
             "channels, was changed: their checksum does not fit",
             file=path,
             column=name,
-            remedy=Message(
+            remedy=MessageText(
                 "copy manifest.json again or ",
                 Phrase("shard_again", "shard the data again"),
                 "; for another normalization set data.mean and data.std",

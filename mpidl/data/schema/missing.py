@@ -14,7 +14,7 @@ from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.meaning import is_cut
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 MAP = 16  # columns from which a field of two axes is taken for a map or image, not for a series
 
@@ -94,7 +94,7 @@ class MissingValues:
             else "training takes them for values"
         )
         ending = "" if self.good else "; no sample is without, so that there are no statistics"
-        return Message(
+        return MessageText(
             f"{name!r} has {counts} in {self.samples:,} samples, which are not in "
             f"its statistics: {refused}; index them with ",
             Option("--missing", "mean"),
@@ -163,7 +163,7 @@ def refuse_gaps(
                 f"sample {gaps.row} of this file",
                 file=gaps.file,
                 column=name,
-                remedy=Message(
+                remedy=MessageText(
                     "index the files again, with ",
                     Option("--missing", "mean"),
                     " where values are missing; or leave the samples out: mpidl index --rows",

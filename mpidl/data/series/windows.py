@@ -18,7 +18,7 @@ from mpidl.data.series.order import Numbers, Steps, order_steps
 from mpidl.data.sources.selection import reordered
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 
 class Windows(NamedTuple):
@@ -167,7 +167,7 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
         return source
     named = own.columns if own else source.plan is not None and source.plan.columns
     if not named or sum(math.prod(one.shape) for one in held) != len(labels):
-        note = Message(
+        note = MessageText(
             "the past of the label is no feature, as that of ",
             Option("--label"),
             " in tables with a header is: where a forecast needs it, add a copy under another name",

@@ -30,7 +30,7 @@ from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import filters, h5py, kind_of, open_file, stored_dtype, trusted_dataset
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 # Attributes of CF conventions without which numbers of two files cannot be compared
 MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add_offset", "crs")
@@ -249,7 +249,7 @@ def _check_lengths(
             "its datasets have different lengths along the first axis, that of the samples: "
             f"{shown}",
             file=path,
-            remedy=Message(
+            remedy=MessageText(
                 "name those to use with ", Option("--feature"), " and ", Option("--label")
             ),
         )
@@ -420,7 +420,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                     f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
                     file=found.path,
                     column=name,
-                    remedy=Message(
+                    remedy=MessageText(
                         "index files of one kind together; name their common fields with ",
                         Option("--feature"),
                         " and ",

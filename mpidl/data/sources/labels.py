@@ -19,7 +19,7 @@ from mpidl.data.reading.words import write_option
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.sources.source import MISSING, Source
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 BLOCKS, ROWS = 16, 256  # of samples that tell whether labels are one-hot
 SIGNS = ("-1", "1")  # names of two classes
@@ -89,7 +89,7 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
             file=where,
             column=words[0] if words else "",
             option="--real-labels",
-            remedy=Message(
+            remedy=MessageText(
                 "name a label of numbers with ",
                 Option("--label"),
                 ", or leave out ",

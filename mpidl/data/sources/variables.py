@@ -26,7 +26,7 @@ from mpidl.data.reading.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPl
 from mpidl.data.schema.meaning import ASIDE, UNPACKED, Reference
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.options import Section
 
 # Attributes of a variable
@@ -223,7 +223,7 @@ def _no_variable(path: Path, dataset: Any, name: str) -> DataError:
         f"has no variable {name!r}, only {', '.join(map(str, dataset))}",
         file=path,
         column=name,
-        remedy=Message(
+        remedy=MessageText(
             "name another with ", Option("--feature"), ", ", Option("--label"), " or --variables"
         ),
     )

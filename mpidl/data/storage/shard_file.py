@@ -33,14 +33,14 @@ from mpidl.data.storage.partial import PartialRows
 from mpidl.data.storage.sealed_rows import SealedRows
 from mpidl.errors import DataError
 from mpidl.files import read_error, reading
-from mpidl.messages import Message, Phrase
+from mpidl.messages import MessageText, Phrase
 from mpidl.security.sealing.reader import content_sha256, content_size
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 Ranges = Sequence[tuple[int, int]]
-_COPY = Message(
+_COPY = MessageText(
     "copy the file again from where it was made, or ", Phrase("shard_again", "shard the data again")
 )
 _INDEX = (

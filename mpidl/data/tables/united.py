@@ -26,7 +26,7 @@ from mpidl.data.tables.scan import WantedColumn, scan_columns
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, Share, is_array
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 _AS_TEXT = ("word", "class", "id", "text")
 
@@ -109,7 +109,7 @@ class UnitedTable(HeldTable):
                         f"lacks the column {name!r}, which {other.name} has",
                         file=path,
                         column=name,
-                        remedy=Message(
+                        remedy=MessageText(
                             Option("--missing", "mean"),
                             " lets models take its mean there; "
                             f"{write_option('--read', name, 'drop')} leaves it out; "

@@ -18,10 +18,10 @@ from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.task import FieldSpec, Task
 
-NAME_IT = Message(
+NAME_IT = MessageText(
     "name the field, or the column of a table, with ",
     Option("--label", "NAME"),
     "; images need folders of their classes, or --masks; or leave out --metrics",
@@ -91,7 +91,7 @@ class RawSamples:
             f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {found}",
             file=self._where,
             column=wanted.name,
-            remedy=Message(
+            remedy=MessageText(
                 "give data of that shape, of images with --size and --colors; a "
                 "label among its columns is left out with ",
                 Option("--label", "NAME"),
@@ -115,7 +115,7 @@ class RawSamples:
                 file=self._where,
                 column=wanted.name,
                 option="--feature",
-                remedy=Message("name the right one with ", Option("--feature", "NAME")),
+                remedy=MessageText("name the right one with ", Option("--feature", "NAME")),
             )
         return (fitting or found or [wanted.name])[0]
 

@@ -16,7 +16,7 @@ from mpidl.config import Config
 from mpidl.config.load import WRITER
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
-from mpidl.messages import Message, Option, Setting
+from mpidl.messages import MessageText, Option, SettingName
 from mpidl.train.observers.metrics import METRICS
 
 
@@ -69,13 +69,13 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         raise ConfigError(
             "holds the checkpoints of an earlier run",
             file=output,
-            remedy=Message(
+            remedy=MessageText(
                 "resume it with ",
                 resume,
                 ", delete them with ",
                 Option("--overwrite"),
                 ", or choose another ",
-                Setting("train.output"),
+                SettingName("train.output"),
             ),
         )
     patterns = ("*.partial", "*.h5.sig", ckpt.RESTARTS)

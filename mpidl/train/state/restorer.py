@@ -17,7 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
 from mpidl.privacy.steps import check_resumed
 from mpidl.task import Evaluation
@@ -222,8 +222,8 @@ class Restorer:
             now = getattr(self.config.train, key)
             if before[key] != now:
                 setting = f"train.{key}"
-                what = Message(
-                    Setting(setting), f" is {now}, but the run to resume has {before[key]}"
+                what = MessageText(
+                    SettingName(setting), f" is {now}, but the run to resume has {before[key]}"
                 )
                 remedy = "the order of the data depends on it: keep it, or start a new run"
                 raise _mismatch(what, setting, where, remedy)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mpidl.errors import BackendError
-from mpidl.messages import Message, Setting
+from mpidl.messages import MessageText, SettingName
 from mpidl.models.summary import sum_rows, summarize
 from mpidl.nn import Model
 
@@ -40,10 +40,10 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
         return BackendError(
             f"out of memory: parameters, gradients and optimizer take {fixed:.3g} GiB on each "
             "rank, and activations need more",
-            remedy=Message(
+            remedy=MessageText(
                 "choose a smaller model where that is much, or let ranks divide it "
                 "(sync.strategy = 'zero'); else lower ",
-                Setting("train.global_batch"),
+                SettingName("train.global_batch"),
                 " or data.window_bytes",
             ),
         )
@@ -56,9 +56,9 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
         )
     return BackendError(
         f"the {size} of the GPU are full; about {count} samples at once fit ({error})",
-        remedy=Message(
+        remedy=MessageText(
             "raise train.micro_batches or lower ",
-            Setting("train.global_batch"),
+            SettingName("train.global_batch"),
             f", until each rank takes {count} samples at once or fewer; 16 bits "
             "(train.precision) need half of the memory",
         ),

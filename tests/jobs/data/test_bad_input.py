@@ -149,8 +149,8 @@ def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
     expect(job, "rank 2", "shard-00002.h5")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, 3])
-@pytest.mark.quick("3")
 def test_disk_full_while_checkpointing(run_folder: Path, ranks: int) -> None:
     """A file-size limit stands for a full disk.
 

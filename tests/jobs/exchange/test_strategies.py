@@ -71,6 +71,7 @@ def test_a_run_with_one_strategy_is_resumed_with_another(run_folder: Path) -> No
         assert resumed.status == 0, resumed.err
 
 
+@pytest.mark.full
 def test_zero_is_resumed_where_it_was(run_folder: Path) -> None:
     """Parameters and momentum as in a straight run: on as many ranks to the last bit."""
     for stage in ("zero", "zero3"):
@@ -104,6 +105,7 @@ def test_a_signal_stops_all_ranks_together(run_folder: Path, name: str) -> None:
     assert job.result["stopped"] and job.result["steps"] > 0
 
 
+@pytest.mark.full
 def test_compare(run_folder: Path) -> None:
     job = mpidl(
         3,

@@ -114,6 +114,7 @@ def test_rest(server: Serving, site: Site) -> None:
     assert get("/v2/models/run", {"Authorization": f"Bearer {forged}"}) == 401
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("port", ["http", "grpc"])
 def test_nothing_but_tls_1_3(server: Serving, site: Site, port: str) -> None:
     address = getattr(server, port).split(":")

@@ -88,6 +88,7 @@ def test_a_field_is_learned_evaluated_and_predicted(folder: Path) -> None:
     assert float(((values - target) ** 2).mean()) == pytest.approx(found["rmse"] ** 2, rel=1e-4)
 
 
+@pytest.mark.full
 def test_a_regression_is_resumed_bit_for_bit(folder: Path) -> None:
     """On another number of ranks, in the middle of an epoch."""
     check_resumed(str(folder / "run.toml"), folder, 30, 40)

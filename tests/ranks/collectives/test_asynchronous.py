@@ -63,6 +63,7 @@ class Blocked:
         self._handle.wait()
 
 
+@pytest.mark.quick("float32-mean")
 @pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("op", ["sum", "mean", "max", "product"])

@@ -41,6 +41,7 @@ def test_all_reduce(context: Any, algorithm: str, dtype: Any) -> None:
             )
 
 
+@pytest.mark.quick("auto")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "rabenseifner"])
 def test_large_messages(context: Any, algorithm: str) -> None:

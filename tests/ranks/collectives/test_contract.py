@@ -296,6 +296,7 @@ def test_a_mean_of_16_bit_floats_is_divided_before_its_one_rounding(
     )
 
 
+@pytest.mark.full
 @pytest.mark.ranks(2, 3)
 def test_a_mean_has_the_bits_of_sum_and_division(context: Any, group: Group) -> None:
     for dtype in (np.float32, np.float64, np.complex64):

@@ -66,6 +66,7 @@ def test_the_limit_is_one_that_fits_32_bits() -> None:
     assert transport.MOST < 2**31
 
 
+@pytest.mark.quick("uint8-rabenseifner")
 @pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ALL_REDUCE)

@@ -16,6 +16,7 @@ from mpidl.errors import DataError
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.full
 @pytest.mark.ranks(1, 2, 3)
 def test_members_are_those_of_one_rank(context: Any, tmp_path: Path) -> None:
     folder = Path(context.comm.bcast(str(tmp_path)))

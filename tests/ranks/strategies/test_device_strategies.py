@@ -95,6 +95,7 @@ def train(
     return np.array(ops.to_host(strategy.values())), strategy
 
 
+@pytest.mark.quick("allreduce-settings1-nccl", "zero-settings7-nccl")
 @pytest.mark.ranks(3, 4)
 @pytest.mark.alternating
 @pytest.mark.parametrize("route", ROUTES)
@@ -139,6 +140,7 @@ def test_a_step_of_zero_is_one_graph(
     assert len(launched) == STEPS and set(launched[2:]) == {(1, 0)}
 
 
+@pytest.mark.full
 @pytest.mark.ranks(2, 3)
 def test_a_rank_without_samples_keeps_nobody_waiting(
     context: Any, monkeypatch: pytest.MonkeyPatch

@@ -60,6 +60,7 @@ def train(optimizer: fleet.DistributedOptimizer, steps: Sequence[int], rank: int
         optimizer.step(0.02, loss=result.total, count=len(x))
 
 
+@pytest.mark.quick("one_sided_server-options8")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("name", "options"), CHOICES + MORE)
 def test_a_resumed_loop_is_the_same_to_the_bit(

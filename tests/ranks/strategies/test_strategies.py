@@ -61,6 +61,7 @@ def train(
     return strategy.values(), strategy, optimizer
 
 
+@pytest.mark.quick("2-Adam")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("optimizer", [SGD, Adam])
 @pytest.mark.parametrize("stage", [1, 2, 3])
@@ -139,6 +140,7 @@ def test_slow_momentum_of_zero_is_plain_averaging(context: Any) -> None:
     )  # the second average goes half a stride further
 
 
+@pytest.mark.quick("False-ring")
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 @pytest.mark.parametrize("push_sum", [False, True])

@@ -13,11 +13,11 @@ from mpidl.comm import objects
 from mpidl.data.series.windows import _with_past
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError, MpidlError, SecurityError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 from mpidl.serving.protocol.errors import ServingError
 from tests.raising import raises
 
-MESSAGE = Message("add ", Option("--missing", "mean"))
+MESSAGE = MessageText("add ", Option("--missing", "mean"))
 
 
 class FourArgumentError(MpidlError):

@@ -9,7 +9,7 @@ import pytest
 import mpidl
 from mpidl.api.rendering import ARGUMENTS, PHRASES, python_errors, python_name, render_note
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.messages import Message, Option, Phrase, Setting
+from mpidl.messages import MessageText, Option, Phrase, SettingName
 from tests.paths import ROOT
 from tests.raising import raises
 
@@ -18,7 +18,9 @@ FLAG = re.compile(r"--[a-z]")
 
 
 def test_a_message_has_both_forms() -> None:
-    text = "a " + Message(Option("--missing", "mean"), " b ", Setting("train.epochs")) + " c"
+    text = (
+        "a " + MessageText(Option("--missing", "mean"), " b ", SettingName("train.epochs")) + " c"
+    )
     assert text == "a --missing mean b train.epochs c"
     assert render_note(text) == 'a missing="mean" b epochs c'
 
@@ -29,25 +31,25 @@ def test_plain_text_is_never_rewritten() -> None:
 
 
 def test_a_reference_without_an_argument_keeps_its_name() -> None:
-    assert python_name(Setting("optim.lr")) == "optim.lr"
+    assert python_name(SettingName("optim.lr")) == "optim.lr"
     assert python_name(Option("--split", "0.5")) == "--split 0.5"
 
 
 def test_a_note_for_commands_is_suppressed() -> None:
-    assert render_note("note: " + Message(Phrase("tensorboard_note", "anything"))) == ""
+    assert render_note("note: " + MessageText(Phrase("tensorboard_note", "anything"))) == ""
 
 
 @pytest.mark.parametrize(("single_rank", "prefix"), [(True, ""), (False, "rank 0, ")])
 def test_rendering_keeps_the_fields(single_rank: bool, prefix: str) -> None:
     fields = {"setting": "train.global_batch", "file": "a.csv", "column": "age"}
-    error = DataError("wrong", remedy=Message(Option("--label", "age")), **fields).with_rank(0)
+    error = DataError("wrong", remedy=MessageText(Option("--label", "age")), **fields).with_rank(0)
     expected = raises(DataError, where=f"{prefix}batch_size", remedy='y="age"', **fields)
     with expected, python_errors(single_rank=single_rank):
         raise error
 
 
 def test_every_reference_in_the_source_has_a_python_form() -> None:
-    names = {"Option": set(), "Setting": set(), "Phrase": set()}
+    names = {"Option": set(), "SettingName": set(), "Phrase": set()}
     for path in (ROOT / "mpidl").rglob("*.py"):
         source = path.read_text()
         if "from mpidl.messages import" not in source or path.name == "rendering.py":
@@ -57,7 +59,7 @@ def test_every_reference_in_the_source_has_a_python_form() -> None:
             if kind in names and isinstance(node.args[0], ast.Constant):
                 names[kind].add(node.args[0].value)
     assert names["Phrase"] == set(PHRASES)
-    assert names["Option"] | names["Setting"] <= {reference.name for reference in ARGUMENTS}
+    assert names["Option"] | names["SettingName"] <= {reference.name for reference in ARGUMENTS}
 
 
 @pytest.mark.parametrize(

@@ -83,6 +83,7 @@ def tensor_ops(gpu_ops: Any) -> Any:
     return gpu_ops
 
 
+@pytest.mark.quick("bfloat16-48")
 @pytest.mark.parametrize(("dtype", "dim"), KINDS)
 @given(
     st.tuples(st.integers(1, 2), st.integers(1, 150), st.integers(0, 90), st.integers(1, 2)),

@@ -189,6 +189,7 @@ BLOCKS: dict[str, Any] = {
 }
 
 
+@pytest.mark.quick("norm alone-False-False")
 @pytest.mark.parametrize("ranks", [False, True])
 @pytest.mark.parametrize("relu", [False, True])
 @pytest.mark.parametrize("name", BLOCKS)
@@ -216,6 +217,7 @@ def add_a_like_rank(sums: Any) -> None:
     sums += sums
 
 
+@pytest.mark.quick("7-True")
 @pytest.mark.parametrize("divided", [False, True])
 @pytest.mark.parametrize("order", [0, 1, 7])
 def test_group_norm_is_that_of_cpus(

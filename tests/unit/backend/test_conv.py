@@ -61,6 +61,7 @@ def normal(rng: np.random.Generator, dtype: Any, shape: tuple[int, ...], *, tf32
 
 # Threads run forward, reversed or at random; a device of one multiprocessor has the widest tiles,
 # and one of 132 adds sums of many blocks. Arrays from `large` elements on are counted in 64 bits.
+@pytest.mark.quick("0-132-1073741824-float16-False")
 @pytest.mark.parametrize(
     ("order", "device", "large", "dtype", "tf32"),
     [

@@ -42,6 +42,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     return set_faults
 
 
+@pytest.mark.full
 def test_a_sound_gpu_is_tried_once(
     gpu: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +74,7 @@ def time_out_at_hang(read_line, fault):
     return read
 
 
+@pytest.mark.quick("wrong-differ")
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
@@ -99,6 +101,7 @@ def test_a_kernel_that_fails_costs_the_gpu_and_not_the_run(
     assert {"kernel relu_backward", "sums"} <= tried  # the rest was tried in another process
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["maxpool2d_forward=wrong", "slow=1"])
 def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu: Any, fault: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
@@ -112,6 +115,7 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     assert f"without {name}" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path) -> None:
     """Two processes ask at once: one tries, and the other takes what it has found."""
     program = (

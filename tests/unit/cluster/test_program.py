@@ -67,6 +67,7 @@ def start(folder: Path, name: str = "slurm") -> subprocess.CompletedProcess[str]
     )  # fmt: skip
 
 
+@pytest.mark.quick("flux")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: Path) -> None:
     path = job(stand_ins, SAVES, name)

@@ -16,7 +16,7 @@ from tests.paths import ROOT
 from tests.unit.cluster.test_slurm import state, until, wait, wait_until_dequeued
 
 SBATCH = ROOT / "scripts" / "slurm" / "serve.sbatch"
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(300)]
 
 
 def submit(env: dict[str, str], folder: Path, *options: str) -> int:

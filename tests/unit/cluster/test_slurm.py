@@ -18,7 +18,7 @@ from tests.paths import ROOT
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
 PAUSING = f"python {ROOT}/tests/unit/cluster/slow_steps.py until-signal"
 CORES = len(os.sched_getaffinity(0))
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(300)]
 
 
 def submit(
@@ -115,6 +115,7 @@ def srun(env: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.quick
 def test_a_submitted_job_trains(slurm: dict[str, str], run_folder: Path) -> None:
     job = submit(slurm, run_folder)
     ended = wait(slurm, job, run_folder)

@@ -45,7 +45,7 @@ sys.exit(75)
 """
 SETUP = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
 TASKS = int(os.environ.get("MPIDL_TEST_TIME_LIMIT", "0"))  # of the campaign
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1800 if TASKS else 300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(1800 if TASKS else 300)]
 
 
 def mpidl(env: dict[str, str], folder: Path, *args: str) -> dict[str, Any]:

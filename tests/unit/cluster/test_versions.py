@@ -50,6 +50,7 @@ def started(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / RANKS).read_text().splitlines()]
 
 
+@pytest.mark.quick("flux-0.88")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_a_version_takes_what_it_is_asked(
     name: str, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -77,6 +78,7 @@ def test_a_version_takes_what_it_is_asked(
     assert record["scheduler"] == load_profile().cluster.scheduler
 
 
+@pytest.mark.quick("flux-0.49")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_every_state_of_a_job_is_understood(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -91,6 +93,7 @@ def test_every_state_of_a_job_is_understood(
     assert {job: found[job].phase if job in found else "" for job in wanted} == wanted
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", OLD)
 def test_an_old_version_says_what_it_lacks_and_does_the_rest(
     name: str, folder: Path, capsys: pytest.CaptureFixture[str]

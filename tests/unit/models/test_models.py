@@ -121,6 +121,7 @@ def train(
     return losses
 
 
+@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("name", sorted(set(MODELS) - {"resnet18"}))  # a deeper "resnet"
 def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch) -> None:
     shape, classes, _ = TASKS[name]
@@ -148,6 +149,7 @@ def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.Monk
     )
 
 
+@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     model, loss = make(name, NumpyOps())
@@ -159,6 +161,7 @@ def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     assert losses[-1] < part * losses[0], (losses[0], losses[-1])
 
 
+@pytest.mark.quick("c-cnn")
 @pytest.mark.parametrize("name", ["cnn", "gpt", "resnet", "lstm", "fno"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Float32 on this backend against float64 in plain NumPy, a few steps."""

@@ -153,6 +153,7 @@ def test_no_package_is_imported_before_consent():
     assert not Path("ran").exists()
 
 
+@pytest.mark.quick("True-False")
 @pytest.mark.parametrize("imported", [False, True])
 @pytest.mark.parametrize("listed", [False, True])
 def test_the_checked_copy_of_a_module_runs_and_not_its_edited_file(imported, listed, monkeypatch):

@@ -39,6 +39,7 @@ def run(script: str, *args: str, folder: Path) -> subprocess.CompletedProcess[st
     )
 
 
+@pytest.mark.full
 def test_counts_of_a_step_without_a_gpu(tmp_path: Path) -> None:
     done = run("bench/gpu/run.py", "--dry", "--models", "fno", folder=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -53,6 +54,7 @@ def test_one_line_where_no_gpu_answers(script: str, tmp_path: Path) -> None:
     assert done.stderr.startswith("no GPU to ") and "Traceback" not in done.stderr
 
 
+@pytest.mark.full
 def test_all_tables_have_their_numbers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,6 +88,7 @@ gpu_exchange.measure(gpu.row, time.monotonic() + 60, (1 << 16, 1 << 18))
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("bare", "words", "ways"),
     [

@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.paths import ROOT
 
 
+@pytest.mark.full
 def test_each_module_and_kernel_is_installed(tmp_path: Path) -> None:
     """A folder that setuptools does not find is missed on other machines only."""
     command = [sys.executable, "setup.py", "-q", "egg_info", "--egg-base", str(tmp_path)]

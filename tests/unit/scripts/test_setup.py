@@ -89,6 +89,7 @@ def own(tmp_path: Path) -> SetUp:
     return SetUp(tmp_path)
 
 
+@pytest.mark.full
 def test_each_stage_is_done_once(own: SetUp) -> None:
     done = own.run(INSTALLED)
     assert done.returncode == 0, done.stderr
@@ -106,6 +107,7 @@ def test_each_stage_is_done_once(own: SetUp) -> None:
     assert own.installed == ["install ."]
 
 
+@pytest.mark.full
 def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     failed = own.run(BARE, PIP_FAILS="--require-hashes")
     assert failed.returncode != 0 and own.installed == ["install requirements/run.txt"]
@@ -119,6 +121,7 @@ def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     assert "install requirements/dev.txt" in own.installed and "install ." not in own.installed
 
 
+@pytest.mark.full
 def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) -> None:
     done = own.run(INSTALLED, "run")
     assert done.returncode == 0, done.stderr
@@ -129,6 +132,7 @@ def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) ->
     assert own.run(INSTALLED, "run").stdout == "" and own.installed == []
 
 
+@pytest.mark.full
 def test_without_root_or_sudo_it_lists_what_is_missing_and_goes_on(own: SetUp) -> None:
     done = own.run(BARE)
     assert done.returncode == 0, done.stderr

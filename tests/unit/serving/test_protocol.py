@@ -65,6 +65,7 @@ def tensors() -> Any:
     )
 
 
+@pytest.mark.full
 @given(tensors())
 def test_raw_tensors_go_and_come_back(given_: tuple[str, np.ndarray]) -> None:
     name, array = given_

@@ -14,7 +14,7 @@ from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.numbers import describe_numbers
 from mpidl.errors import DataError, nearest
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 
 class ColumnRoles(NamedTuple):
@@ -85,7 +85,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
                 f"several columns could be the label: {', '.join(map(repr, labels))}",
                 file=where,
                 option="--label",
-                remedy=Message("choose with ", Option("--label")),
+                remedy=MessageText("choose with ", Option("--label")),
             )
     features = features or _unnamed_features(names, labels, roles)
     said |= _trained_kinds(said, labels, features, roles)
@@ -179,7 +179,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
         file=where,
         column=wanted,
         option=option,
-        remedy=Message("name one of these with ", Option(option)),
+        remedy=MessageText("name one of these with ", Option(option)),
     )
 
 

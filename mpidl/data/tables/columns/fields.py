@@ -12,7 +12,7 @@ from mpidl.data.reading.plan import ColumnPlan
 from mpidl.data.schema.field import Arrays
 from mpidl.data.tables.columns.encode import GAP
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 BLOCK = 1 << 12  # rows whose features stay in the cache of a core
 # (names, start, stop) -> the cells of these rows
@@ -140,7 +140,9 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
                 file=where,
                 column=name,
                 option="--label",
-                remedy=Message("name one ", Option("--label"), ", or several columns of numbers"),
+                remedy=MessageText(
+                    "name one ", Option("--label"), ", or several columns of numbers"
+                ),
             )
 
 

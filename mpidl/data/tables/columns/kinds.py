@@ -13,7 +13,7 @@ from mpidl.data.tables.columns.dates import SERIAL, form_of
 from mpidl.data.tables.columns.numbers import COMMA, POINT
 from mpidl.data.tables.columns.profile import PLAIN, Profile
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option
+from mpidl.messages import MessageText, Option
 
 MOST = 100  # words of a column that are features
 FEW = 20  # different whole numbers that may be classes, however few samples there are
@@ -341,7 +341,7 @@ def _classes(column: Column) -> ColumnPlan:
     if len(words) > MAX_CLASSES:
         raise column.error(
             f"the label column {column.name!r} has more than {MAX_CLASSES:,} different words",
-            Message("name another column with ", Option("--label")),
+            MessageText("name another column with ", Option("--label")),
         )
     return column.plan("class", f"{len(words)} different words", words=tuple(sorted(words)))
 

@@ -27,7 +27,7 @@ from mpidl.data.tables.columns.kinds import (
 from mpidl.data.tables.columns.numbers import COMMA, POINT
 from mpidl.data.tables.columns.profile import Profile
 from mpidl.errors import DataError
-from mpidl.messages import Message, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # in notes: what a user types
@@ -169,7 +169,7 @@ class Planner(NamedTuple):
         if gaps_of(profile, plan) and not self.roles.missing:
             place, text = profile.first["gap"]
             shown = f" ({text!r})" if text else ""
-            remedy = Message(
+            remedy = MessageText(
                 Phrase("shard", "shard"),
                 " with ",
                 Option("--missing", "mean"),
@@ -196,7 +196,7 @@ class Planner(NamedTuple):
                 file=self.where,
                 column=name,
                 option="--label",
-                remedy=Message("name another column with ", Option("--label")),
+                remedy=MessageText("name another column with ", Option("--label")),
             )
         if not gaps or (amounts and self.roles.missing):
             return
@@ -204,7 +204,7 @@ class Planner(NamedTuple):
         shown = f" ({text!r})" if text else ""
         remedy = "fill the gap, or leave out that line"
         if amounts:
-            remedy = Message(
+            remedy = MessageText(
                 Phrase("shard", "shard"), " with ", Option("--missing", "mean"), f", {remedy}"
             )
         elif self.roles.missing:
