@@ -11,7 +11,7 @@ tier=both
 venv=${MPIDL_VENV:-.venv}
 logs=$(mktemp -d)
 touch "$logs/results" "$logs/missing"
-trap 'for job in $(jobs -pr); do kill -INT -- "-$job"; done; wait; rm -rf "$logs"' EXIT
+trap 'for job in $(jobs -pr); do kill -- "-$job"; done; wait; rm -rf "$logs"' EXIT
 export PYTHONDONTWRITEBYTECODE= # else every process would compile the tests again
 # A rank that waits with sched_yield takes CPU time from the other sections
 export MPI_ENV="${MPI_ENV:-$(make -s mpi-env)} OMPI_MCA_threads_pthreads_yield_strategy=nanosleep"

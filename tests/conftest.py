@@ -42,7 +42,7 @@ def _numpy_ops(use_c: bool) -> Any:
     return ops
 
 
-@pytest.fixture(params=["c", "numpy", "cupy"])
+@pytest.fixture(params=["c", "numpy", pytest.param("cupy", marks=pytest.mark.full)])
 def ops(request: pytest.FixtureRequest) -> Any:
     """Every backend: NumPy with C kernels, pure NumPy, and CuPy.
 

@@ -128,6 +128,7 @@ sys.exit(main(["train", "{run_folder}/run.toml", "--set", "sync.watchdog=150"]))
     ), ended.err
 
 
+@pytest.mark.full
 def test_buckets_and_threads_change_no_bit(run_folder: Path) -> None:
     losses = set()
     for settings in (

@@ -22,6 +22,7 @@ def end(folder: Path) -> ckpt.Checkpoint:
     return ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "checkpoints")[0])
 
 
+@pytest.mark.full
 def test_a_run_goes_on_over_other_meshes_with_the_same_bits(run_folder: Path) -> None:
     """Two stages; then two replicas of two stages, one rank, and ZeRO over replicas of stages."""
     straight, output = run_folder / "straight", run_folder / "run"

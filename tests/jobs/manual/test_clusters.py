@@ -41,6 +41,7 @@ def test_examine_submit_and_list(terminal, slurm, commands):
     assert epochs_done(slurm.wait(training)) == 2
 
 
+@pytest.mark.full
 @checks(PAGE, commands="--dry-run", grid="lr = [", tasks="[[task]]")
 def test_submit_options(terminal, slurm, commands, grid, tasks):
     inputs.prepare_run(terminal)
@@ -106,6 +107,7 @@ def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
     assert "4 rank" in slurm.release(custom)
 
 
+@pytest.mark.full
 @checks(PAGE, commands="stage-env")
 def test_staged_environment(terminal, commands):
     """The environment that is packed is a small one that refers to this one's packages."""

@@ -7,6 +7,7 @@ import re
 
 import h5py
 import numpy as np
+import pytest
 
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
@@ -14,6 +15,7 @@ from tests.jobs.manual.pages import checks
 PAGE = "docs/how-to/large-models.md"
 
 
+@pytest.mark.full
 @checks(PAGE, plan="mpidl plan", commands="mpidl serve")
 def test_plan_predict_and_serve(terminal, plan, commands):
     folder = terminal.folder

@@ -32,6 +32,7 @@ def is_encrypted(path):
     return path.read_bytes()[1:6] == b"MPIDL"
 
 
+@pytest.mark.full
 @checks(PAGE, site="cat > security.toml", job="train.sh", server="serve.sh", audit="--unfinished")
 def test_walkthrough(terminal, slurm, site, job, server, audit):
     arrays = inputs.vectors(300)
@@ -73,6 +74,7 @@ def test_sealed_files(terminal, commands):
         terminal.run(f"MPIDL_KEYS={terminal.base / name} mpidl unseal scans-sealed --check", status)
 
 
+@pytest.mark.full
 @checks(PAGE, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
 @checks(PAGE, audit="mpidl audit show", trace="checkpoint.loaded")
 @checks(PAGE, certificate="verify certificate", key="verify key")
@@ -112,6 +114,7 @@ def test_differential_privacy(terminal, shown):
     terminal.assert_shown(shown, terminal.run_pooled("mpidl train run.toml"))
 
 
+@pytest.mark.full
 @checks(PAGE, setup="ada.request", policy="roles.annotator", queries="policy check")
 @checks(PAGE, token="--audience serve ", root="renew-root")
 def test_site_administration(terminal, setup, policy, queries, token, root):

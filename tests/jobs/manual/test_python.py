@@ -64,6 +64,7 @@ def test_session(terminal, fit, results, table, settings, resume, error, names, 
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 
 
+@pytest.mark.full
 @checks(PAGE, loop='"local_sgd", steps=8', resume="optimizer.resume(", steps="TrainingStep(")
 def test_fleet_loop(terminal, loop, resume, steps):
     terminal.python(loop, SAME_ON_ALL_RANKS, resume, steps, "assert sums.count == 64", ranks=2)
@@ -76,6 +77,7 @@ def test_fleet_loop(terminal, loop, resume, steps):
     np.testing.assert_equal(dict(ckpt.read_checkpoint(saved[0]).buffers), dict(straight))
 
 
+@pytest.mark.full
 @checks(PAGE, command="in_situ.py")
 def test_in_situ_example(terminal, command):
     make_clone(terminal)

@@ -72,6 +72,7 @@ assert model.module.weight.grad.item() == 0.5
 """
 
 
+@pytest.mark.full
 @checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
 @checks(PAGE, group="init_process_group()", conversion="from_torch(net")
 def test_custom_loop(terminal, loop, loader, save, commands, group, conversion):

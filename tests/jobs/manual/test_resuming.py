@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import epochs_done, resumed_step
 from tests.jobs.manual import inputs
@@ -58,6 +60,7 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     assert last_step(terminal.folder / "runs/mine") == 60
 
 
+@pytest.mark.full
 @checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
 def test_fault_tolerance(terminal, plain, faults, shown):
     inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')
@@ -67,6 +70,7 @@ def test_fault_tolerance(terminal, plain, faults, shown):
     assert last_step(terminal.folder / "runs/shrink") == 60
 
 
+@pytest.mark.full
 @checks(PAGE, command="--no-kill")
 def test_fault_tolerant_batch_job(terminal, slurm, command):
     make_clone(terminal)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
@@ -12,6 +14,7 @@ def is_png(path):
     return path.read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.full
 @checks(NOT_LEARNING, diagnose="mpidl report", rates="rates.png")
 @checks(SLOW, profile="mpidl doctor")
 def test_diagnosis(terminal, diagnose, rates, profile):
@@ -34,6 +37,7 @@ def test_diagnosis(terminal, diagnose, rates, profile):
     assert "0.002" in comparison and "0.0002" in comparison and is_png(folder / "rates.png")
 
 
+@pytest.mark.full
 @checks(SLOW, commands="mpidl tune")
 def test_all_reduce_benchmark_and_tuning(terminal, commands):
     assert "native" in terminal.run(commands)

@@ -68,6 +68,7 @@ def test_ranks_share_the_prompts(run: str, tmp_path: Path) -> None:
     assert len({each["text"] for each in found[0]}) == 6
 
 
+@pytest.mark.full
 def test_a_quantized_model_writes_with_a_small_cache(run: str, tmp_path: Path) -> None:
     small, data = str(tmp_path / "small.h5"), str(Path(run).parent / "data")
     job = mpidl(2, "quantize", run, "--out", small, "--data", data, "--json")
@@ -83,6 +84,7 @@ def test_a_quantized_model_writes_with_a_small_cache(run: str, tmp_path: Path) -
     assert job.result["texts"][0]["text"] == "fghabcdefghabcd"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -20,6 +20,7 @@ mixup = { alpha = 0.4 }
 """
 
 
+@pytest.mark.full
 def test_rank_counts_and_resumed_runs_give_the_same_bits(run_folder: Path) -> None:
     config = run_folder / "run.toml"
     plain, text = run_folder / "plain.toml", config.read_text()

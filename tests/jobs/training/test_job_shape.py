@@ -38,6 +38,7 @@ UNCAUGHT = "import mpidl; mpidl.fit([[1.0]], [1], model='no such model')"
 FRAMED = re.compile(r"^={70,}\n(?:[^=\n].*\n)+={70,}$", re.MULTILINE)
 
 
+@pytest.mark.full
 def test_a_prediction_does_not_split_the_job(run_folder):
     assert mpidl(2, "train", str(run_folder / "run.toml"), "--set", "train.epochs=1").status == 0
     job = finish(start(2, "python", "-c", PREDICT_FIRST, str(run_folder / "run")))

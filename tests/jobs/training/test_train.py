@@ -218,6 +218,7 @@ def test_a_damaged_checkpoint_is_passed_over(run_folder: Path) -> None:
     assert not list(older.parent.glob("*.superseded*"))
 
 
+@pytest.mark.full
 def test_a_shared_file_through_mpio(run_folder: Path) -> None:
     from mpidl.data.storage.hdf5 import is_parallel
     from tests.jobs.conftest import blobs, write
