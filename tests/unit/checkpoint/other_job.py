@@ -13,14 +13,12 @@ from mpidl.checkpoint.lock.file import LOCK_NAME
 from mpidl.checkpoint.lock.holder import LockHolder
 
 HOLD = """
-import os, sys, time
+import os, sys
 from pathlib import Path
 from mpidl.checkpoint.lock.file import acquire_lock
 acquire_lock(Path(sys.argv[1]), "other")
-if "fork" in sys.argv and not os.fork():
-    sys.stdin.read()
-    os._exit(0)
-print("locked", flush=True)
+if "fork" not in sys.argv or not os.fork():  # the child has closed the inherited lock by now
+    print("locked", flush=True)
 sys.stdin.read()
 """
 
