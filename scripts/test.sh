@@ -114,7 +114,7 @@ start_sections() {  # start_sections NAME
         scripts/setup.sh cuda
         needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" &&
             PYTHONPATH=. section "CuPy without a GPU" \
-                "$venv/cuda/bin/python" -m pytest -q "--tier=$tier" tests/contract
+                "$venv/cuda/bin/python" -m pytest -q tests/contract
         ;;
     peer)
         scripts/setup.sh peers

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import mpidl.distributed as dist
+from mpidl import collectives
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import CollectiveError
 from mpidl.nn import BatchNorm, Dense, Model
@@ -256,3 +257,17 @@ def test_what_cannot_be_changed_in_place_is_refused(context: Any) -> None:
 def test_wrong_shapes_are_refused(context: Any) -> None:
     with pytest.raises(CollectiveError, match="equal blocks"):
         dist.reduce_scatter(np.ones(dist.size() + 1))
+
+
+def test_reduce_leaves_the_arrays_of_other_ranks_unchanged(monkeypatch):
+    """From 4 ranks on, inner nodes of the tree keep partial sums in their buffers."""
+    reduce = collectives.reduce
+
+    def reduce_with_partial_sums(buffer, **options):
+        reduce(buffer, **options)
+        if dist.rank() != 0:
+            buffer += 1
+
+    monkeypatch.setattr(collectives, "reduce", reduce_with_partial_sums)
+    array = dist.reduce(np.ones(4), 0)
+    np.testing.assert_array_equal(array, 1 if dist.rank() else dist.size())

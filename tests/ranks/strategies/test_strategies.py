@@ -121,6 +121,17 @@ def test_local_sgd_averages_by_samples(context: Any) -> None:
     assert strategy.report()["averages"] == 2
 
 
+def test_local_sgd_weights_a_replica_by_all_batches_of_the_period(context):
+    parameters = flat_of(30)
+    strategy = LocalSGD(parameters, context, LocalSGD.Options(steps=2))
+    strategy.start()
+    batches = [[8, 0] if rank == 0 else [8, 4] for rank in range(context.size)]
+    for count in batches[context.rank]:
+        strategy.step(StepScalars(1.0, count=count), lambda: parameters.values.fill(context.rank))
+    expected = np.average(range(context.size), weights=np.sum(batches, axis=1))
+    np.testing.assert_allclose(parameters.values, expected, rtol=1e-6)
+
+
 def test_slow_momentum_of_zero_is_plain_averaging(context: Any) -> None:
     results = []
     for options in ({}, {"slow_momentum": 0.0, "slow_rate": 1.0}, {"slow_momentum": 0.5}):

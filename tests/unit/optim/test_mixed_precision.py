@@ -78,6 +78,17 @@ def test_an_overflow_leaves_the_step_out_and_halves_the_scale(gpu_ops: Any) -> N
     assert scaler.accept() and scaler.scale == 1024  # after two good steps
 
 
+def test_an_overflow_restarts_the_count_of_good_steps():
+    model = Model([Dense(4)], (3,), NumpyOps())
+    scaler = LossScaler(model.parameters, dynamic=True, scale=1024.0, interval=3)
+    scales = []
+    for gradient in (1, 1, np.inf, 1, 1, 1):
+        model.parameters.gradients[...] = gradient
+        scaler.accept()
+        scales.append(scaler.scale)
+    assert scales == [1024, 1024, 512, 512, 512, 1024]
+
+
 def test_a_scale_is_resumed_where_it_was(gpu_ops: Any) -> None:
     """Also how many good steps there were since it last changed."""
     model = Model([Dense(4)], (3,), gpu_ops, compute_dtype=np.float16)
