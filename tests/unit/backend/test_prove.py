@@ -150,6 +150,7 @@ def test_all_ways_of_the_sources_have_a_line() -> None:
     assert set(asked) - {"NAME"} <= set(WAYS)
 
 
+@pytest.mark.full
 def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that only operations have, too."""
     fake_cupy.install()
