@@ -96,7 +96,7 @@ start_sections() {  # start_sections NAME
         ;;
     fresh)
         MPIDL_TEST_POOL=0 section "jobs without the rank pool" \
-            tests --tier=quick --timeout=400 tests/jobs -k 'test_train or serial'
+            tests --tier=both --timeout=400 tests/jobs -k 'test_train or serial'
         ;;
     mpis)
         # Every release that clusters have is on PyPI: MPIS="mpich@4.1.3 ..." chooses

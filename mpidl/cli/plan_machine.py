@@ -75,7 +75,7 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"cannot be used: {error}",
-            file=args.machine,
+            file=args.machine or "",
             option="--machine",
             remedy="make it with 'mpidl bench network --output FILE'",
         ) from error

@@ -222,7 +222,7 @@ class Restorer:
             now = getattr(self.config.train, key)
             if before[key] != now:
                 setting = f"train.{key}"
-                what = MessageText(
+                what: str = MessageText(
                     SettingName(setting), f" is {now}, but the run to resume has {before[key]}"
                 )
                 remedy = "the order of the data depends on it: keep it, or start a new run"

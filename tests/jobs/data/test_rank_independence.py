@@ -1,8 +1,7 @@
 """`shard`, `index`, `evaluate` and `predict` give the results of one rank on several ranks.
 
 The ranks read with tiny blocks, so the inputs range from one row, which leaves most ranks empty, to
-more blocks than ranks. Every importer runs on 3 ranks, and one of each family also on 2 and 5.
-MPIDL_TEST_SEED selects other inputs, and checks every importer on all rank counts.
+more blocks than ranks. MPIDL_TEST_SEED selects other inputs.
 """
 
 import csv
@@ -22,7 +21,6 @@ from tests.jobs.helpers import Job, environment
 from tests.jobs.pool import Pools
 
 pytestmark = pytest.mark.timeout(400)  # the first test also starts the ranks
-FAMILIES = WRITERS if "MPIDL_TEST_SEED" in os.environ else ("csv:mixed", "hdf5", "text")
 SEED = int(os.environ.get("MPIDL_TEST_SEED", "0"))
 TABLES = ("csv", "parquet", "hdf5-table")
 CONFIG = """
@@ -55,7 +53,8 @@ def run():
 
 
 def rank_counts(case):
-    return (1, 2, 3, 5) if case in FAMILIES else (1, 3)
+    """Plain CSV is in the quick tier; the other CSV cases cover 2 and 5 ranks."""
+    return (1, 3) if case == "csv" else (1, 2, 3, 5)
 
 
 def on_all_rank_counts(case, function):

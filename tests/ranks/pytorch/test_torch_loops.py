@@ -351,3 +351,12 @@ def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:
             step(number, range((number + 1) // 2, size))
         torch.testing.assert_close(flat(module), flat(reference), msg=f"epoch {epoch}")
     assert hvd.allreduce(torch.tensor(rank), op=hvd.Max) == size - 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_gradients_of_16_bit_parameters_are_averaged(dtype):
+    weight = torch.nn.Parameter(torch.zeros(3, dtype=dtype))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], 1.0))
+    (weight * (hvd.rank() + 1)).sum().backward()
+    optimizer.step()
+    assert weight.tolist() == [-(hvd.size() + 1) / 2] * 3

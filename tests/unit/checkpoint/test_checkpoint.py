@@ -12,6 +12,7 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.retention import set_aside_later
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
@@ -122,3 +123,11 @@ def test_other_versions_are_refused_with_the_release_that_reads_them(
 def test_a_checkpoint_says_which_release_wrote_it(tmp_path: Path, context: Any) -> None:
     path = ckpt.save(tmp_path, meta(1), {"parameters": np.ones(5)}, context, keep=1, best=False)
     assert ckpt.read_checkpoint(path).meta.release == mpidl.__version__
+
+
+@pytest.mark.parametrize(("resumed", "is_kept"), [(1, False), (2, True), (3, True)])
+def test_resuming_sets_aside_only_a_later_best_checkpoint(tmp_path, context, resumed, is_kept):
+    paths = {step: save(tmp_path, step, context, keep=3, best=step == 2) for step in (1, 2, 3)}
+    set_aside_later(tmp_path, paths[resumed], resumed, print)
+    assert (tmp_path / ckpt.BEST).exists() == is_kept
+    assert ckpt.list_checkpoints(tmp_path)[0] == paths[resumed]
