@@ -119,3 +119,28 @@ def test_answers_are_counted_on_after_an_error_of_the_log(
         assert full.told[1]["answers"] == 1
 
     with_server(tmp_path, test)
+
+
+def test_the_latest_version_is_the_largest_number(tmp_path):
+    async def test(made):
+        versions = {"9": "m.h5", "10": "m.h5"}
+        model = replace(made.model, path="", versions=versions, num_versions=2)
+        made.settings = replace(made.settings, models={"m": model})
+        await made.repository.load("m")
+        latest = made.repository.find("m")
+        assert latest is made.repository.find("m", "10")
+        assert latest is not made.repository.find("m", "9")
+
+    with_server(tmp_path, test)
+
+
+def test_loading_again_applies_changed_settings_to_an_unchanged_file(tmp_path):
+    async def test(made):
+        before = made.repository.find("m")
+        await made.repository.load("m")
+        assert made.repository.find("m") is before
+        made.settings = replace(made.settings, models={"m": replace(made.model, max_batch_size=3)})
+        await made.repository.load("m")
+        assert made.repository.find("m") is not before
+
+    with_server(tmp_path, test)
