@@ -136,9 +136,8 @@ class NumpyOps(Ops):
     def _configure(self) -> None:
         """The C library has one number of threads: that of whoever calls it."""
         global _settings
-        if self._settings is None or _settings == self._settings:
+        if self._library is None or self._settings is None or _settings == self._settings:
             return
-        assert self._library is not None
         self._library.mpidl_set_threads(self._settings[0])
         self._library.mpidl_set_winograd(self._settings[1])
         if self._settings[2] != _settings[2]:

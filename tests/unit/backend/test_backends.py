@@ -137,3 +137,12 @@ def test_a_batch_in_parts_gives_the_same_bits(
     whole = model.forward(x)[0].copy()
     for low, high in ((0, 1), (1, 6), (6, 13)):
         np.testing.assert_array_equal(model.forward(x[low:high])[0], whole[low:high])
+
+
+def test_a_recorded_pass_repeats_without_the_c_kernels():
+    ops = NumpyOps(threads=7, use_c=False)  # a thread count that the C library was not given
+    a, b, out = np.ones((2, 3)), np.ones((3, 2)), np.empty((2, 2))
+    repeat = ops.record(lambda: ops.matmul(a, b, out))
+    a *= 2
+    repeat()
+    np.testing.assert_array_equal(out, 6)
