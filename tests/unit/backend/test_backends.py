@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
+from mpidl.backend.numpy_ops import NumpyOps
 from tests.unit.backend.test_ops import draw, flat
 
 FEW = settings(
