@@ -143,9 +143,9 @@ def test_ranks_with_less_data_join(context: Any, op: str, reduce: Any) -> None:
     size, rank = dist.size(), dist.rank()
     functions = {"sum": np.sum, "mean": np.mean, "max": np.max, "product": np.prod}
     for step in range(2 * rank + 1):  # rank r has 2 r + 1 batches
-        x = np.full(6, rank + 2.0)
+        x = np.full(6, -rank - 2.0)  # negative, so that 0 is not neutral for "max"
         reduce(x, op=op)
-        active = [other + 2.0 for other in range(size) if step < 2 * other + 1]
+        active = [-other - 2.0 for other in range(size) if step < 2 * other + 1]
         np.testing.assert_allclose(x, functions[op](active))
     assert dist.join() == size - 1
     with pytest.raises(CollectiveError, match="async_op=False"):
