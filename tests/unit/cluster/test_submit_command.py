@@ -12,15 +12,14 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.errors import MpidlError
 from scripts.netns.file_server import FileServer
 from tests.jobs.conftest import run_folder  # noqa: F401
+from tests.raising import REMEDY
 
 SINFO = (
     "gpu|1:00:00|2|8|1000|gpu:2|up\ncpu*|2:00:00|4|16|1000|(null)|up\n"
     "mixed|1:00:00|9|8|1000|(null)|up\nmixed|1:00:00|2|16|1000|gpu:4|up\n"
 )
-REMEDY = str(MpidlError("", remedy=" ")).strip()  # the label of a remedy in printed errors
 TOOLS = {
     "sbatch": 'echo "$@" >>calls; [ ! -e refuse ] || { echo "bad-account" >&2; exit 1; }\n'
     "echo $((100 + $(wc -l <calls)))",

@@ -16,12 +16,12 @@ import pytest
 from mpidl.cli.keys import seconds
 from mpidl.cli.main import main
 from mpidl.cli.policy import DENIED
-from mpidl.errors import MpidlError, SecurityError
+from mpidl.errors import SecurityError
 from mpidl.security.identity.identity import load_identity
 from mpidl.security.policy.tokens import TokenVerifier
+from tests.raising import REMEDY
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
-REMEDY = str(MpidlError("", remedy=" ")).strip()  # the label of a remedy in printed errors
 Run = Callable[..., dict[str, Any]]
 
 
