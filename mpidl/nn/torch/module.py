@@ -23,8 +23,8 @@ from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import PROCESSORS, device_of
-from mpidl.nn.torch.gradients import Gradients
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, share_statistics
 from mpidl.nn.torch.state import Buffer, BufferState, stored
@@ -73,7 +73,6 @@ class TorchModule(Layer):
         self._seed = 0  # that it follows from
         self._reduction = NormReduction()
         self._compile = compile
-        self._bound: dict[str, Array] = {}
         self.module = self._create(0)
         self.unused: tuple[str, ...] = ()
         self.has_batch_statistics = any(True for _ in batch_norms(self.module))
@@ -120,7 +119,7 @@ class TorchModule(Layer):
             ParameterSpec(
                 name,
                 self._sizes[name],
-                trainable=isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad,
+                trainable=is_trainable(tensor),
                 draw=partial(self._draw, name),
             )
             for name, tensor in tensors.items()
@@ -168,21 +167,14 @@ class TorchModule(Layer):
             self.module.double()
         if self.needs_collective:
             share_statistics(self.module, self._reduction)
-        for name, tensor in self.module.named_parameters():
-            if f"{self.name}.{name}" in parameters.state_slots:  # also what the model has frozen
-                tensor.requires_grad_(False)
-        trained = {n: p for n, p in self.module.named_parameters() if p.requires_grad}
-        named = {f"{self.name}.{name}": tensor for name, tensor in trained.items()}
-        self._parameters = named
-        self._gradients = Gradients(named, parameters, self._device)
+        self._binding = ParameterBinding(self.module, self.name, parameters, self._device)
         buffers = [
             Buffer.find(self.module, name, f"{self.name}.{name}")
             for name in _tensors(self.module)
-            if name not in trained
+            if name not in self._binding.trained
         ]
         self._state = BufferState(buffers, parameters, self._device)
         self._run = self._compiled() if self._compile else self.module
-        self._bind_values()
 
     def _compiled(self) -> Any:
         """The module, which PyTorch compiles in its first passes.
@@ -202,19 +194,9 @@ class TorchModule(Layer):
         self._reduction.apply = torch.compiler.disable(self._reduction.apply)
         return torch.compile(self.module)
 
-    def _bind_values(self) -> None:
-        """Let parameters be views of the flat buffer, wherever that lies now."""
-        passing = self.parameters.gathers_in_passes  # values go while the backward pass needs them
-        for name, tensor in self._parameters.items():
-            array = self.parameters.value(name)
-            if passing or self._bound.get(name) is not array:
-                self._bound[name] = array
-                view = self._device.tensor(array.copy() if passing else array)
-                tensor.data = torch.view_as_complex(view) if tensor.is_complex() else view
-
     def refresh(self) -> None:
         """Give the module the values that the model has now."""
-        self._bind_values()
+        self._binding.before_forward()
         self._state.take()
 
     # --- passes ---
@@ -231,6 +213,7 @@ class TorchModule(Layer):
                 inputs.requires_grad_()
             with self._computing(train):
                 outputs = self.arguments.call(self._run, inputs)
+            self._binding.after_forward(train=train)
             if train:
                 self._state.give()
             y = to_array(outputs, self._device)
@@ -260,13 +243,13 @@ class TorchModule(Layer):
     def _backward(self, inputs: Any, outputs: Any, absent: bool, dy: Array) -> Array | None:
         self._reduction.absent = absent
         with self._device.working():
-            self._gradients.begin(self.runtime.ready)
+            self._binding.before_backward(self.runtime.ready)
             slope = torch.zeros_like(outputs)
             if not absent:
                 slope = to_tensor(dy, self._device).to(outputs.dtype)
             if outputs.requires_grad:
                 torch.autograd.backward(outputs, slope)
-            self._gradients.finish()
+            self._binding.after_backward()
             if not self.needs_input_gradient:
                 return None
             slope = torch.zeros_like(inputs) if inputs.grad is None else inputs.grad
