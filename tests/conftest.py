@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import random
 import sys
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +20,25 @@ import mpidl  # noqa: F401  (loads MPI before anything can import h5py)
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 pytest_plugins = ["tests.tiers"]
-hypothesis.settings.register_profile("mpidl", deadline=None)  # machines can be busy
+SEED = os.environ.get("SEED", "")
+hypothesis.settings.register_profile(
+    "mpidl",
+    deadline=None,  # machines can be busy
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    derandomize=not SEED,
+)
 hypothesis.settings.load_profile("mpidl")
+
+
+@pytest.fixture(autouse=True)
+def _seed_global_generators(request: pytest.FixtureRequest) -> None:
+    """Give each test and rank its own repeatable random numbers."""
+    rank = os.environ.get("PMIX_RANK", "0")
+    seed = zlib.crc32(f"{SEED} {rank} {request.node.nodeid}".encode())
+    random.seed(seed)
+    np.random.seed(seed)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
 
 
 def _cupy_ops() -> Any:

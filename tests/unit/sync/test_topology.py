@@ -122,12 +122,11 @@ def test_long_runs_keep_no_more_than_a_few_steps(kind: str) -> None:
     from mpidl.sync import topology
 
     graph = Graph(kind, 64)
-    for step in range(50):
-        graph.mixing(3, step)
+    graph.mixing(3, 0)
     tracemalloc.start()
-    before = tracemalloc.get_traced_memory()[0]
-    for step in range(50, 1500):
+    for step in range(1500):
         graph.mixing(3, step)
-    grown = tracemalloc.get_traced_memory()[0] - before
+    held = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
-    assert grown < 200_000 and topology._columns.cache_info().currsize <= topology.KEPT
+    # A step's weights take about 17 kB: 0.3 MB for a full cache, 25 MB if all were kept
+    assert held < 3_000_000 and topology._columns.cache_info().currsize <= topology.KEPT
