@@ -183,7 +183,8 @@ class ModelConfig(OpenChoice, frozen=True):
                 raise place.error(what, "size", remedy=nearest(str(size), sizes))
             tree = {**sizes[size], **tree}
         made = super().read(tree, place)
-        if (depth := getattr(made.options, "depth", 0)) > MOST_LAYERS:
+        depth = 0 if is_code(made.name) else getattr(made.options, "depth", 0)
+        if depth > MOST_LAYERS:
             what = f"{place.name('depth')} is {depth:,}, but must be at most {MOST_LAYERS:,}"
             raise place.error(what, "depth", remedy="choose fewer layers")
         return made

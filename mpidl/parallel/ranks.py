@@ -14,7 +14,7 @@ from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import losses
-from mpidl.errors import MpidlError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.models.base import Split
 from mpidl.nn import FlatParameters, Layer, Model
 from mpidl.nn.layer import Shape
@@ -158,6 +158,7 @@ class Division:
         Returns:
             All layers as this rank has them, and which of them are in its stages.
         """
+        reject_torch_module(layers, self.config)
         own = self._cut(layers, shape, ops)
         found = list(layers)
         if self.expert.size > 1:
@@ -246,6 +247,19 @@ class Division:
     def is_last(self) -> bool:
         """Whether this rank computes the loss."""
         return self.stages.rank == self.stages.size - 1
+
+
+def reject_torch_module(layers: Sequence[Layer], config: ParallelConfig) -> None:
+    """Reject model parallelism for a PyTorch module, which every rank would hold in full."""
+    axes = [f"parallel.{axis}" for axis, size in config.sizes.items() if size != 1]
+    if axes and all(layer.kind == "torch" for layer in layers):
+        raise ConfigError(
+            f"{axes[0]} cannot shard a module that runs in PyTorch",
+            setting=axes[0],
+            remedy=f"remove {axes[0]} to use all ranks for data parallelism, or convert the module "
+            'to mpidl layers with model.kernels = "mpidl"',
+            agreed=True,
+        )
 
 
 class _PartSums:

@@ -15,6 +15,7 @@ from mpidl.report.facts import RunFacts
 
 STRETCHES = 24  # of equal length, whose means say how the loss goes
 FEW = 8  # stretches that say too little
+SUSTAINED_RISE, SUDDEN_RISE = 4, 16  # in units of the noise: about 1 % false alarms
 LEAST_TESTED = 100  # samples of the test data, below which metrics say little
 
 
@@ -29,10 +30,22 @@ def diverges(facts: RunFacts) -> Advice | None:
     first, least, last = losses[0], min(losses), losses[-1]
     if not (last > 0 and (last > 1.5 * least and last > least + 0.3 * abs(first - least))):
         return None
+    if not _rises_beyond_noise(losses):
+        return None
     return Advice(
         f"the training loss rises: {last:.3g} at the end, {least:.3g} at its best",
         f"{rate}, or optim.clip_norm",
     )
+
+
+def _rises_beyond_noise(losses: Sequence[float]) -> bool:
+    """Check whether the final losses exceed the minimum by more than batch noise explains."""
+    # Second differences remove the trend, and their median ignores a jump
+    steps = [after - before for before, after in pairwise(losses)]
+    noise = statistics.median(abs(after - before) for before, after in pairwise(steps))
+    least = min(losses)
+    sustained = statistics.median(losses[-3:]) - least > SUSTAINED_RISE * noise
+    return sustained or losses[-1] - least > SUDDEN_RISE * noise
 
 
 def predicts_one_class(facts: RunFacts) -> Advice | None:

@@ -69,3 +69,11 @@ def test_an_epoch_is_no_thousand_times_the_data() -> None:
 def test_counts_of_nothing(text: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match=f"'{text}'.* 1"):
         whole(1)(text)
+
+
+@pytest.mark.parametrize("given", [{}, {"depth": 8}])
+def test_depth_of_a_custom_model_is_its_own_option(tmp_path: Path, given: dict[str, Any]) -> None:
+    (tmp_path / "net.py").write_text("def net(outputs, depth: int = 2):\n    return []\n")
+    model = {"name": f"{tmp_path}/net.py:net"} | given
+    config = build_config({"data": {"train": "data"}, "model": model}, "run.toml")
+    assert config.model.to_tree().get("depth") == given.get("depth")

@@ -11,9 +11,12 @@ from mpidl.models import build_layers
 from mpidl.nn import Dense, MixtureOfExperts
 from mpidl.parallel.layers.experts import divide_experts
 from mpidl.parallel.layers.heads import DividedHeads
+from mpidl.parallel.ranks import reject_torch_module
 from mpidl.parallel.samples import RankInGroup, SampleParts
+from mpidl.parallel.section import ParallelConfig
 from mpidl.parallel.sequence import divide_samples
 from mpidl.parallel.tensor import find_splits
+from tests.raising import raises
 
 FOUR = cast(Any, RankInGroup(0, 4))
 
@@ -66,3 +69,14 @@ def test_samples_that_the_first_layer_needs_whole(
     with pytest.raises(ConfigError) as caught:
         divide_samples(build_layers(name, shape, 5, {}), shape, FOUR)
     assert caught.match(wanted)
+
+
+@pytest.mark.parametrize("axis", ["tensor", "pipeline", "sequence", "expert"])
+def test_a_pytorch_module_is_not_sharded(axis: str) -> None:
+    torch = pytest.importorskip("torch")
+    from mpidl.nn.torch.module import TorchModule
+
+    layers = [TorchModule(lambda: torch.nn.Linear(8, 8))]
+    reject_torch_module(layers, ParallelConfig())
+    with raises(ConfigError, setting=f"parallel.{axis}"):
+        reject_torch_module(layers, ParallelConfig(**{axis: 2}))

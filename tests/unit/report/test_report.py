@@ -99,6 +99,17 @@ def test_each_problem_is_named_with_its_setting(
     assert re.search(words, advice(folder), re.DOTALL), advice(folder)
 
 
+def test_batch_noise_is_not_a_rising_loss(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    for case in range(20):
+        noise = rng.chisquare(4, 35) / 4
+        flat = write_run(tmp_path / f"flat{case}", losses=noise.tolist(), ranks=[STEP])
+        assert "rises" not in advice(flat)
+        noise[-1] = 1000
+        late = write_run(tmp_path / f"late{case}", losses=noise.tolist(), ranks=[STEP])
+        assert "rises" in advice(late)
+
+
 def shard(folder: Path, name: str, x: np.ndarray, label: np.ndarray, *more: str) -> str:
     """A small data set; its folder."""
     np.savez(folder / f"{name}.npz", x=x, y=label)
