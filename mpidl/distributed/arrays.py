@@ -60,6 +60,13 @@ class Taken:
             self.view[...] = self.flat.reshape(self.view.shape)
 
 
+def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
+    """Take an array that is only copied between ranks, so that it may also hold booleans."""
+    array = as_array(given)
+    is_bool = getattr(array, "dtype", None) == np.bool_ and not isinstance(array, np.generic)
+    return Taken(array.view(np.uint8) if is_bool else array, what, name)
+
+
 def as_array(given: Any) -> Any:
     """What NumPy or CuPy sees of an array in its own memory; anything else as it is."""
     if isinstance(given, np.generic | str | bytes):

@@ -16,7 +16,7 @@ from mpidl.comm import objects
 from mpidl.comm.device import transport
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed import values
-from mpidl.distributed.arrays import Taken
+from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.errors import CollectiveError
 from mpidl.nn import FlatParameters
@@ -173,7 +173,7 @@ def broadcast_optimizer_state(
 def _taken(array: Any, name: str) -> Taken | CollectiveError:
     """An array to broadcast, or why it cannot be."""
     try:
-        return Taken(array, "broadcast_parameters", name)
+        return taken_for_copy(array, "broadcast_parameters", name)
     except CollectiveError as error:
         return error
 

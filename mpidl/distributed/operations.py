@@ -13,7 +13,7 @@ from mpidl.collectives.safety import checks
 from mpidl.comm import objects
 from mpidl.comm.device.transport import array_module
 from mpidl.comm.objects import ErrorRecord
-from mpidl.distributed.arrays import Taken
+from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.handles import launch
@@ -151,7 +151,7 @@ def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
     """Copy the root's `array` to every rank, in place; returns it, or a Handle."""
-    taken = Taken(array, "broadcast")
+    taken = taken_for_copy(array, "broadcast")
 
     def operate(members: Group) -> Any:
         collectives.broadcast(taken.flat, comm=members, root=root)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -10,7 +12,8 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import distributed as dist
-from mpidl.errors import CollectiveError, DataError
+from mpidl.errors import CheckpointError, CollectiveError, DataError
+from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.ranks import ProcessSet, group_of
 
 TENSOR = "\0tensor"  # no key of a state begins with a zero character
@@ -29,11 +32,38 @@ def broadcast_parameters(
     Raises:
         CollectiveError: Names or shapes differ between ranks; on all of them.
     """
-    named = _named(params)
-    dist.broadcast_parameters(
-        {name: one.detach() for name, one in named.items() if isinstance(one, torch.Tensor)},
-        root_rank,
-        group=group_of(process_set),
+    tensors = {name: value for name, value in _named(params).items() if torch.is_tensor(value)}
+    dense = {name: _bits(value) for name, value in tensors.items() if value.layout == torch.strided}
+    dist.broadcast_parameters(dense, root_rank, group=group_of(process_set))
+    for name in sorted(tensors.keys() - dense.keys()):
+        _check_sparse(tensors[name], name, root_rank, process_set)
+
+
+def _check_sparse(tensor: Any, name: str, root: int, process_set: ProcessSet | None) -> None:
+    """Check that a sparse tensor is equal on all ranks.
+
+    A `state_dict` holds shallow copies of sparse tensors, so it cannot be changed in place.
+    """
+    digest = hashlib.sha256(codec.encode(tensor, name).data).digest()
+    if len(set(dist.all_gather_object(digest, group=group_of(process_set)))) > 1:
+        raise CollectiveError(
+            "a sparse tensor differs between ranks and cannot be overwritten in place",
+            where=name,
+            remedy=f"create it from the same seed on all ranks, or assign "
+            f"broadcast_object(tensor, {root}) to it",
+            agreed=True,
+        )
+
+
+def _bits(tensor: Any) -> Any:
+    """Return a view of a tensor's memory with a dtype that NumPy can import."""
+    tensor = tensor.detach()
+    if tensor.is_conj():
+        tensor = tensor.conj()
+    if tensor.dtype == torch.complex32:
+        return tensor.view(torch.int32)
+    return (
+        tensor.view(torch.uint8) if tensor.is_floating_point() and tensor.itemsize == 1 else tensor
     )
 
 
@@ -74,22 +104,32 @@ def broadcast_object(
         process_set: The ranks; None: all.
     """
     group = group_of(process_set)
-    told = None
-    if dist.rank(group) == root_rank:
-        arrays: list[Any] = []
-        told = split_tensors(obj, arrays), arrays
-    tree, arrays = dist.broadcast_object(told, root_rank, group=group)
-    return obj if dist.rank(group) == root_rank else join_tensors(tree, arrays)
+    is_root = dist.rank(group) == root_rank
+    message = dist.broadcast_object(_message(obj) if is_root else None, root_rank, group=group)
+    return obj if is_root else _content(message)
 
 
 def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet | None = None
 ) -> list[Any]:
     """The values of all ranks, in their order, on every rank."""
-    arrays: list[Any] = []
-    tree = split_tensors(obj, arrays)
-    every = dist.all_gather_object((tree, arrays), group=group_of(process_set))
-    return [join_tensors(one, held) for one, held in every]
+    messages = dist.all_gather_object(_message(obj), group=group_of(process_set))
+    return [_content(message) for message in messages]
+
+
+def _message(value: Any) -> Any:
+    """Encode a value with its types; other objects are left to `mpidl.distributed`."""
+    try:
+        return codec.encode_parts(value, "object")
+    except CheckpointError:
+        arrays: list[NDArray[Any]] = []
+        return split_tensors(value, arrays), arrays
+
+
+def _content(message: Any) -> Any:
+    if isinstance(message, list):
+        return codec.decode_parts(message, "object")
+    return join_tensors(*message)
 
 
 def split_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
@@ -100,9 +140,9 @@ def split_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
         arrays.append((dense if bits is None else dense.view(bits)).numpy())
         dtype = str(dense.dtype).removeprefix("torch.")
         return {TENSOR: [len(arrays) - 1, dtype, list(dense.shape)]}
-    if isinstance(tree, Mapping):
+    if type(tree) in (dict, OrderedDict):
         return {key: split_tensors(one, arrays) for key, one in tree.items()}
-    if isinstance(tree, list | tuple):
+    if type(tree) in (list, tuple):
         made = [split_tensors(one, arrays) for one in tree]
         return made if isinstance(tree, list) else tuple(made)
     return tree
@@ -114,11 +154,11 @@ def join_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
     Raises:
         DataError: The marks do not fit the arrays.
     """
-    if isinstance(tree, dict):
+    if type(tree) is dict:
         if TENSOR in tree:
             return _tensor(tree[TENSOR], arrays)
         return {key: join_tensors(one, arrays) for key, one in tree.items()}
-    if isinstance(tree, list | tuple):
+    if type(tree) in (list, tuple):
         made = [join_tensors(one, arrays) for one in tree]
         return made if isinstance(tree, list) else tuple(made)
     return tree

@@ -1,0 +1,1 @@
+"""Python and PyTorch state as typed bytes, without pickle."""

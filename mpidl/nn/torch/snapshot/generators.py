@@ -1,0 +1,110 @@
+"""Read and set the states of the random number generators of PyTorch, NumPy and `random`."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import numpy as np
+import torch
+
+_BIT_GENERATORS = {
+    name: getattr(np.random, name) for name in ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
+}
+_CLASSES: dict[str, Any] = {
+    "torch": torch.Generator,
+    "numpy": np.random.Generator,
+    "numpy-legacy": np.random.RandomState,
+    "python": random.Random,
+}
+
+
+def kind_of(value: Any) -> str:
+    """Return the library of a generator whose state can be saved, or "" for any other value."""
+    return next((kind for kind, cls in _CLASSES.items() if type(value) is cls), "")
+
+
+def state_of(generator: Any) -> dict[str, Any]:
+    """Return a copy of the state of a generator.
+
+    Raises:
+        TypeError: The generator uses a bit generator that is not part of NumPy.
+    """
+    kind = kind_of(generator)
+    if kind == "torch":
+        return {"kind": kind, "device": generator.device.type, "state": generator.get_state()}
+    if kind == "python":
+        return {"kind": kind, "state": generator.getstate()}
+    state = generator.bit_generator.state if kind == "numpy" else generator.get_state(legacy=False)
+    if state["bit_generator"] not in _BIT_GENERATORS:
+        raise TypeError(f"the bit generator {state['bit_generator']} is not part of NumPy")
+    seeds = generator.bit_generator.seed_seq if kind == "numpy" else None
+    spawner = seeds.state if isinstance(seeds, np.random.SeedSequence) else None
+    return {"kind": kind, "state": state, "seeds": spawner}
+
+
+def load_state(generator: Any, saved: dict[str, Any]) -> None:
+    """Set an existing generator to the result of `state_of`."""
+    kind, state = kind_of(generator), saved["state"]
+    if kind != saved["kind"]:
+        raise ValueError(f"expected the state of a {kind} generator, got {saved['kind']}")
+    if kind == "python":
+        generator.setstate(state)
+    elif kind == "numpy":
+        _check_position(state)
+        generator.bit_generator.state = state
+        seeds = generator.bit_generator.seed_seq
+        if saved["seeds"] and isinstance(seeds, np.random.SeedSequence):
+            # The attributes that `spawn` uses are read-only.
+            np.random.SeedSequence.__init__(seeds, **_checked_seeds(saved["seeds"]))
+    else:
+        if kind != "torch":
+            _check_position(state)
+        generator.set_state(state)
+
+
+def create(saved: dict[str, Any]) -> Any:
+    """Return a new generator with the state that `state_of` returned."""
+    kind = saved["kind"]
+    if kind == "torch":
+        generator = torch.Generator(saved["device"])
+    elif kind == "python":
+        generator = random.Random(0)
+    else:
+        generator = _CLASSES[kind](_BIT_GENERATORS[saved["state"]["bit_generator"]](0))
+    load_state(generator, saved)
+    return generator
+
+
+def _check_position(state: dict[str, Any]) -> None:
+    """Reject buffer positions that NumPy would use as indices without a bounds check."""
+    if not (0 <= state["state"].get("pos", 0) <= 624 and 0 <= state.get("buffer_pos", 0) <= 4):
+        raise ValueError("the position of a NumPy generator is out of range")
+
+
+def _checked_seeds(seeds: dict[str, Any]) -> dict[str, Any]:
+    if seeds["pool_size"] > 1024:
+        raise ValueError("the entropy pool of a NumPy generator is too large")
+    return seeds
+
+
+def global_state() -> dict[str, Any]:
+    """Return the states of the global generators, including that of the current CUDA device."""
+    state = {
+        "torch": torch.get_rng_state(),
+        "numpy": np.random.get_state(legacy=False),  # noqa: NPY002
+        "python": random.getstate(),
+    }
+    if torch.cuda.is_initialized():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def load_global_state(state: dict[str, Any]) -> None:
+    """Set the global generators to the result of `global_state`."""
+    torch.set_rng_state(state["torch"])
+    _check_position(state["numpy"])
+    np.random.set_state(state["numpy"])  # noqa: NPY002
+    random.setstate(state["python"])
+    if "cuda" in state and torch.cuda.is_available():
+        torch.cuda.set_rng_state(state["cuda"])
