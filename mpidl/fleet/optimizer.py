@@ -167,7 +167,7 @@ class DistributedOptimizer:
         own = StepScalars(loss, correct, count=count, stop=float(stops.requested))
         sums = self._finish.run(own, lr)
         if isinstance(self.strategy, SynchronousStrategy):
-            stops.agreed |= bool(sums.stop)
+            stops.record(sums.stop)
         self._begin(self._step + 1)
         return sums
 

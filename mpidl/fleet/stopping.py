@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 
 from mpidl.comm.signals import StopRequest
 
@@ -16,11 +17,16 @@ class Stops:
     Attributes:
         agreed: The ranks have told each other of one, in a step.
         apart: Ranks take steps without meeting: each listens to its own signals.
+        carried: A training step has carried the requests of all ranks.
+        poll: Returns whether any rank passes True. Collective. PyTorch loops use it until a step
+            carries the requests, which never happens if mpidl does not average their gradients.
     """
 
     def __init__(self) -> None:
         self.agreed = False
         self.apart = False
+        self.carried = False
+        self.poll: Callable[[bool], bool] | None = None
         self._signals: StopRequest | None = None
         self._until: float | None = None
 
@@ -29,6 +35,11 @@ class Stops:
         """Whether this rank is asked to stop."""
         late = self._until is not None and time.monotonic() > self._until
         return late or (self._signals is not None and self._signals.stop_requested)
+
+    def record(self, requests: float) -> None:
+        """Note the sum of `requested` over all ranks that a step has computed."""
+        self.carried = True
+        self.agreed |= bool(requests)
 
     def listen(self, seconds: float | None) -> None:
         """From now on signals only ask for a stop. For the main thread, as all handlers."""
@@ -48,9 +59,12 @@ def should_stop(*, after: float | None = None) -> bool:
     From the first call on SIGUSR1 and SIGTERM, which batch systems send before the time limit of a
     job, do not end the process any more. They travel with the next step, and all ranks learn of
     them together. Ranks that take steps without waiting for each other stop each by itself.
+    In a loop of `mpidl.torch`, call it on all ranks.
 
     Args:
         after: Also so many seconds after this program has begun; None: never for that.
     """
     stops.listen(after)
+    if stops.poll is not None and not (stops.carried or stops.apart):
+        stops.agreed |= stops.poll(stops.requested)
     return stops.agreed or (stops.apart and stops.requested)
