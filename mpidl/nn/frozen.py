@@ -4,56 +4,106 @@ optimizer comes to them."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
 
 from mpidl.errors import ConfigError, nearest
+from mpidl.nn.specs import ParameterSpec
 
 if TYPE_CHECKING:
     from mpidl.nn.layer import Layer
-    from mpidl.nn.specs import ParameterSpec
 
 SETTING = "model.frozen"
 TORCH = "torch"  # kind of the layer that a PyTorch module is
 SHOWN = 40  # names in a message
 
 
-def matches(name: str, pattern: str) -> bool:
-    """Whether a pattern means a parameter: by its name, or that of a layer that it is in.
+@dataclass(frozen=True)
+class ModuleParameter(ParameterSpec):
+    """A parameter that holds tensors of a PyTorch module.
 
-    Parameters of PyTorch modules also have the names that these give them.
+    Attributes:
+        module_names: The names of each of these tensors in the module. A tied tensor has several
+            names, and a fused projection holds several tensors.
+        source: The `ConvertedWeights` of the module if it was converted to layers, else None.
+    """
+
+    module_names: tuple[tuple[str, ...], ...] = ()
+    source: Any = field(default=None, compare=False, repr=False)
+
+
+def matches(name: str, pattern: str) -> bool:
+    """Return whether a pattern selects a parameter, by its name or the name of a layer around it.
+
+    Parameters of a PyTorch module also match without the name of the layer that wraps the module.
     """
     layer, _, inner = name.partition(".")
-    names = [name, inner] if layer.rstrip("0123456789") == TORCH else [name]
-    return any(fnmatchcase(one, each) for one in names for each in (pattern, f"{pattern}.*"))
+    names = (name, inner) if layer.rstrip("0123456789") == TORCH else (name,)
+    return _matches_any(names, pattern)
+
+
+@lru_cache(maxsize=64)
+def _matches_any(names: tuple[str, ...], pattern: str) -> bool:
+    return any(fnmatchcase(name, form) for name in names for form in (pattern, f"{pattern}.*"))
+
+
+def _select_tensors(spec: ParameterSpec, patterns: Sequence[str]) -> list[bool]:
+    """Return for each tensor in a parameter whether one of the patterns selects it."""
+    if not isinstance(spec, ModuleParameter):
+        return [any(matches(spec.name, pattern) for pattern in patterns)]
+    # A module may call one layer "dense1" while mpidl gives that name to another: the module wins.
+    taken = () if spec.source is None else spec.source.names
+    whole = any(
+        matches(spec.name, pattern) and not _matches_any(taken, pattern) for pattern in patterns
+    )
+    return [
+        whole or any(_matches_any(aliases, pattern) for pattern in patterns)
+        for aliases in spec.module_names or ((),)
+    ]
+
+
+def _is_selected(spec: ParameterSpec, patterns: Sequence[str]) -> bool:
+    selected = _select_tensors(spec, patterns)
+    if isinstance(spec, ModuleParameter) and any(selected) and not all(selected):
+        frozen, trained = (spec.module_names[selected.index(flag)][0] for flag in (True, False))
+        raise ConfigError(
+            f"{frozen} cannot be frozen without {trained}: mpidl's kernels fuse the two",
+            setting=SETTING,
+            remedy='freeze both, or set model.kernels = "pytorch"',
+            agreed=True,
+        )
+    return all(selected)
 
 
 def freeze(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> list[ParameterSpec]:
-    """The parameters of a layer, those frozen that a pattern means."""
+    """Return the parameters of a layer, with those that a pattern selects marked as frozen.
+
+    Raises:
+        ConfigError: The patterns select only a part of a fused parameter.
+    """
     return [
         replace(spec, trainable=False, frozen=True)
-        if spec.trainable and any(matches(spec.name, one) for one in patterns)
+        if spec.trainable and _is_selected(spec, patterns)
         else spec
         for spec in specs
     ]
 
 
 def check_patterns(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> None:
-    """Refuse patterns that mean nothing.
-
-    Args:
-        patterns: Patterns for the names of those to be frozen.
+    """Reject patterns that select no parameter.
 
     Raises:
         ConfigError: On all ranks.
     """
-    names = [spec.name for spec in specs if spec.trainable or spec.frozen]
+    learned = [spec for spec in specs if spec.trainable or spec.frozen]
     for pattern in patterns:
-        if any(matches(name, pattern) for name in names):
+        if any(any(_select_tensors(spec, [pattern])) for spec in learned):
             continue
+        names = [name for spec in learned for name in _display_names(spec)]
         # layers first, then what is in them: a model may have hundreds of parameters
-        layers = dict.fromkeys(name.rpartition(".")[0] for name in names)
+        layers = dict.fromkeys(filter(None, (name.rpartition(".")[0] for name in names)))
         known = [*layers, *names] if len(names) < SHOWN else list(layers)
         raise ConfigError(
             f"no parameter is called {pattern!r}",
@@ -61,6 +111,11 @@ def check_patterns(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> N
             remedy=nearest(pattern, known[:SHOWN]),
             agreed=True,
         )
+
+
+def _display_names(spec: ParameterSpec) -> list[str]:
+    tensors = spec.module_names if isinstance(spec, ModuleParameter) else ()
+    return [name for aliases in tensors for name in aliases] or [spec.name]
 
 
 def is_learned(specs: Iterable[ParameterSpec]) -> bool:
