@@ -1,0 +1,238 @@
+"""Synchronized batch norm against PyTorch's batch norm of the whole batch."""
+
+import copy
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from mpidl import distributed as dist
+from tests.raising import raises
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+from torch.nn.functional import batch_norm  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+import mpidl.torch as hvd  # noqa: E402
+from mpidl.nn.torch.norm import BatchNormCalls, NormReduction, synchronize_batch_norm  # noqa: E402
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+
+
+class NormAct(nn.BatchNorm1d):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+def standardize(x):
+    return batch_norm(x, None, None, training=True)
+
+
+class Net(nn.Module):
+    def __init__(self, norm=standardize, reentrant=None):
+        super().__init__()
+        self.first, self.norm, self.reentrant = nn.Linear(3, 3), norm, reentrant
+
+    def forward(self, x):
+        x = self.first(x).tanh()
+        if self.reentrant is None:
+            return self.norm(x)
+        return checkpoint(self.norm, x, use_reentrant=self.reentrant)
+
+
+class Forces(Net):
+    def forward(self, x):
+        x = x.detach().requires_grad_()
+        energy = super().forward(x).sin().sum()
+        return torch.autograd.grad(energy, x, create_graph=True)[0]
+
+
+def hooked():
+    norm = nn.BatchNorm1d(3)
+    norm.register_forward_hook(lambda layer, inputs, output: output.sin())
+    return Net(norm)
+
+
+def without_bias():
+    norm = nn.BatchNorm1d(3, momentum=None)
+    norm.bias = None
+    return Net(norm)
+
+
+MODULES = {
+    "subclass": lambda: Net(NormAct(3)),
+    "hook": hooked,
+    "without bias": without_bias,
+    "SyncBatchNorm": lambda: Net(nn.SyncBatchNorm(3, affine=False)),
+    "functional": Net,
+    "reentrant": lambda: Net(NormAct(3), reentrant=True),
+    "non-reentrant": lambda: Net(nn.BatchNorm1d(3), reentrant=False),
+    "reentrant function": lambda: Net(reentrant=True),
+    "non-reentrant function": lambda: Net(reentrant=False),
+    "second derivative": lambda: Forces(nn.BatchNorm1d(3)),
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def world():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+@pytest.fixture
+def reduction():
+    torch.manual_seed(0)
+    return NormReduction(dist.all_reduce)
+
+
+def local_rows(first):
+    """Return this rank's rows of 9, if rank 0 has `first` of them."""
+    bounds = [0, first, 9] if dist.size() == 2 else [0, first, 6, 9]
+    return slice(*bounds[dist.rank() :][:2])
+
+
+def assert_same_training(module, reference, weight=1.0):
+    for actual, expected in zip(module.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(hvd.allreduce(actual.grad * weight, op=hvd.Sum), expected.grad)
+    torch.testing.assert_close(list(module.buffers()), list(reference.buffers()))
+
+
+@pytest.mark.parametrize("first", [0, 1, 4])
+@pytest.mark.parametrize("name", MODULES)
+def test_outputs_gradients_and_buffers_are_those_of_one_process(name, first, reduction):
+    module = MODULES[name]().double()
+    reference, rows = copy.deepcopy(module), local_rows(first)
+    synchronize_batch_norm(module, reduction)
+    x, target = torch.randn(2, 9, 3, dtype=torch.float64)
+    reduction.weight = len(x[rows]) / 9
+    expected, actual = reference(x), module(x[rows])
+    torch.testing.assert_close(actual, expected[rows])
+    (expected - target).square().mean().backward()
+    ((actual - target[rows]).square().sum() / max(actual.numel(), 1)).backward()
+    assert_same_training(module, reference, reduction.weight)
+
+
+@pytest.mark.parametrize("name", ["subclass", "second derivative"])
+def test_placeholder_samples_have_no_effect(name, reduction):
+    module = MODULES[name]().double()
+    reference, rows = copy.deepcopy(module), local_rows(0)
+    synchronize_batch_norm(module, reduction)
+    x = torch.randn(9, 3, dtype=torch.float64)
+    reduction.absent = dist.rank() == 0
+    reference(x).square().sum().backward()
+    (module(x[:2] if reduction.absent else x[rows]).square().sum() * bool(dist.rank())).backward()
+    assert_same_training(module, reference)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_statistics_are_global_without_autograd(mode, reduction):
+    module, reference = nn.BatchNorm2d(3), nn.BatchNorm2d(3)
+    synchronize_batch_norm(module, reduction)
+    x = torch.randn(9, 3, 2, 2).to(memory_format=torch.channels_last)
+    with mode():
+        output = module(x[local_rows(4)])
+        torch.testing.assert_close(output, reference(x)[local_rows(4)])
+    assert output.is_contiguous(memory_format=torch.channels_last)
+    torch.testing.assert_close(module.state_dict(), reference.state_dict())
+
+
+@pytest.mark.parametrize("affine", [True, False])
+def test_autocast_keeps_its_dtypes(affine, reduction):
+    module = Net(nn.BatchNorm1d(3, affine=affine))
+    reference, x = copy.deepcopy(module), torch.randn(9, 3)
+    synchronize_batch_norm(module, reduction)
+    with torch.autocast("cpu", torch.bfloat16):
+        actual, expected = module(x[local_rows(4)]), reference(x)
+    torch.testing.assert_close(actual, expected[local_rows(4)])
+    actual.square().sum().backward()
+    assert module.first.weight.grad.isfinite().all()
+    torch.testing.assert_close(list(module.buffers()), list(reference.buffers()))
+
+
+def test_recomputation_in_another_thread_is_synchronized(reduction):
+    calls = []
+    reduction.reduce = calls.append
+    module = Net(reentrant=True)
+    synchronize_batch_norm(module, reduction)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(module(torch.randn(4, 3)).sum().backward).result()
+    assert len(calls) == 3
+
+
+def test_one_value_in_the_global_batch_is_an_error_on_all_ranks(reduction):
+    module = nn.BatchNorm1d(3)
+    synchronize_batch_norm(module, reduction)
+    with raises(ValueError, match="per channel"):
+        module(torch.ones(int(dist.rank() == 0), 3))
+    with raises(ValueError, match="per channel"):
+        nn.BatchNorm1d(3)(torch.ones(1, 3))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Converting a tensor")
+def test_copies_exports_and_other_modules_use_no_collective(reduction):
+    calls = []
+    reduction.reduce = calls.append
+    module, x = Net(nn.BatchNorm1d(3)), torch.randn(4, 3)
+    synchronize_batch_norm(module, reduction)
+    assert b"mpidl" not in pickle.dumps(module)
+    others = copy.deepcopy(module), pickle.loads(pickle.dumps(module)), Net()
+    for other in (*others, torch.jit.script(nn.BatchNorm1d(3))):
+        other(x).sum().backward()
+    torch.jit.trace(module, x, check_trace=False)
+    module.eval()(x)
+    assert not calls
+
+
+def test_in_lockstep_copies_are_synchronized_and_other_layers_are_named(reduction, capfd):
+    class Foreign(nn.BatchNorm1d):
+        pass
+
+    module, x = nn.BatchNorm1d(3), torch.randn(9, 3)
+    synchronize_batch_norm(module, reduction)
+    reduction.lockstep = True
+    actual = copy.deepcopy(module)(x[local_rows(1)])
+    torch.testing.assert_close(actual, Foreign(3)(x)[local_rows(1)])
+    reduction.lockstep = False
+    assert "Foreign" in capfd.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_scripted_batch_norm_gets_a_warning(reduction, capfd):
+    synchronize_batch_norm(Net(torch.jit.script(nn.BatchNorm1d(3))), reduction)
+    assert "TorchScript" in capfd.readouterr().err
+
+
+def test_functional_calls_are_recorded():
+    norm, x = nn.BatchNorm1d(3), torch.randn(4, 3)
+    with BatchNormCalls() as calls:
+        Net()(x)
+        torch.batch_norm(x, None, None, norm.running_mean, norm.running_var, True, 0.1, 1e-5, False)
+        norm.eval()(x)
+    assert calls.count == 2
+    assert [*map(id, calls.buffers)] == [id(norm.running_mean), id(norm.running_var)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["subclass", "functional"])
+def test_compiled_modules_are_synchronized(name, reduction):
+    module = MODULES[name]().double()
+    reference, rows = copy.deepcopy(module), local_rows(1)
+    synchronize_batch_norm(module, reduction)
+    x = torch.randn(9, 3, dtype=torch.float64)
+    reference(x).sin().sum().backward()
+    graphs = []
+    compiled = torch.compile(module, backend=lambda graph, _: graphs.append(graph.code) or graph)
+    compiled(x[rows]).sin().sum().backward()
+    assert graphs and not any("batch_norm" in code for code in graphs)
+    assert_same_training(module, reference)
+
+
+@pytest.mark.full
+def test_evaluation_compiles_to_one_graph(reduction):
+    module, x = Net(nn.BatchNorm1d(3)).eval(), torch.randn(4, 3)
+    synchronize_batch_norm(module, reduction)
+    torch.compiler.reset()
+    torch.testing.assert_close(torch.compile(module, backend="eager", fullgraph=True)(x), module(x))
