@@ -85,7 +85,9 @@ def world():
 @pytest.fixture
 def reduction():
     torch.manual_seed(0)
-    return NormReduction(dist.all_reduce)
+    reduction = NormReduction()
+    reduction.reduce = dist.all_reduce
+    return reduction
 
 
 def local_rows(first):
@@ -125,6 +127,17 @@ def test_placeholder_samples_have_no_effect(name, reduction):
     reference(x).square().sum().backward()
     (module(x[:2] if reduction.absent else x[rows]).square().sum() * bool(dist.rank())).backward()
     assert_same_training(module, reference)
+
+
+@pytest.mark.filterwarnings("ignore:Using backward")
+def test_weights_apply_to_a_backward_pass_that_creates_a_graph(reduction):
+    module = Net(NormAct(3)).double()
+    reference, x = copy.deepcopy(module), torch.randn(9, 3, dtype=torch.float64)
+    synchronize_batch_norm(module, reduction)
+    reduction.weight = len(x[local_rows(1)]) / 9
+    reference(x).exp().mean().backward()
+    module(x[local_rows(1)]).exp().mean().backward(create_graph=True)
+    assert_same_training(module, reference, reduction.weight)
 
 
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])

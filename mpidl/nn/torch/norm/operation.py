@@ -25,12 +25,11 @@ class NormReduction:
             batch. Copies of the module are then synchronized too, as are passes in evaluation mode.
     """
 
-    def __init__(self, reduce: Reduce | None = None) -> None:
-        self.reduce = reduce
-        self.absent = False
-        self.weight = 1.0
-        self.lockstep = False
-        self.apply: Any = None
+    reduce: Reduce | None = None
+    absent = False
+    weight = 1.0
+    lockstep = False
+    apply: Any = None
 
 
 @dataclass(frozen=True)
@@ -119,7 +118,7 @@ class _AllReduce(torch.autograd.Function):  # type: ignore[misc]
     def backward(ctx: Any, gradient: Any) -> Any:
         """Return the sum of the gradients of all ranks."""
         if torch.is_grad_enabled():
-            return _AllReduce.apply(gradient, ctx.call), None
+            return _differentiable_sum(gradient, ctx.call), None
         return _weighted_sum(gradient, ctx.call), None
 
 
@@ -138,6 +137,17 @@ def _weighted_sum(gradient: Any, call: _Call) -> Any:
         return _sum(gradient, call)
     total = _sum(gradient.double() * call.weight, call)
     return total.zero_() if call.absent or not call.weight else total / call.weight
+
+
+def _differentiable_sum(gradient: Any, call: _Call) -> Any:
+    """Sum a gradient over the ranks in a backward pass that creates a graph.
+
+    `backward()` differentiates the loss, so the ranks' weights apply. `autograd.grad` with
+    `create_graph` differentiates a sum over samples (forces, gradient penalties), so they do not.
+    """
+    if call.weight in (0, 1) or not torch.autograd._is_checkpoint_valid():
+        return _AllReduce.apply(gradient, call)
+    return _AllReduce.apply(gradient * call.weight, call) / call.weight
 
 
 def _global_moments(x: Any, call: _Call) -> tuple[Any, Any, Any]:
@@ -175,14 +185,14 @@ def _differentiable_gradients(
 ) -> tuple[Any, Any, Any]:
     """Return the gradients of x, weight and bias as differentiable functions of all ranks' data."""
     axes, shifted = _axes(x), x - _per_channel(mean, x)
-    sums = [term.sum(axes) for term in (shifted, shifted * shifted, dy, dy * shifted)]
-    offset, mean_square, dy_mean, product_mean = _AllReduce.apply(torch.stack(sums), call) / count
+    moments = torch.stack([shifted.sum(axes), shifted.square().sum(axes)])
+    offset, mean_square = _AllReduce.apply(moments, call) / count
     # The offset is zero up to rounding, but it carries the derivative of the mean.
     centered = shifted - _per_channel(offset, x)
     inverse_std = (mean_square - offset * offset + call.eps).rsqrt()
-    means = dy_mean, (product_mean - dy_mean * offset) * inverse_std
-    dx = _input_gradient(dy, centered, inverse_std, weight, means)
-    return dx, (dy * centered).sum(axes) * inverse_std, sums[2]
+    d_bias, d_weight = dy.sum(axes), (dy * centered).sum(axes) * inverse_std
+    means = _differentiable_sum(torch.stack([d_bias, d_weight]), call) / count
+    return _input_gradient(dy, centered, inverse_std, weight, means), d_weight, d_bias
 
 
 def _input_gradient(dy: Any, centered: Any, inverse_std: Any, weight: Any, means: Any) -> Any:
