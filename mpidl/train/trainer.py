@@ -137,6 +137,8 @@ class Trainer:
     def start(self, state: RunState | None) -> None:
         """Begin at step `at` with the arrays as they are now, and with this state. Collective."""
         self.at.warming = self._is_warming(self.at.evaluated)
+        if self._is_warming(self.at.step):  # train.max_steps may have ended the run here
+            self.at.forget_best()
         self.parts.step.optimizer.count = self.at.step
         self.parts.strategy.start()
         if state is not None:
@@ -354,7 +356,7 @@ class Trainer:
         phases.enter("evaluate")
         self._synchronize()
         found = parts.evaluator.run()
-        self.at.add(found, step, warming=self._is_warming(step))
+        self.at.add(found, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
         parts.rate.observe(found, step)
         self._lock.verify()
         epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs

@@ -43,14 +43,20 @@ class Position:
         """Whether a score is the best so far; NaN, of outputs that have diverged, never is."""
         return score > (-math.inf if best is None else best)
 
-    def add(self, found: Evaluation, step: int, *, warming: bool = False) -> None:
-        """Take note of an evaluation at `step`."""
+    def add(
+        self, found: Evaluation, step: int, *, warming: bool = False, mid_epoch: bool = False
+    ) -> None:
+        """Record an evaluation; during warm-up or mid-epoch it does not count for patience."""
         self.last, self.evaluated, self.warming = found, step, warming
-        if warming:
+        if warming or mid_epoch:
             return
         better = self.is_better(found.score, self.highest)
         self.highest = found.score if better else self.highest
         self.stalled = 0 if better else self.stalled + 1
+
+    def forget_best(self) -> None:
+        """Restart model selection and early stopping."""
+        self.best_score, self.highest, self.stalled = None, None, 0
 
     def has_stalled(self, patience: int) -> bool:
         """Whether no evaluation was better for as long as `patience`; 0: for ever."""

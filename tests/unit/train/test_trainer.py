@@ -201,3 +201,14 @@ def test_observers_are_closed_after_an_error(folder: Path, context: Any) -> None
     with pytest.raises(RuntimeError, match="a bug"):
         run(folder, context, recorder, Failing())
     assert recorder.events[-1] == "closed" and "finished" not in recorder.events
+
+
+@pytest.mark.parametrize(("stop", "warmup"), [(7, 0), (12, 0), (5, 2), (7, 2)])
+def test_stopping_at_max_steps_does_not_use_up_patience(
+    folder: Path, context: Any, stop: int, warmup: int
+) -> None:
+    settings = {"epochs": 9, "patience": 2, "optim": {"lr": 1e-30, "warmup_epochs": warmup}}
+    expected = run(folder, context, **settings).steps
+    assert stop < expected < 45
+    run(folder, context, max_steps=stop, **settings)
+    assert run(folder, context, resume=True, **settings).steps == expected
