@@ -31,7 +31,6 @@ BEGINNING = {key: value for key, value in os.environ.items() if not key.startswi
 
 FRESH = os.environ.get("MPIDL_TEST_POOL") == "0"  # make test-fresh
 STARTUP = str(ROOT / "tests/jobs/startup")  # has a sitecustomize.py; not used by make test-fresh
-REMEDY = "what to do:"  # the label of the last line of an error
 
 
 @dataclass

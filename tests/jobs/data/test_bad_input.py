@@ -18,7 +18,8 @@ from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import LOST
 from tests.jobs.conftest import blobs, write
-from tests.jobs.helpers import REMEDY, Job, environment, finish, has_line, mpidl, start
+from tests.jobs.helpers import Job, environment, finish, has_line, mpidl, start
+from tests.raising import REMEDY
 from tests.unit.data.test_dataset import edit_manifest, flip_a_bit, reseal
 
 

@@ -5,7 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.jobs.helpers import REMEDY, environment, finish, mpidl, start
+from tests.jobs.helpers import environment, finish, mpidl, start
+from tests.raising import REMEDY
 
 PREDICT_FIRST = """
 import os, sys, numpy as np, mpidl

@@ -9,8 +9,9 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import REMEDY, Job, mpidl
+from tests.jobs.helpers import Job, mpidl
 from tests.jobs.resuming import check_resumed
+from tests.raising import REMEDY
 
 CONFIG = """
 [data]

@@ -31,8 +31,6 @@ MLP = 'name = "mlp"\nhidden = [4]'
 def run(mpidl, tmp_path, monkeypatch):
     """Return a function that runs a command in an empty directory and requires success."""
     monkeypatch.chdir(tmp_path)
-    # Drawing the training curves takes longer than these runs.
-    monkeypatch.setattr("mpidl.train.observers.metrics.plot_run", lambda *args, **kwargs: None)
 
     def run_command(*arguments):
         status, result, messages = mpidl(*arguments)
