@@ -30,8 +30,8 @@ _RULE = "=" * 78
 # What each exit status of `mpidl` means; docs/reference/commands.md lists them
 STATUSES = {
     0: "success",
-    1: "an error, with one message on stderr; or `doctor`, `keys show`, `audit verify` or "
-    "`reproduce` has found a problem",
+    1: "an error, with one message on stderr; or `check`, `doctor`, `keys show`, `audit verify` "
+    "or `reproduce` has found a problem",
     2: "a wrong command line",
     3: "`policy check`: not allowed",
     STOPPED: "stopped by a signal after saving: `train --resume` continues, `predict` by itself",

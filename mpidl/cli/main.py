@@ -35,6 +35,7 @@ COMMANDS = {  # name -> help; `mpidl/cli/NAME.py` has the command
     "index": "make a data set of HDF5 or NetCDF files in place, without a copy",
     "look": "what data hold: fields, values, class balance, NaN; a picture of samples",
     "init": "write a commented TOML file for a data set",
+    "check": "verify that a job is exact: against PyTorch, one rank, resume and reload",
     "submit": "submit a run or a Python script to the batch system",
     "jobs": "what became of submitted jobs",
     "train": "train a model from a TOML file",
@@ -70,7 +71,7 @@ COMMANDS = {  # name -> help; `mpidl/cli/NAME.py` has the command
 }
 # Commands that divide their work among ranks, and so warn if a job runs them without a launcher
 PARALLEL_COMMANDS = frozenset(
-    {"train", "compare", "reproduce", "evaluate", "predict", "shard", "index", "tune"}
+    {"train", "check", "compare", "reproduce", "evaluate", "predict", "shard", "index", "tune"}
 )
 
 

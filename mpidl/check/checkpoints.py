@@ -1,0 +1,93 @@
+"""Checks that a job continues exactly from its checkpoint, and that the saved model is the same."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.check.causes import Cause
+from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
+from mpidl.check.evaluation import FirstSamples
+from mpidl.check.findings import Difference, Finding
+from mpidl.check.steps import StepCapture, split_flat
+from mpidl.check.trials import Trial, Trials
+from mpidl.data.admission import readers_of
+from mpidl.data.schema.field import Arrays
+from mpidl.inference.predict import Predictor
+from mpidl.train.assemble import Parts
+
+SAMPLES = 8  # on which the outputs of the reloaded model are compared
+NONDETERMINISTIC = 1e-5  # a first difference up to this size is the rounding of such kernels
+
+
+def check_resume(trials: Trials) -> Finding:
+    """Stop the job halfway, resume it, and compare it with the uninterrupted job. Collective."""
+    if trials.steps < 2:
+        remedy = "raise train.epochs or train.max_steps"
+        return Finding("not checked", "the job has only one step", remedy=remedy)
+    stop, config, uninterrupted = trials.steps // 2, trials.new_run({}), trials.record({})
+    with trials.train(config, stop) as first:
+        steps = first.steps
+    with trials.train(config, trials.steps, resume=True) as second:
+        steps = steps + second.steps
+    difference: Difference | None = trials.on_root(
+        lambda: compare_exactly(steps, uninterrupted), "comparing steps", Difference | None
+    )
+    if difference is None:
+        return Finding("passed", f"bit for bit; stopped after step {stop}")
+    is_repeatable = difference.step > stop
+    if not is_repeatable and difference.error <= NONDETERMINISTIC:
+        reason = f"two runs differ in their last bits even without a stop ({difference.describe()})"
+        remedy = "call torch.use_deterministic_algorithms(True) in the model's file"
+        return Finding("not checked", reason, difference, remedy=remedy)
+    cause = Cause.of("unsaved" if is_repeatable else "unseeded")
+    detail = f"{difference.describe()}; stopped after step {stop}"
+    return Finding("failed", detail, difference, cause.text, cause.remedy)
+
+
+def check_reload(trials: Trials, trial: Trial) -> Finding:
+    """Load the last checkpoint as `mpidl predict` does, and compare the two models. Collective."""
+    trainer, context = trial.trainer, trials.context
+    parts, step = trainer.parts, trainer.at.step
+    parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
+    is_split = parts.step.division is not None
+    arrays: Arrays = {}
+    outputs = None
+    if not is_split:
+        with context.fail_together("reading samples"):
+            reader = readers_of(parts.data.train)[0]
+            samples = FirstSamples(reader, parts.task, SAMPLES)
+            arrays = samples.read(0, len(samples))
+        with context.fail_together("predicting with the trained model"):
+            outputs = _predict(parts, arrays)
+
+    def compare() -> Difference | None:
+        path = Path(trainer.saver.files.saved or trainer.output)
+        predictor = Predictor(path, context.alone(), backend=trainer.config.backend.name)
+        model = predictor.model
+        flat = np.asarray(model.ops.to_host(model.parameters.values))
+        loaded = split_flat(model, flat, model.parameters.slots)
+        difference = compare_tensors(step, "parameter", loaded, parameters)
+        if difference is not None or outputs is None:
+            return difference
+        model.runtime.key = parts.model.runtime.key  # for modules that are random in evaluation
+        tf32 = "float16" if trainer.config.backend.tf32 else "float32"
+        precision = trainer.config.train.precision  # predictions are computed in float32
+        tolerance = 4 * max(ROUNDING[name].tolerance for name in (precision, tf32))
+        reloaded = predictor.outputs(arrays)
+        return compare_tensors(step, "output", {"": reloaded}, {"": outputs}, tolerance)
+
+    difference: Difference | None = trials.on_root(compare, "reloading", Difference | None)
+    if difference is not None:
+        cause = Cause.of("reloaded")
+        return Finding("failed", difference.describe(), difference, cause.text, cause.remedy)
+    return Finding("passed", "same parameters" if is_split else "same parameters and outputs")
+
+
+def _predict(parts: Parts, arrays: Arrays) -> NDArray[Any]:
+    inputs = parts.feed.inputs
+    outputs, _ = inputs.task.through_samples(parts.model).forward(inputs.features(arrays))
+    return np.array(parts.model.ops.to_host(outputs), np.float32)

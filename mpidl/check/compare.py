@@ -1,0 +1,253 @@
+"""Compares training steps: bit for bit, or up to the rounding error of a reference.
+
+Rounding differences grow from step to step, so a reference starts each step from the parameters of
+the run. Within a step, deep networks still amplify them, and an activation next to the kink of a
+ReLU changes a gradient abruptly. The tolerance of each tensor is therefore measured: the reference
+repeats the steps with parameters that are perturbed in their last bits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.check.findings import Difference
+from mpidl.check.steps import Step, StepInput, Tensors, l2_norm
+
+FLOAT32_EPSILON = 2.0**-23
+NOISE_FACTOR = 4.0  # a difference may be this multiple of the measured rounding error
+# Adam turns the rounding error of a tiny gradient into an update of the size of the learning rate.
+# Updates are compared only for elements whose gradients agreed this well in all steps so far.
+SAME_GRADIENT = 2e-5
+UPDATE_TOLERANCE = 1e-4
+
+Key = tuple[int, str, str]  # step, quantity, tensor
+
+
+class Reference(Protocol):
+    """Another implementation of a job's training steps."""
+
+    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+        """Take the job's first steps from fresh state, each from the parameters of its input."""
+
+
+@dataclass(frozen=True)
+class Rounding:
+    """The rounding errors of a precision.
+
+    Attributes:
+        tolerance: Relative difference that is accepted without a measurement.
+        perturbations: Relative sizes of the perturbations, in the order in which they are tried.
+    """
+
+    tolerance: float
+    perturbations: tuple[float, ...]
+
+
+ROUNDING = {
+    "float32": Rounding(1e-5, (4 * FLOAT32_EPSILON, 8 * FLOAT32_EPSILON, 16 * FLOAT32_EPSILON)),
+    "float16": Rounding(2.0**-9, (2.0**-11, 2.0**-10)),
+    "bfloat16": Rounding(2.0**-6, (2.0**-8, 2.0**-7)),
+}
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """The result of a comparison with a reference.
+
+    Attributes:
+        difference: The first difference that rounding does not explain.
+        error: Largest relative difference of a step's gradients, all tensors taken together.
+        steps: Number of steps whose gradients were compared.
+    """
+
+    difference: Difference | None
+    error: float
+    steps: int
+
+
+@dataclass(frozen=True)
+class _Deviation:
+    """L2 norms for one tensor: of the difference, the tensor, and the difference to accept.
+
+    Attributes:
+        floor: Further difference to accept if the tensor turns out to be pure rounding error, like
+            the gradient of a bias before batch norm.
+    """
+
+    distance: float
+    size: float
+    allowed: float
+    floor: float = 0.0
+
+    def exceeds(self, noise: float) -> bool:
+        floor = self.floor if 10 * noise >= self.size - self.distance else 0.0
+        return self.distance > self.allowed + NOISE_FACTOR * noise + floor
+
+    @property
+    def relative(self) -> float:
+        return min(self.distance / self.size, 2.0) if self.size else float(self.distance > 0)
+
+
+def compare_with_reference(
+    run: Sequence[Step], reference: Reference, rounding: Rounding
+) -> Comparison:
+    """Replay the steps of a run in a reference, and find the first significant difference."""
+    inputs = [step.input for step in run]
+    expected = reference.replay(inputs)
+    deviations = dict(_measure(run, expected, rounding.tolerance))
+    noise = dict.fromkeys(deviations, 0.0)
+    unexplained = [key for key, deviation in deviations.items() if deviation.exceeds(0.0)]
+    for seed, size in enumerate(rounding.perturbations):
+        # Both signs: one of them moves an activation across a kink that is next to it.
+        for signed in (size, -size):
+            if not unexplained:
+                break
+            needed = inputs[: unexplained[-1][0]]
+            probe = reference.replay([_perturb(start, signed, seed) for start in needed])
+            for key, deviation in _measure(probe, expected, rounding.tolerance):
+                if key in noise and math.isfinite(deviation.distance):
+                    noise[key] = max(noise[key], deviation.distance)
+            unexplained = [key for key in unexplained if deviations[key].exceeds(noise[key])]
+    errors = _gradient_errors(deviations)
+    first = next((Difference(*key, deviations[key].relative) for key in unexplained), None)
+    return Comparison(first, max(errors, default=0.0), len(errors))
+
+
+def compare_exactly(run: Sequence[Step], other: Sequence[Step]) -> Difference | None:
+    """Return the first difference in any bit between two runs."""
+    for number, (step, repeated) in enumerate(zip(run, other, strict=True), 1):
+        quantities = {
+            "parameter": (step.input.parameters, repeated.input.parameters),
+            "buffer": (step.buffers, repeated.buffers),
+            "gradient": (step.gradients, repeated.gradients),
+            "update": (step.parameters, repeated.parameters),
+            "loss": (_loss(step), _loss(repeated)),
+        }
+        for quantity, pair in quantities.items():
+            if difference := compare_tensors(number, quantity, *pair):
+                return difference
+    return None
+
+
+def compare_tensors(
+    step: int, quantity: str, actual: Tensors, expected: Tensors, tolerance: float = 0.0
+) -> Difference | None:
+    """Return the first tensor whose relative difference exceeds a tolerance."""
+    for name, deviation in _deviations(actual, expected, tolerance):
+        if deviation.distance > deviation.allowed:
+            return Difference(step, quantity, name, deviation.relative)
+    return None
+
+
+def _perturb(start: StepInput, size: float, seed: int) -> StepInput:
+    rng = np.random.default_rng(seed)
+    parameters = {
+        name: values + values * (2 * size) * (rng.random(values.shape, np.float32) - 0.5)
+        for name, values in start.parameters.items()
+    }
+    return replace(start, parameters=parameters)
+
+
+def _measure(
+    run: Sequence[Step], expected: Sequence[Step], tolerance: float
+) -> Iterator[tuple[Key, _Deviation]]:
+    """Yield the deviation of each tensor of each step, in the order in which they are reported."""
+    agreeing: Tensors = {}
+    for number, (step, wanted) in enumerate(zip(run, expected, strict=False), 1):
+        quantities = {"buffer": _deviations(step.buffers, wanted.buffers, tolerance)}
+        if not (_overflowed(step) or _overflowed(wanted)):
+            quantities["gradient"] = _deviations(step.gradients, wanted.gradients, tolerance)
+            quantities["update"] = _update_deviations(step, wanted, agreeing)
+        elif _overflowed(step) != _overflowed(wanted):
+            return  # only one optimizer has skipped the step, so their states differ from here on
+        quantities["loss"] = _deviations(_loss(step), _loss(wanted), tolerance)
+        for quantity, deviations in quantities.items():
+            for name, deviation in deviations:
+                yield (number, quantity, name), deviation
+
+
+def _loss(step: Step) -> Tensors:
+    return {"": np.array([step.loss])}
+
+
+def _overflowed(step: Step) -> bool:
+    """Check whether loss scaling has skipped the update."""
+    scaled = step.input.loss_scale != 1
+    return scaled and not all(np.isfinite(values).all() for values in step.gradients.values())
+
+
+def _deviations(
+    actual: Tensors, expected: Tensors, tolerance: float
+) -> Iterator[tuple[str, _Deviation]]:
+    floats = {name: values for name, values in expected.items() if values.dtype.kind == "f"}
+    sizes = {name: _finite_norm(values) for name, values in expected.items()}
+    elements = sum(values.size for values in floats.values())
+    rms = math.hypot(*(sizes[name] for name in floats)) / math.sqrt(max(elements, 1))
+    for name in expected | actual:
+        values, wanted = actual.get(name), expected.get(name)
+        if values is None or wanted is None or values.shape != wanted.shape:
+            yield name, _Deviation(math.inf, 0.0, 0.0)
+            continue
+        distance = _distance(values, wanted)
+        size = max(sizes[name], _finite_norm(values)) if distance else sizes[name]
+        relative = tolerance if name in floats else 0.0
+        floor = relative * rms * math.sqrt(wanted.size)
+        yield name, _Deviation(distance, size, relative * size, floor)
+
+
+def _update_deviations(
+    step: Step, wanted: Step, agreeing: Tensors
+) -> Iterator[tuple[str, _Deviation]]:
+    """Compare updates; `agreeing` has the masks of elements to compare, and is narrowed."""
+    for name, after in wanted.parameters.items():
+        gradient = wanted.gradients[name]
+        mask = np.abs(step.gradients[name] - gradient) <= SAME_GRADIENT * np.abs(gradient)
+        mask = agreeing[name] = mask & agreeing.get(name, True)
+        update = step.parameters[name] - step.input.parameters[name]
+        wanted_update = after - wanted.input.parameters[name]
+        selected = math.sqrt(np.count_nonzero(mask) / max(mask.size, 1))
+        size = max(_finite_norm(wanted_update), _finite_norm(update)) * selected
+        allowed = UPDATE_TOLERANCE * size + 2 * FLOAT32_EPSILON * _finite_norm(after * mask)
+        yield name, _Deviation(_distance(update * mask, wanted_update * mask), size, allowed)
+
+
+def _gradient_errors(deviations: dict[Key, _Deviation]) -> list[float]:
+    """Return, for each step, the relative difference of all its gradients together."""
+    steps: dict[int, list[_Deviation]] = {}
+    for (step, quantity, _), deviation in deviations.items():
+        if quantity == "gradient":
+            steps.setdefault(step, []).append(deviation)
+    return [
+        _Deviation(
+            math.hypot(*(tensor.distance for tensor in tensors)),
+            math.hypot(*(tensor.size for tensor in tensors)),
+            0.0,
+        ).relative
+        for tensors in steps.values()
+    ]
+
+
+def _distance(actual: NDArray[Any], expected: NDArray[Any]) -> float:
+    """Return the L2 distance; infinities and NaNs are equal only to themselves."""
+    if actual.dtype.kind != "f":
+        differs = actual != expected
+        return max(l2_norm(actual.astype(np.float64) - expected), float(differs.any()))
+    with np.errstate(invalid="ignore", over="ignore"):
+        difference = actual - expected
+        if math.isfinite(distance := l2_norm(difference)):
+            return distance
+        same = (actual == expected) | (np.isnan(actual) & np.isnan(expected))
+        distance = l2_norm(np.where(same, 0, difference))
+    return distance if math.isfinite(distance) else math.inf
+
+
+def _finite_norm(values: NDArray[Any]) -> float:
+    values = values if values.dtype.kind == "f" else values.astype(np.float64)
+    norm = l2_norm(values)
+    return norm if math.isfinite(norm) else l2_norm(values[np.isfinite(values)])

@@ -1,0 +1,269 @@
+"""Checks that a job computes what plain PyTorch, and what one rank, computes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import combinations
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from mpidl.check.causes import Cause, Experiment, Randomness, list_experiments
+from mpidl.check.compare import ROUNDING, Comparison, Reference, Rounding, compare_with_reference
+from mpidl.check.findings import Finding
+from mpidl.check.one_rank import OneRank, open_on_one_rank
+from mpidl.check.steps import find_module_layer
+from mpidl.check.trials import Settings, Trials, is_asynchronous, with_settings
+from mpidl.errors import MpidlError
+from mpidl.own.code import is_code
+from mpidl.task import AUTO
+from mpidl.train.assemble import Parts
+
+if TYPE_CHECKING:
+    from mpidl.check.pytorch.reference import PlainPyTorch
+
+CONCLUSIVE = 0.05  # larger rounding errors of the gradients could hide a fault
+ASYNCHRONOUS = Finding(
+    "not checked",
+    "the ranks of an asynchronous strategy take their steps in an order that depends on timing",
+    remedy="check the model with --set sync.strategy=allreduce",
+)
+
+
+@dataclass(frozen=True)
+class JobFacts:
+    """What the first trial has shown about a job; the same on all ranks.
+
+    Attributes:
+        is_module: PyTorch computes the model.
+        has_batch_norm: The model has layers with batch statistics.
+        data_ranks: Number of ranks that split a batch.
+        loss: `loss.name`, with "auto" resolved.
+        is_plain: A step is `loss(model(x), y)`.
+    """
+
+    is_module: bool
+    has_batch_norm: bool
+    data_ranks: int
+    loss: str
+    is_plain: bool
+
+    @classmethod
+    def of(cls, parts: Parts, trials: Trials) -> JobFacts:
+        """Return the facts of a job. Collective."""
+        model, loss = parts.model, trials.config.loss.name
+        normalizes = any(layer.has_batch_statistics for layer in model.walk())
+        local = find_module_layer(model) is not None, normalizes
+        ranks = trials.context.allgather_object(local, tuple[bool, bool])
+        return cls(
+            is_module=any(is_module for is_module, _ in ranks),
+            has_batch_norm=any(has_batch_norm for _, has_batch_norm in ranks),
+            data_ranks=parts.feed.sampler.size,
+            loss=parts.task.losses[0] if loss == AUTO else loss,
+            is_plain=parts.teacher is None and parts.task.through_steps(model) is model,
+        )
+
+
+Compare = Callable[[Settings], tuple[Comparison, str]]  # also returns how randomness was treated
+
+
+class Equivalence:
+    """Compares a job with references that rank 0 computes. Its methods are collective.
+
+    Args:
+        is_repeatable: Two runs of the job have given the same result, up to rounding.
+    """
+
+    def __init__(self, trials: Trials, facts: JobFacts, *, is_repeatable: bool) -> None:
+        self._trials = trials
+        self._config = trials.config
+        self._facts = facts
+        self._is_repeatable = is_repeatable
+
+    def check_pytorch(self) -> Finding:
+        """Compare the job with plain PyTorch in one process."""
+        from mpidl.check.pytorch.counterparts import LOSSES, OPTIMIZERS
+
+        config, facts = self._config, self._facts
+        if is_asynchronous(config):
+            return ASYNCHRONOUS
+        if not facts.is_module:
+            reason = "model.kernels converts the module to mpidl's layers"
+            return Finding("not checked", reason, remedy="add --set model.kernels=pytorch")
+        if not facts.is_plain or config.privacy.is_on:
+            reason = "rollouts, distillation and differential privacy have no PyTorch reference"
+            return Finding("not checked", reason)
+        if facts.loss not in LOSSES and not hasattr(config.loss.chosen, "function"):
+            return Finding("not checked", f"the loss {facts.loss} has no PyTorch reference")
+        finding = self._judge(self._compare_with_pytorch)
+        if finding.status != "passed" or config.optim.name in OPTIMIZERS:
+            return finding
+        reason = f"loss and gradients agree, but {config.optim.name} has no PyTorch reference"
+        return Finding("not checked", reason)
+
+    def check_ranks(self) -> Finding:
+        """Compare the job on all ranks with the job on one rank."""
+        if self._trials.context.size == 1:
+            remedy = "start the check on several ranks: mpirun -n 2 mpidl check ..."
+            return Finding("not checked", "the job has only one rank", remedy=remedy)
+        if is_asynchronous(self._config):
+            return ASYNCHRONOUS
+        return self._judge(self._compare_with_one_rank)
+
+    def _compare_with_pytorch(self, settings: Settings) -> tuple[Comparison, str]:
+        randomness = self._randomness
+        _require_replaceable(randomness, "")
+        constant = randomness.replaceable
+        comparison = self._compare(settings, lambda: self._pytorch, constant=constant)
+        return comparison, "random numbers disabled" if constant else ""
+
+    def _compare_with_one_rank(self, settings: Settings) -> tuple[Comparison, str]:
+        train, context = self._config.train, self._trials.context
+        micro_batches = settings.get("train.micro_batches", train.micro_batches)
+        # Random numbers are drawn per micro-batch, so they repeat only with the same micro-batches.
+        same_split = micro_batches % self._facts.data_ranks == 0 and train.shares == "even"
+        randomness = self._randomness
+        if not same_split:
+            _require_replaceable(
+                randomness, "use a number of ranks that divides train.micro_batches"
+            )
+        disabled = randomness.replaceable and not same_split
+        constant = disabled and self._facts.is_module
+        if disabled and not constant:
+            settings = {**settings, "model.dropout": 0.0}
+
+        def reference() -> Reference:
+            return OneRank(with_settings(self._config, settings), context, constant=constant)
+
+        treatment = f"random numbers {'disabled' if disabled else 'replayed'}"
+        is_random = randomness.replaceable or randomness.others
+        return self._compare(settings, reference, constant=constant), treatment if is_random else ""
+
+    def _compare(
+        self, settings: Settings, reference: Callable[[], Reference], *, constant: bool
+    ) -> Comparison:
+        steps = self._trials.record(settings, constant=constant)
+        return self._trials.on_root(
+            lambda: compare_with_reference(steps, reference(), self._rounding),
+            "computing the reference in one process",
+            Comparison,
+        )
+
+    def _judge(self, compare: Compare) -> Finding:
+        try:
+            comparison, treatment = compare({})
+        except MpidlError as error:
+            if not error.agreed:
+                raise
+            return Finding.of_error("not checked", error)
+        suffix = f"; {treatment}" if treatment else ""
+        if (difference := comparison.difference) is not None:
+            finding = Finding("failed", difference.describe() + suffix, difference)
+            return self._diagnose(finding, compare)
+        if not self._is_repeatable:
+            cause = Cause.of("unseeded")
+            return Finding("not checked", cause.text, remedy=cause.remedy)
+        if not comparison.steps:
+            reason = "float16 gradients overflowed in all steps"
+            return Finding("not checked", reason, remedy="raise --steps")
+        if comparison.error > CONCLUSIVE:
+            return Finding(
+                "not checked",
+                f"the model amplifies rounding errors to {comparison.error:.0%} of its gradients, "
+                "which could hide a fault",
+                remedy="check in float32, or with a larger train.global_batch",
+            )
+        return Finding("passed", f"gradients within {comparison.error:.0e}{suffix}")
+
+    def _diagnose(self, finding: Finding, compare: Compare) -> Finding:
+        """Add the cause of a difference, and the fewest settings that remove it."""
+        if not self._is_repeatable:
+            cause = Cause.of("unseeded")
+            return replace(finding, cause=cause.text, remedy=cause.remedy)
+        candidates = list(list_experiments(self._config, self._trials.context.size))
+        for size in range(1, len(candidates) + 1):
+            for chosen in combinations(candidates, size):
+                if _removes_difference(chosen, compare):
+                    causes = [(change.cause or self._split_cause).text for change in chosen]
+                    advice = tuple(change.advice for change in chosen)
+                    remedy = f"set {' and '.join(advice)} (tried: it removes the difference)"
+                    return replace(finding, cause="; ".join(causes), remedy=remedy, settings=advice)
+        cause = self._split_dependence or Cause.of("unknown")
+        return replace(finding, cause=cause.text, remedy=cause.remedy)
+
+    @property
+    def _split_cause(self) -> Cause:
+        """Why the number of micro-batches matters."""
+        fallback = Cause.of("batch norm" if self._facts.has_batch_norm else "micro-batches")
+        return self._split_dependence or fallback
+
+    @cached_property
+    def _split_dependence(self) -> Cause | None:
+        if not (self._facts.is_module and self._facts.is_plain):
+            return None
+        from mpidl.check.pytorch.probes import find_split_dependence
+
+        tolerance = max(self._rounding.tolerance, 1e-4)
+        try:
+            cause: Cause | None = self._trials.on_root(
+                lambda: find_split_dependence(self._pytorch, tolerance),
+                "looking for the cause of a difference",
+                Cause | None,
+            )
+        except MpidlError:
+            return None
+        return cause
+
+    @cached_property
+    def _randomness(self) -> Randomness:
+        if not self._facts.is_module:
+            return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
+        from mpidl.check.pytorch.probes import find_randomness
+
+        find = partial(find_randomness, with_loss=self._facts.is_plain)
+        activity = "running the module on a whole batch"
+        return self._trials.on_root(lambda: find(self._pytorch), activity, Randomness)
+
+    @cached_property
+    def _pytorch(self) -> PlainPyTorch:
+        """The PyTorch reference, on rank 0. No experiment changes what it computes."""
+        from mpidl.check.pytorch.reference import PlainPyTorch
+
+        with open_on_one_rank(self._config, self._trials.context) as parts:
+            return PlainPyTorch(self._config, parts, self._trials.steps)
+
+    @property
+    def _rounding(self) -> Rounding:
+        precision = self._config.train.precision
+        is_tf32 = precision == "float32" and self._config.backend.tf32
+        return ROUNDING["float16" if is_tf32 else precision]  # TF32 has the mantissa of float16
+
+
+def is_pytorch_model(trials: Trials, facts: JobFacts) -> bool:
+    """Check whether the user wrote the model in PyTorch, even if mpidl converts it."""
+    model = trials.config.model
+    converts = getattr(model.options, "kernels", None) in ("auto", "mpidl")
+    return facts.is_module or (is_code(model.name) and converts)
+
+
+def _require_replaceable(randomness: Randomness, remedy: str) -> None:
+    if randomness.others:
+        raise MpidlError(
+            f"the model draws from {', '.join(randomness.others)}, which the check can neither "
+            "replay nor disable",
+            remedy=remedy or "disable that randomness for the check, by an option of the model",
+            agreed=True,
+        )
+
+
+def _removes_difference(chosen: tuple[Experiment, ...], compare: Compare) -> bool:
+    settings = {name: value for change in chosen for name, value in change.settings.items()}
+    try:
+        comparison, _ = compare(settings)
+    except MpidlError as error:
+        if not error.agreed:
+            raise
+        return False  # the job does not run with these settings
+    return comparison.difference is None and comparison.error <= CONCLUSIVE

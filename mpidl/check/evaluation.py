@@ -1,0 +1,49 @@
+"""Checks that a job can evaluate its model."""
+
+from __future__ import annotations
+
+import copy
+import math
+from typing import Any
+
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.check.findings import Finding
+from mpidl.check.trials import Trial
+from mpidl.comm.monitoring import phases
+from mpidl.data.storage.reader import Reader
+from mpidl.task import Task
+
+BATCHES = 2  # global batches of held-out samples that are evaluated
+
+
+class FirstSamples(CheckedReader):
+    """The first samples of a dataset, at most `limit`."""
+
+    def __init__(self, reader: Reader, task: Task, limit: int) -> None:
+        super().__init__(reader, task.missing_in(reader.fields))
+        self._limit = limit
+
+    def __len__(self) -> int:
+        return min(super().__len__(), self._limit)
+
+
+def check_evaluation(trial: Trial) -> Finding:
+    """Evaluate the first samples of each held-out dataset. Collective."""
+    validation = trial.trainer.parts.evaluator
+    if validation is None:
+        return Finding("not checked", "the job has no held-out data", remedy="set data.validation")
+    limit = BATCHES * trial.trainer.config.train.global_batch
+    phases.enter("evaluate")
+    results = []
+    for evaluator in filter(None, (validation, validation.final_test)):
+        shortened: Any = copy.copy(evaluator)
+        shortened.reader = FirstSamples(evaluator.reader, evaluator.inputs.task, limit)
+        results.append(shortened.run())
+        if not math.isfinite(results[-1].loss):
+            return Finding(
+                "failed",
+                f"the loss on {evaluator.reader.folder} is {results[-1].loss}",
+                cause="the model's outputs or the loss are not finite in evaluation mode",
+                remedy="look at the code that runs only in evaluation, and at 'mpidl look DATA'",
+            )
+    return Finding("passed", f"{results[0].describe()} on {results[0].samples:,} samples")

@@ -1,0 +1,106 @@
+"""The result of each check, and the table that shows the results."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from mpidl.errors import MpidlError
+
+WIDTH = 100
+Status = Literal["passed", "failed", "not checked"]
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """The first quantity in which two computations disagree.
+
+    Attributes:
+        step: Training step, from 1.
+        quantity: "buffer", "gradient", "update", "parameter", "loss" or "output".
+        tensor: Name of the parameter or buffer; empty for the loss and the output.
+        error: L2 norm of the difference, relative to the larger of the two norms.
+    """
+
+    step: int
+    quantity: str
+    tensor: str
+    error: float
+
+    def describe(self) -> str:
+        """Return the difference as a phrase."""
+        subject = (
+            f"{self.quantity} of" if self.quantity in ("gradient", "update") else self.quantity
+        )
+        subject = f"{subject} {self.tensor}".strip()
+        return f"step {self.step}: {subject} differs by {self.error:.1e} (relative)"
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one check.
+
+    Attributes:
+        detail: What was measured, or why nothing could be.
+        cause: The likely cause of a failure.
+        remedy: What makes the check pass, or possible.
+        settings: Settings with which the check was repeated, and passed.
+    """
+
+    status: Status
+    detail: str
+    difference: Difference | None = None
+    cause: str = ""
+    remedy: str = ""
+    settings: tuple[str, ...] = ()
+
+    @classmethod
+    def of_error(cls, status: Status, error: MpidlError) -> Finding:
+        """Return the finding of a check that an error has ended."""
+        detail = f"{error.location}: {error.what}" if error.location else error.what
+        return cls(status, str(detail), remedy=str(error.remedy))
+
+
+class Row(msgspec.Struct, frozen=True):
+    """A row of the table.
+
+    Attributes:
+        name: Key in the JSON output.
+        title: The property that is checked.
+    """
+
+    name: str
+    title: str
+    finding: Finding
+
+
+def format_table(rows: Sequence[Row]) -> str:
+    """Return one line per check, followed by the explanation of each check that did not pass."""
+    width = max(len(row.title) for row in rows)
+    lines, explanations = [], []
+    for row in rows:
+        finding = row.finding
+        if finding.status == "passed":
+            lines.append(f"{row.title:{width}}  {finding.status:11}  {finding.detail}")
+            continue
+        status = "FAILED" if finding.status == "failed" else finding.status
+        lines.append(f"{row.title:{width}}  {status}")
+        explanations += ["", f"{row.title}: {status}"]
+        labeled = {"": finding.detail, "cause: ": finding.cause, "what to do: ": finding.remedy}
+        explanations += [_wrap(label + text) for label, text in labeled.items() if text]
+    return "\n".join(lines + explanations)
+
+
+def _wrap(text: str) -> str:
+    return "\n".join(
+        textwrap.fill(
+            line,
+            WIDTH,
+            initial_indent="  ",
+            subsequent_indent="    ",
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
+        for line in text.splitlines()
+    )

@@ -1,0 +1,92 @@
+"""Runs all checks of a job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from mpidl.check.causes import Cause
+from mpidl.check.checkpoints import check_reload, check_resume
+from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence, JobFacts, is_pytorch_model
+from mpidl.check.evaluation import check_evaluation
+from mpidl.check.findings import Finding, Row
+from mpidl.check.scratch import scratch_directory
+from mpidl.check.trials import Trials, is_asynchronous
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.errors import MpidlError, SecurityError
+
+
+@dataclass(frozen=True)
+class Report:
+    """The results of all checks, and the number of steps that were compared."""
+
+    rows: list[Row]
+    steps: int
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether any check failed."""
+        return any(row.finding.status == "failed" for row in self.rows)
+
+
+def check_job(
+    config: Config,
+    context: Context,
+    *,
+    steps: int = 4,
+    scratch: Path | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> Report:
+    """Check the first steps of a job, without touching its run directory. Collective.
+
+    Args:
+        steps: Number of steps to compare, if the job has as many.
+        scratch: Directory for temporary checkpoints; None: the parent of `train.output`.
+        say: Receives the notes that `mpidl train` would print.
+
+    Raises:
+        MpidlError: The job cannot start or fails in these steps, as it would in `mpidl train`.
+    """
+    with scratch_directory(scratch, Path(config.train.output), context) as folder:
+        trials = Trials(config, context, folder, steps)
+        facts, reload, evaluation = _check_first_trial(trials, say)
+        resume = ASYNCHRONOUS if is_asynchronous(config) else _attempt(lambda: check_resume(trials))
+        is_repeatable = resume.cause != Cause.of("unseeded").text
+        equivalence = Equivalence(trials, facts, is_repeatable=is_repeatable)
+        rows = []
+        if is_pytorch_model(trials, facts):
+            rows.append(Row("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
+        ranks = context.size if context.size > 1 else "N"
+        rows += [
+            Row("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()),
+            Row("resume", "equal after stop and resume", resume),
+            Row("reload", "equal after reload", reload),
+            Row("evaluation", "evaluation works", evaluation),
+        ]
+    return Report(rows, trials.steps)
+
+
+def _check_first_trial(
+    trials: Trials, say: Callable[[str], None]
+) -> tuple[JobFacts, Finding, Finding]:
+    """Train the unchanged job, and check reloading and evaluation on its model."""
+    with trials.train(trials.new_run({}), trials.steps, say=say) as trial:
+        trials.keep(trial)
+        facts = JobFacts.of(trial.trainer.parts, trials)
+        reload = _attempt(lambda: check_reload(trials, trial))
+        evaluation = _attempt(lambda: check_evaluation(trial))
+    return facts, reload, evaluation
+
+
+def _attempt(check: Callable[[], Finding]) -> Finding:
+    """Run a check, and turn an error that all ranks share into its finding."""
+    try:
+        return check()
+    except MpidlError as error:
+        if not error.agreed:
+            raise
+        # A job may lack the key or the right to read its own checkpoints.
+        is_denied = isinstance(error, SecurityError)
+        return Finding.of_error("not checked" if is_denied else "failed", error)

@@ -1,0 +1,1 @@
+"""The reference in plain PyTorch. Imported only if the model is a PyTorch module."""

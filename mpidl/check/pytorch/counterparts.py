@@ -1,0 +1,125 @@
+"""The losses and optimizers of a job, written with `torch.nn.functional` and `torch.optim`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+import torch
+from msgspec.structs import asdict
+from torch.nn import functional
+
+from mpidl.config import LossConfig, OptimConfig
+from mpidl.nn import Loss
+from mpidl.nn.losses.base import squeeze
+from mpidl.nn.losses.own import OwnLoss
+from mpidl.nn.torch.tensors import channels_second, to_channels_last
+
+Criterion = Callable[[Any, Any], Any]  # (the module's outputs, targets with channels last) -> loss
+OPTIMIZERS = ("sgd", "adam", "adamw")
+ELEMENTWISE = {
+    "mse": functional.mse_loss,
+    "mae": functional.l1_loss,
+    "huber": functional.huber_loss,
+    "bce": functional.binary_cross_entropy_with_logits,
+}
+LOSSES = ("cross_entropy", "relative_l2", *ELEMENTWISE)
+
+
+def make_optimizer(config: OptimConfig, parameters: list[Any]) -> Any:
+    """Return the `torch.optim` optimizer of a job, or None if PyTorch has no such optimizer."""
+    options: Any = config.options
+    if config.name not in OPTIMIZERS:
+        return None
+    if config.name == "sgd":
+        nesterov = options.nesterov and options.momentum > 0
+        return torch.optim.SGD(
+            parameters,
+            momentum=options.momentum,
+            weight_decay=options.weight_decay,
+            nesterov=nesterov,
+        )
+    kind = torch.optim.Adam if config.name == "adam" else torch.optim.AdamW
+    betas = options.beta1, options.beta2
+    return kind(parameters, betas=betas, eps=options.eps, weight_decay=options.weight_decay)
+
+
+def set_schedule(optimizer: Any, lr: float, momentum: float | None) -> None:
+    """Set the learning rate and the momentum of the next step."""
+    for group in optimizer.param_groups:
+        group["lr"] = lr
+        if "betas" in group:
+            group["betas"] = momentum, group["betas"][1]
+        else:
+            group["momentum"] = momentum
+
+
+def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | None:
+    """Return the loss of a whole batch, or None if it has no counterpart.
+
+    Args:
+        name: `loss.name`, with "auto" resolved.
+        loss: The job's loss. Only its options are read.
+    """
+    if isinstance(chosen := config.chosen if loss.is_own else None, OwnLoss):
+        options = {k: v for k, v in asdict(config.options).items() if v is not msgspec.UNSET}
+        if inspect.isclass(chosen.function):
+            return CustomCriterion(chosen.function(**options))
+        return CustomCriterion(partial(chosen.function, **options))
+    if name == "cross_entropy":
+        return partial(_cross_entropy, loss)
+    if name == "relative_l2":
+        return partial(_relative_l2, loss)
+    return partial(_elementwise, name, loss) if name in ELEMENTWISE else None
+
+
+class CustomCriterion:
+    """Calls the user's loss with targets in PyTorch's layout."""
+
+    def __init__(self, function: Criterion) -> None:
+        self.function = function
+
+    def __call__(self, outputs: Any, targets: Any) -> Any:
+        """Return the loss of a batch."""
+        if targets.is_floating_point():
+            shape = to_channels_last(outputs).shape
+            if squeeze(shape) == squeeze(targets.shape):
+                targets = targets.reshape(shape)
+            targets = channels_second(targets)
+        return self.function(outputs, targets).reshape(())
+
+
+def _cross_entropy(loss: Any, outputs: Any, targets: Any) -> Any:
+    logits = to_channels_last(outputs).flatten(0, -2)
+    options = loss.options
+    weights = logits.new_tensor(options.class_weights or (1.0,) * logits.shape[1])
+    compute = partial(functional.cross_entropy, label_smoothing=options.label_smoothing)
+    if targets.is_floating_point():
+        return compute(logits, targets.reshape(logits.shape), weight=weights)
+    labels = targets.reshape(-1).clamp(min=-1)
+    losses = compute(logits, labels, ignore_index=-1, reduction="none") * weights[labels]
+    return losses.sum() / ((labels >= 0).sum().clamp(min=1) if loss.lacks_labels else len(labels))
+
+
+def _elementwise(name: str, loss: Any, outputs: Any, targets: Any) -> Any:
+    outputs = to_channels_last(outputs)
+    targets = targets.reshape(outputs.shape).to(outputs.dtype)
+    options = asdict(loss.options)
+    weights = outputs.new_tensor(options.pop("weights") or 1.0)
+    if name == "bce":
+        options["pos_weight"] = outputs.new_tensor(options["pos_weight"] or 1.0)
+    if loss.present is not None:
+        targets = torch.where(targets.isnan(), outputs.detach(), targets)
+    function: Any = ELEMENTWISE[name]
+    losses = function(outputs, targets, reduction="none", **options)
+    return (losses * weights).mean() / (loss.present or 1.0)
+
+
+def _relative_l2(loss: Any, outputs: Any, targets: Any) -> Any:
+    targets = targets.reshape(len(targets), -1)
+    errors = (to_channels_last(outputs).reshape(targets.shape) - targets).norm(dim=1)
+    norms = targets.norm(dim=1)
+    return (errors / torch.where(norms > loss.options.eps, norms, 1.0)).mean()

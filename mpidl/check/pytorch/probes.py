@@ -1,0 +1,72 @@
+"""Finds out what is random in a module and its loss, and what depends on the batch split."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from mpidl.check.causes import Cause, Randomness
+from mpidl.check.compare import compare_tensors
+from mpidl.check.pytorch.randomness import ConstantRandomness
+from mpidl.check.pytorch.reference import PlainPyTorch
+from mpidl.check.pytorch.tensors import copy_buffers, copy_to_host
+
+
+def find_randomness(reference: PlainPyTorch, *, with_loss: bool) -> Randomness:
+    """Find out which random numbers the module and the loss draw in the first steps."""
+    module = reference.new_module()
+    criterion = reference.new_criterion() if with_loss else None
+    before = _generator_states()
+    with ConstantRandomness() as mode:
+        for inputs, targets in reference.batches:
+            outputs = reference.forward(module, inputs)
+            if criterion is not None:
+                criterion(outputs, targets)
+    others = [name for name, state in _generator_states().items() if state != before[name]]
+    operations = [f"torch.{name}" for name in sorted(mode.unsupported)]
+    return Randomness(bool(mode.replaced), (*operations, *others))
+
+
+def _generator_states() -> dict[str, Any]:
+    state: Any = np.random.get_state()  # noqa: NPY002 (the generator that user code may use)
+    return {"numpy.random": (state[1].tobytes(), *state[2:]), "random": random.getstate()}
+
+
+def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | None:
+    """Find out why parts of a batch give another result than the whole; batch norm is left out."""
+    inputs, targets = reference.batches[0]
+    modules = [_without_batch_statistics(reference.new_module()) for _ in range(3)]
+    criterion, half = reference.new_criterion(), len(inputs) // 2
+    parts = (slice(0, half), slice(half, None))
+
+    def differ(first: Any, second: Any) -> bool:
+        pair = ({"": copy_to_host(tensor)} for tensor in (first, second))
+        return compare_tensors(1, "output", next(pair), next(pair), tolerance) is not None
+
+    with ConstantRandomness():
+        outputs = reference.forward(modules[0], inputs).detach().clone()
+        buffers = copy_buffers(modules[0])
+        repeated = reference.forward(modules[0], inputs)
+        changed = compare_tensors(1, "buffer", copy_buffers(modules[0]), buffers)
+        if half and criterion is not None:
+            losses = [criterion(outputs[p], targets[p]) * len(outputs[p]) for p in parts]
+            if differ(sum(losses) / len(inputs), criterion(outputs, targets)):
+                return Cause.of("loss")
+        if changed or differ(repeated, outputs):
+            return Cause.of("state", f" ({changed.tensor})" if changed else "")
+        if half:
+            pairs = zip(modules[1:], parts, strict=True)
+            if differ(torch.cat([reference.forward(m, inputs[p]) for m, p in pairs]), outputs):
+                return Cause.of("mixing")
+    return None
+
+
+def _without_batch_statistics(module: Any) -> Any:
+    for layer in module.modules():
+        if isinstance(layer, _BatchNorm):
+            layer.eval()
+    return module

@@ -1,0 +1,34 @@
+"""Copies tensors of a PyTorch module to and from host arrays."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+
+def copy_to_host(tensor: Any) -> NDArray[Any]:
+    """Return a dense copy; a complex tensor gets a last axis of real and imaginary parts."""
+    tensor = tensor.detach().to_dense().resolve_conj()
+    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return np.array(widen(tensor).cpu().numpy())
+
+
+def copy_from_host(array: NDArray[Any], tensor: Any) -> None:
+    """Overwrite a tensor with an array in the layout of `copy_to_host`."""
+    with torch.no_grad():
+        target = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+        target.copy_(torch.from_numpy(np.asarray(array)))
+
+
+def copy_buffers(module: Any) -> dict[str, NDArray[Any]]:
+    """Return copies of a module's buffers and frozen parameters."""
+    frozen = [pair for pair in module.named_parameters() if not pair[1].requires_grad]
+    return {name: copy_to_host(tensor) for name, tensor in (*module.named_buffers(), *frozen)}
+
+
+def widen(tensor: Any) -> Any:
+    """Return a 16-bit floating-point tensor as float32, and any other tensor unchanged."""
+    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor

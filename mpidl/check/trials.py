@@ -1,0 +1,191 @@
+"""Runs the first steps of a job with the real trainer, and records them."""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, TypeVar
+
+from mpidl.check.steps import Step, StepCapture, StepInput
+from mpidl.comm.context import Context
+from mpidl.comm.monitoring import phases
+from mpidl.config import Config
+from mpidl.config.load import build_config
+from mpidl.data.staging.sources import is_remote
+from mpidl.errors import MpidlError
+from mpidl.own.allowed import agreed
+from mpidl.sync import AsynchronousStrategy
+from mpidl.train.observers.events import Observer, RunStart, StepRecord
+from mpidl.train.trainer import Trainer
+
+T = TypeVar("T")
+Settings = Mapping[str, Any]  # values by dotted name; the value of a section's name replaces it
+
+
+def with_settings(config: Config, settings: Settings) -> Config:
+    """Return a configuration with some settings or whole sections replaced."""
+    tree = config.to_tree()
+    for name, value in settings.items():
+        section, _, key = name.partition(".")
+        tree[section] = {**tree.get(section, {}), key: value} if key else value
+    with agreed():  # names the same code as `config`, which has been allowed
+        return build_config(tree, "mpidl check")
+
+
+def is_asynchronous(config: Config) -> bool:
+    """Check whether the ranks of a job take their steps independently."""
+    return issubclass(config.sync.chosen, AsynchronousStrategy)
+
+
+def random_numbers(*, disabled: bool) -> AbstractContextManager[Any]:
+    """Return a block in which PyTorch's random operations are constant, if `disabled`."""
+    if not disabled:
+        return nullcontext()
+    from mpidl.check.pytorch.randomness import ConstantRandomness
+
+    return ConstantRandomness()
+
+
+class _Recorder(Observer):
+    """Keeps the steps of a trainer on rank 0, and stops the trainer as a signal would."""
+
+    def __init__(self, trainer: Trainer, last: int) -> None:
+        self.steps: list[Step] = []
+        self._trainer = trainer
+        self._last = last
+        self._capture = StepCapture(trainer.parts, trainer.config.optim.clip_norm, trainer.saver)
+
+    @property
+    def stop_requested(self) -> bool:
+        return self._trainer.at.step + 1 >= self._last
+
+    def run_started(self, start: RunStart) -> None:
+        self._parameters = self._capture.parameters()
+        self._loss_scale = self._trainer.parts.step.scaler.scale
+
+    def step_finished(self, record: StepRecord) -> None:
+        engine = self._trainer.parts.step
+        momentum = getattr(engine.optimizer.options, engine.optimizer.momentum_option, None)
+        start = StepInput(self._parameters, record.lr, momentum, self._loss_scale)
+        step = self._capture.finish(start, record.loss)
+        self._parameters, self._loss_scale = step.parameters, engine.scaler.scale
+        if self._trainer.context.is_root:
+            self.steps.append(step)
+
+
+@dataclasses.dataclass(frozen=True)
+class Trial:
+    """A trainer that has taken its steps and written a checkpoint.
+
+    Attributes:
+        steps: The steps, on rank 0. Empty on other ranks and for asynchronous strategies.
+    """
+
+    trainer: Trainer
+    steps: list[Step]
+
+
+class Trials:
+    """Trial runs of a job in a scratch directory. Construction and methods are collective.
+
+    Args:
+        steps: Number of steps of a trial.
+
+    Attributes:
+        config: The job, without the settings that only cost time or write elsewhere.
+    """
+
+    def __init__(self, config: Config, context: Context, scratch: Path, steps: int) -> None:
+        self.context = context
+        self.steps = steps
+        self._scratch = scratch
+        self._runs = 0
+        self._recorded: dict[tuple[str, bool], list[Step]] = {}
+        settings: dict[str, Any] = {
+            "checkpoint": {"mode": config.checkpoint.mode},
+            "fault": {},
+            "train.trace": None,
+        }
+        if not any(map(is_remote, (*config.data.folders, *config.data.held_out.values()))):
+            settings["stage"] = {}
+        if not config.security.require_signatures:
+            settings["data.verify"] = False
+        if config.train.shares == "measured":
+            settings["train.shares"] = "even"
+        if config.privacy.is_on and config.privacy.seed is None:
+            settings["privacy.seed"] = context.bcast_object(secrets.randbits(31), int)
+        if is_asynchronous(config):
+            settings["train.max_steps"] = steps
+        with context.fail_together("preparing the check"):
+            self.config = with_settings(config, settings)
+
+    def new_run(self, settings: Settings) -> Config:
+        """Return the job with other settings and a run directory of its own."""
+        self._runs += 1
+        output = {"train.output": str(self._scratch / f"run{self._runs}")}
+        with self.context.fail_together("preparing the check"):
+            return with_settings(self.config, {**settings, **output})
+
+    @contextmanager
+    def train(
+        self,
+        config: Config,
+        last: int,
+        *,
+        resume: bool = False,
+        constant: bool = False,
+        say: Callable[[str], None] = lambda text: None,
+    ) -> Iterator[Trial]:
+        """Train to step `last` without evaluating, and keep the trainer open for the block.
+
+        Args:
+            constant: Replace the random numbers of a PyTorch module by constants.
+        """
+        trainer = Trainer(config, self.context, say=say, observers=[])
+        with _closing(trainer):
+            trainer.prepare(resume=resume)
+            parts, recorder = trainer.parts, _Recorder(trainer, last)
+            if not is_asynchronous(config):
+                trainer.observers.append(recorder)
+            parts.step.lag = 0  # a GPU must not start a step before the previous one is recorded
+            trainer.parts = dataclasses.replace(parts, evaluator=None)
+            with random_numbers(disabled=constant):
+                trainer.run()
+            trainer.parts = parts
+            yield Trial(trainer, recorder.steps)
+
+    def keep(self, trial: Trial) -> None:
+        """Let `record` return the steps of a trial of the unchanged job."""
+        self._recorded[repr({}), False] = trial.steps
+        self.steps = trial.trainer.at.step
+
+    def record(self, settings: Settings, *, constant: bool = False) -> list[Step]:
+        """Return the steps of the job with other settings; see `train`."""
+        key = repr(dict(settings)), constant
+        if key in self._recorded:
+            return self._recorded[key]
+        with self.train(self.new_run(settings), self.steps, constant=constant) as trial:
+            if not settings:
+                self._recorded[key] = trial.steps
+        return trial.steps
+
+    def on_root(self, function: Callable[[], T], activity: str, kind: Any) -> T:
+        """Compute on rank 0 while the other ranks wait, with the long timeout of the set-up."""
+        phases.enter("setup", 0)
+        result: T = self.context.on_root(function, activity, kind)
+        return result
+
+
+@contextmanager
+def _closing(trainer: Trainer) -> Iterator[None]:
+    """Close a trainer, which is collective, unless an error may have reached only this rank."""
+    try:
+        yield
+    except MpidlError as error:
+        if error.agreed:
+            trainer.close()
+        raise
+    trainer.close()

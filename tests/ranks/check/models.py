@@ -1,0 +1,48 @@
+"""A small module with optional faults, and losses, for `mpidl check`."""
+
+import os
+
+import numpy as np
+import torch
+from torch import nn
+
+
+class Net(nn.Module):
+    def __init__(self, outputs: int, norm: bool = False, dropout: float = 0.0, fault: str = ""):
+        super().__init__()
+        self.conv = nn.Conv2d(1, 4, 3, stride=2)
+        self.norm = nn.BatchNorm2d(4) if norm else nn.Identity()
+        self.drop = nn.Dropout(dropout)
+        self.out = nn.Linear(64, outputs)
+        self.register_buffer("scale", torch.ones(()))
+        self.fault = fault
+        self.calls = [0]
+
+    def forward(self, image):
+        x = self.drop(self.norm(self.conv(image)).relu().flatten(1))
+        if self.training and self.fault == "state":
+            self.scale *= 0.99
+        if self.training and self.fault == "unsaved":
+            self.calls[0] += 1
+        if self.training and self.fault == "unseeded":
+            x = x + int.from_bytes(os.urandom(6)) / 2**48 * torch.arange(64.0)
+        if self.fault == "mixing":
+            x = x - 0.01 * x.mean(0)
+        if self.fault == "numpy":
+            x = x * float(np.random.rand())
+        if not self.training and self.fault == "evaluation":
+            x = x * float("nan")
+        return self.out(x * self.scale.clone() * 0.9 ** self.calls[0])
+
+
+class Deep(nn.Sequential):
+    """Amplifies rounding errors, and has biases whose gradient is only rounding error."""
+
+    def __init__(self, outputs: int):
+        blocks = [(nn.Linear(16, 16), nn.BatchNorm1d(16), nn.ReLU()) for _ in range(12)]
+        layers = [layer for block in blocks for layer in block]
+        super().__init__(nn.Flatten(), nn.Linear(100, 16), *layers, nn.Linear(16, outputs))
+
+
+def root_entropy(outputs, targets):
+    return nn.functional.cross_entropy(outputs, targets).sqrt()
