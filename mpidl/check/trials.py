@@ -18,7 +18,7 @@ from mpidl.data.staging.sources import is_remote
 from mpidl.errors import MpidlError
 from mpidl.own.allowed import agreed
 from mpidl.sync import AsynchronousStrategy
-from mpidl.train.observers.events import Observer, RunStart, StepRecord
+from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.trainer import Trainer
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class _Recorder(Observer):
     def stop_requested(self) -> bool:
         return self._trainer.at.step + 1 >= self._last
 
-    def run_started(self, start: RunStart) -> None:
+    def epoch_started(self) -> None:
         self._parameters = self._capture.parameters()
         self._loss_scale = self._trainer.parts.step.scaler.scale
 

@@ -53,8 +53,11 @@ def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | 
         repeated = reference.forward(modules[0], inputs)
         changed = compare_tensors(1, "buffer", copy_buffers(modules[0]), buffers)
         if half and criterion is not None:
-            losses = [criterion(outputs[p], targets[p]) * len(outputs[p]) for p in parts]
-            if differ(sum(losses) / len(inputs), criterion(outputs, targets)):
+            leaf = outputs.clone().requires_grad_()
+            losses = [criterion(leaf[p], targets[p]) * len(leaf[p]) for p in parts]
+            split, whole = sum(losses) / len(leaf), criterion(leaf, targets)
+            gradients = [torch.autograd.grad(loss, leaf)[0] for loss in (split, whole)]
+            if differ(split, whole) or differ(*gradients):
                 return Cause.of("loss")
         if changed or differ(repeated, outputs):
             return Cause.of("state", f" ({changed.tensor})" if changed else "")
