@@ -17,6 +17,7 @@ from mpidl.check.one_rank import OneRank, open_on_one_rank
 from mpidl.check.steps import find_module_layer
 from mpidl.check.trials import Settings, Trials, is_asynchronous, with_settings
 from mpidl.errors import MpidlError
+from mpidl.nn import Dropout
 from mpidl.own.code import is_code
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts
@@ -39,6 +40,7 @@ class JobFacts:
     Attributes:
         is_module: PyTorch computes the model.
         has_batch_norm: The model has layers with batch statistics.
+        has_dropout: The model has built-in dropout layers.
         data_ranks: Number of ranks that split a batch.
         loss: `loss.name`, with "auto" resolved.
         is_plain: A step is `loss(model(x), y)`.
@@ -46,6 +48,7 @@ class JobFacts:
 
     is_module: bool
     has_batch_norm: bool
+    has_dropout: bool
     data_ranks: int
     loss: str
     is_plain: bool
@@ -54,12 +57,17 @@ class JobFacts:
     def of(cls, parts: Parts, trials: Trials) -> JobFacts:
         """Return the facts of a job. Collective."""
         model, loss = parts.model, trials.config.loss.name
-        normalizes = any(layer.has_batch_statistics for layer in model.walk())
-        local = find_module_layer(model) is not None, normalizes
-        ranks = trials.context.allgather_object(local, tuple[bool, bool])
+        local = (
+            find_module_layer(model) is not None,
+            any(layer.has_batch_statistics for layer in model.walk()),
+            any(isinstance(layer, Dropout) for layer in model.walk()),
+        )
+        ranks = trials.context.allgather_object(local, tuple[bool, bool, bool])
+        is_module, has_batch_norm, has_dropout = map(any, zip(*ranks, strict=True))
         return cls(
-            is_module=any(is_module for is_module, _ in ranks),
-            has_batch_norm=any(has_batch_norm for _, has_batch_norm in ranks),
+            is_module=is_module,
+            has_batch_norm=has_batch_norm,
+            has_dropout=has_dropout,
             data_ranks=parts.feed.sampler.size,
             loss=parts.task.losses[0] if loss == AUTO else loss,
             is_plain=parts.teacher is None and parts.task.through_steps(model) is model,
@@ -124,6 +132,7 @@ class Equivalence:
         micro_batches = settings.get("train.micro_batches", train.micro_batches)
         # Random numbers are drawn per micro-batch, so they repeat only with the same micro-batches.
         same_split = micro_batches % self._facts.data_ranks == 0 and train.shares == "even"
+        same_split &= self._config.parallel.sequence == 1
         randomness = self._randomness
         if not same_split:
             _require_replaceable(
@@ -175,7 +184,8 @@ class Equivalence:
                 "which could hide a fault",
                 remedy="check in float32, or with a larger train.global_batch",
             )
-        return Finding("passed", f"gradients within {comparison.error:.0e}{suffix}")
+        agreement = f"within {comparison.error:.0e}" if comparison.error else "identical"
+        return Finding("passed", f"gradients {agreement}{suffix}")
 
     def _diagnose(self, finding: Finding, compare: Compare) -> Finding:
         """Add the cause of a difference, and the fewest settings that remove it."""
@@ -188,7 +198,7 @@ class Equivalence:
                 if _removes_difference(chosen, compare):
                     causes = [(change.cause or self._split_cause).text for change in chosen]
                     advice = tuple(change.advice for change in chosen)
-                    remedy = f"set {' and '.join(advice)} (tried: it removes the difference)"
+                    remedy = f"set {' and '.join(advice)}, with which this check passes"
                     return replace(finding, cause="; ".join(causes), remedy=remedy, settings=advice)
         cause = self._split_dependence or Cause.of("unknown")
         return replace(finding, cause=cause.text, remedy=cause.remedy)
@@ -219,7 +229,9 @@ class Equivalence:
     @cached_property
     def _randomness(self) -> Randomness:
         if not self._facts.is_module:
-            return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
+            if not is_code(self._config.model.name):
+                return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
+            return Randomness(others=("dropout layers",) if self._facts.has_dropout else ())
         from mpidl.check.pytorch.probes import find_randomness
 
         find = partial(find_randomness, with_loss=self._facts.is_plain)

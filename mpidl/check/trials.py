@@ -9,6 +9,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from mpidl.check.steps import Step, StepCapture, StepInput
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
@@ -50,17 +52,12 @@ def random_numbers(*, disabled: bool) -> AbstractContextManager[Any]:
 
 
 class _Recorder(Observer):
-    """Keeps the steps of a trainer on rank 0, and stops the trainer as a signal would."""
+    """Keeps the steps of a trainer on rank 0."""
 
-    def __init__(self, trainer: Trainer, last: int) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self.steps: list[Step] = []
         self._trainer = trainer
-        self._last = last
         self._capture = StepCapture(trainer.parts, trainer.config.optim.clip_norm, trainer.saver)
-
-    @property
-    def stop_requested(self) -> bool:
-        return self._trainer.at.step + 1 >= self._last
 
     def epoch_started(self) -> None:
         self._parameters = self._capture.parameters()
@@ -117,8 +114,6 @@ class Trials:
             settings["train.shares"] = "even"
         if config.privacy.is_on and config.privacy.seed is None:
             settings["privacy.seed"] = context.bcast_object(secrets.randbits(31), int)
-        if is_asynchronous(config):
-            settings["train.max_steps"] = steps
         with context.fail_together("preparing the check"):
             self.config = with_settings(config, settings)
 
@@ -147,9 +142,12 @@ class Trials:
         trainer = Trainer(config, self.context, say=say, observers=[])
         with _closing(trainer):
             trainer.prepare(resume=resume)
-            parts, recorder = trainer.parts, _Recorder(trainer, last)
+            parts, recorder = trainer.parts, _Recorder(trainer)
             if not is_asynchronous(config):
                 trainer.observers.append(recorder)
+            # Only now: the noise of differential privacy depends on the length of the whole job.
+            train = replace(config.train, max_steps=min(last, config.train.max_steps or last))
+            trainer.config = replace(trainer.config, train=train)
             parts.step.lag = 0  # a GPU must not start a step before the previous one is recorded
             trainer.parts = dataclasses.replace(parts, evaluator=None)
             with random_numbers(disabled=constant):
