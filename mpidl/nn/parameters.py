@@ -19,6 +19,7 @@ from mpidl.nn.init import INITIALIZERS
 from mpidl.nn.specs import Layout, ParameterSpec, Slot, layers_of
 from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.nn.tied import TiedCopy, Ties
+from mpidl.nn.torch.usage import Binding
 
 Reduce = Callable[[NDArray[np.float64]], None]
 
@@ -93,6 +94,7 @@ class FlatParameters:
         ranges: As of a `ParameterShard`.
         whole: Layout of the whole model.
         untouched: Nobody has initialized them, as far as is known.
+        bindings: One for each layer that uses or changes its parameters dynamically.
     """
 
     def __init__(
@@ -134,6 +136,7 @@ class FlatParameters:
         }
         values, message = zeros(self.length, self.dtype), zeros(self.length + spare, self.dtype)
         self.untouched = True
+        self.bindings: list[Binding] = []
         self.use(WholeStorage(values, message))
 
     def use(self, storage: Storage) -> None:

@@ -32,6 +32,7 @@ class Adam(Optimizer):
     options: MomentOptions
     buffers = ("first", "second")
     momentum_option = "beta1"
+    uses_spans = True
     decoupled: ClassVar[bool] = False  # whether weight decay acts on the values directly
 
     @property
@@ -40,19 +41,18 @@ class Adam(Optimizer):
         return self.options.beta1, self.options.beta2
 
     def _update(self, lr: StepRate) -> None:
-        self.ops.adam_step(
-            self.parameters.values,
-            self.parameters.gradients,
-            self.state["first"],
-            self.state["second"],
-            lr=lr,
-            beta1=self.options.beta1,
-            beta2=self.options.beta2,
-            eps=self.options.eps,
-            weight_decay=self.options.weight_decay,
-            step=self.count,
-            decoupled=self.decoupled,
-        )
+        parameters, moments = self.parameters, (self.state["first"], self.state["second"])
+        for count, views in self.spans(parameters.values, parameters.gradients, *moments):
+            self.ops.adam_step(
+                *views,
+                lr=lr,
+                beta1=self.options.beta1,
+                beta2=self.options.beta2,
+                eps=self.options.eps,
+                weight_decay=self.options.weight_decay,
+                step=count,
+                decoupled=self.decoupled,
+            )
 
 
 class AdamW(Adam):

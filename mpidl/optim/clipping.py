@@ -36,18 +36,26 @@ def _ranges(parameters: Parameters, length: int) -> Slots:
     return found
 
 
-def clip_by_global_norm(parameters: Parameters, ops: Ops, limit: float) -> float:
+def clip_by_global_norm(
+    parameters: Parameters, ops: Ops, limit: float, extra: Array | None = None
+) -> float:
     """Scale all gradients so that their norm is at most `limit` (Pascanu et al., 2013).
 
     Args:
         parameters: Whose gradients are scaled, in place.
         limit: The largest norm.
+        extra: Further gradients, identical on all ranks, that are measured and scaled with them.
 
     Returns:
         The norm before.
     """
     gradients = parameters.gradients
-    norm = math.sqrt(squared_norm(parameters, gradients))
+    squares = squared_norm(parameters, gradients)
+    if extra is not None:
+        squares += float(ops.xp.square(extra).sum(dtype=np.float64))
+    norm = math.sqrt(squares)
     if norm > limit:
         ops.xp.multiply(gradients, limit / norm, out=gradients)
+        if extra is not None:
+            ops.xp.multiply(extra, limit / norm, out=extra)
     return norm

@@ -26,6 +26,7 @@ class LAMB(PerTensorOptimizer):
     options: Options
     buffers = ("first", "second")
     momentum_option = "beta1"
+    uses_spans = True
 
     @property
     def decay_rates(self) -> tuple[float, float]:
@@ -34,20 +35,19 @@ class LAMB(PerTensorOptimizer):
 
     def _update(self, lr: StepRate) -> None:
         options, values, direction = self.options, self.parameters.values, self._direction
-        self.ops.adam_direction(
-            values,
-            self.parameters.gradients,
-            self.state["first"],
-            self.state["second"],
-            direction,
-            lr=lr,
-            weight_decay=0.0,
-            step=self.count,
-            beta1=options.beta1,
-            beta2=options.beta2,
-            eps=options.eps,
-        )
+        moments = self.state["first"], self.state["second"]
+        for count, views in self.spans(values, self.parameters.gradients, *moments, direction):
+            self.ops.adam_direction(
+                *views,
+                lr=lr,
+                weight_decay=0.0,
+                step=count,
+                beta1=options.beta1,
+                beta2=options.beta2,
+                eps=options.eps,
+            )
         self._add_decay(direction)
         weights, steps = self.tensors.norms(values), self.tensors.norms(direction)
         self.tensors.scale(direction, self.tensors.ratios(weights, steps) * rate_of(lr))
-        self.ops.descend(values, direction, lr)
+        for _, (part, step) in self.spans(values, direction):
+            self.ops.descend(part, step, lr)

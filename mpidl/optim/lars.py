@@ -25,6 +25,7 @@ class LARS(PerTensorOptimizer):
 
     options: Options
     buffers = ("momentum",)
+    uses_spans = True
 
     def _update(self, lr: StepRate) -> None:
         options, values = self.options, self.parameters.values
@@ -35,12 +36,11 @@ class LARS(PerTensorOptimizer):
         self._direction[...] = self.parameters.gradients
         self._add_decay(self._direction)
         self.tensors.scale(self._direction, ratios)
-        self.ops.sgd_step(
-            values,
-            self._direction,
-            self.state["momentum"],
-            lr=lr,
-            momentum=options.momentum,
-            weight_decay=0.0,
-            nesterov=options.nesterov,
-        )
+        for _, views in self.spans(values, self._direction, self.state["momentum"]):
+            self.ops.sgd_step(
+                *views,
+                lr=lr,
+                momentum=options.momentum,
+                weight_decay=0.0,
+                nesterov=options.nesterov,
+            )

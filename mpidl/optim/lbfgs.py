@@ -34,6 +34,7 @@ class LBFGS(Optimizer):
 
     options: Options
     reads_sums = True
+    uses_spans = True  # as in torch.optim.LBFGS, a missing gradient counts as zero
     momentum_option = ""
     buffers = (
         "last_gradient",
@@ -45,6 +46,8 @@ class LBFGS(Optimizer):
     def _update(self, lr: StepRate) -> None:
         xp, values = self.ops.xp, self.parameters.values
         gradient = self.parameters.gradients + self.options.weight_decay * values
+        for part in self._skipped_slices():
+            gradient[part] = 0
         if self.count > 1:
             self._remember(gradient)
             step = lr * self._direction(gradient)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Sequence, Set
+from itertools import groupby
 from typing import Any, ClassVar
 
 import numpy as np
@@ -70,6 +73,7 @@ class Optimizer(ABC):
         options: What it was told.
         state: Buffers (n,) like the values, by name; checkpoints have them.
         count: Steps taken so far.
+        missed: For each parameter, the number of these steps in which it had no gradient.
 
     Raises:
         ConfigError: An option is unknown or impossible.
@@ -88,6 +92,12 @@ class Optimizer(ABC):
     per_tensor: ClassVar[bool] = False  # whether its rule looks at whole tensors
     reads_sums: ClassVar[bool] = False  # whether the host decides by sums over its buffers
     momentum_option: ClassVar[str] = "momentum"  # which option is the momentum; empty: none
+    uses_spans: ClassVar[bool] = False  # whether its rule skips parameters itself; see `spans`
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "_update" in vars(cls) or "step" in vars(cls):  # a new rule does not inherit the claim
+            cls.uses_spans = vars(cls).get("uses_spans", False)
 
     def __init__(self, parameters: Parameters, ops: Ops, **options: Any) -> None:
         where = f"{type(self).__name__}(...)"
@@ -99,6 +109,8 @@ class Optimizer(ABC):
         """Work on `parameters` from now on, with fresh state: a strategy leaves a shard."""
         self.parameters = parameters
         self.count = 0
+        self.missed: Counter[str] = Counter()
+        self._skipped: Set[str] = frozenset()
         self.state: dict[str, Array] = {
             name: self.ops.xp.zeros(parameters.values.shape, parameters.values.dtype)
             for name in self.buffers  # zeros_like would write them all, zeros takes fresh pages
@@ -122,6 +134,50 @@ class Optimizer(ABC):
         """Update the parameters from the gradients with learning rate `lr`."""
         self.count += 1
         self._update(lr)
+
+    def step_without(self, skipped: Set[str], lr: float) -> None:
+        """Take a step that leaves the values, state and step count of some parameters unchanged.
+
+        This is how `torch.optim` treats a parameter whose gradient is None.
+        """
+        self.missed.update(skipped)
+        self._skipped = skipped
+        buffers = () if self.uses_spans else (self.parameters.values, *self.state.values())
+        views = [array[part] for array in buffers for part in self._skipped_slices()]
+        copies = [view.copy() for view in views]
+        try:
+            self.step(lr)
+        finally:
+            self._skipped = frozenset()
+        for view, original in zip(views, copies, strict=True):
+            view[...] = original
+
+    def spans(self, *buffers: Array) -> list[tuple[int, Sequence[Array]]]:
+        """Split buffers into the contiguous ranges that the current step updates.
+
+        Args:
+            buffers: (n,) arrays like the values.
+
+        Returns:
+            For each range, the step count of its parameters, from 1, and its view of each buffer.
+        """
+        if not self.missed:
+            return [(self.count, buffers)]
+        slots = [item for item in self.parameters.slots.items() if item[1].start < item[1].stop]
+        spans: list[tuple[int, Sequence[Array]]] = []
+        for missed, items in groupby(slots, lambda item: self._missed_unless_skipped(item[0])):
+            if missed is not None:
+                run = [slot for _, slot in items]
+                views = [array[run[0].start : run[-1].stop] for array in buffers]
+                spans.append((max(self.count - missed, 1), views))
+        return spans
+
+    def _missed_unless_skipped(self, name: str) -> int | None:
+        return None if name in self._skipped else self.missed.get(name, 0)
+
+    def _skipped_slices(self) -> list[slice]:
+        slots = self.parameters.slots
+        return [slice(slots[name].start, slots[name].stop) for name in self._skipped]
 
     @abstractmethod
     def _update(self, lr: StepRate) -> None: ...

@@ -48,16 +48,18 @@ class LossScaler:
             for array in gradients:
                 array *= 1 / self.scale
 
-    def accept(self, shard: Parameters | None = None) -> bool:
+    def accept(self, shard: Parameters | None = None, extra: Array | None = None) -> bool:
         """Whether the step's gradients are finite on all ranks; sets the next scale.
 
         Args:
             shard: What this rank's optimizer works on, where that is not the whole model.
+            extra: Further gradients that must be finite.
         """
         if not self.dynamic:
             return True
         shard = shard or self.parameters
         finite = bool(shard.ops.xp.isfinite(shard.gradients).all())
+        finite = finite and (extra is None or bool(shard.ops.xp.isfinite(extra).all()))
         broken = np.array([mean_over_parts(shard, float(not finite))])
         sum_over_ranks(shard, broken)
         if broken[0]:

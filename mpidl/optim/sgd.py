@@ -24,6 +24,7 @@ class SGD(Optimizer):
 
     options: Options
     buffers = ("momentum",)
+    uses_spans = True
 
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
@@ -32,12 +33,13 @@ class SGD(Optimizer):
         return not options.momentum and not options.weight_decay
 
     def _update(self, lr: StepRate) -> None:
-        self.ops.sgd_step(
-            self.parameters.values,
-            self.parameters.gradients,
-            self.state["momentum"],
-            lr=lr,
-            momentum=self.options.momentum,
-            weight_decay=self.options.weight_decay,
-            nesterov=self.options.nesterov,
-        )
+        parameters = self.parameters
+        buffers = parameters.values, parameters.gradients, self.state["momentum"]
+        for _, views in self.spans(*buffers):
+            self.ops.sgd_step(
+                *views,
+                lr=lr,
+                momentum=self.options.momentum,
+                weight_decay=self.options.weight_decay,
+                nesterov=self.options.nesterov,
+            )

@@ -197,6 +197,13 @@ class Strategy(ABC):
     takes_parts: ClassVar[bool] = False
     # Gradients leave during backward; so the passes cannot be one graph of the device
     overlaps: bool = False
+    # Gradients are sent before the backward pass has ended, by the host or on a stream
+    sends_early: bool = False
+    # Gradients outside the flat buffer may be summed by a plain all-reduce
+    allows_extra_gradients: bool = False
+    # Each rank that computes a step also calls the update, on all ranks together if
+    # `reduces_gradients`. Only then can parameters without a gradient be skipped.
+    updates_in_step: ClassVar[bool] = False
     sums: StepScalars = StepScalars()
     partition: Sequence[tuple[int, int]] | None = None
 
@@ -281,6 +288,19 @@ class Strategy(ABC):
     def way(self) -> str:
         """How gradients or parameters travel between GPUs, and why; "" where there are none."""
         return self.group.route.words if self.group.route is not None else ""
+
+    @property
+    def reduces_gradients(self) -> bool:
+        """Whether all ranks update together in the current step, from their combined gradients."""
+        return not self.averages_locally
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the ranks must hold the same bits now; the same answer on all ranks.
+
+        Args:
+            synchronized: `synchronize` has just returned; otherwise a step has just ended.
+        """
+        return False
 
     def count_all_reduce(self, array: Array, group: Group) -> None:
         """Add to `sent` what a rank sends of an all-reduced array."""

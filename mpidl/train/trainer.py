@@ -40,6 +40,7 @@ from mpidl.train.recovery.snapshots import NodeSnapshots
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import PendingSteps, take_steps
+from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
 
 PROOF = 10  # steps after which a checkpoint is known to be good to go on from
 
@@ -85,6 +86,7 @@ class Trainer:
             self.parts = assemble(config, context, self.observers, say)
             choose_best_metric(config.task.best, self.parts, context, say)
         self.at = Position()
+        self._guard = ReplicaGuard(self.parts.step)
         self._average = EpochAverage(self.parts.task)
         self.saver = Saver(config, context, self.parts, self._average, self.observers, say)
         if config.checkpoint.memory_steps:
@@ -245,6 +247,8 @@ class Trainer:
                 for observer in self.observers:
                     observer.stopping(self.at.step)
                 break
+            if self.at.step == self._first + EARLY_STEP:
+                self._guard.check(self.at.step)
             if told.written >= self.context.size:
                 self.saver.files.advance()
             due = told.due or (every and self.at.step % every == 0)
@@ -387,6 +391,7 @@ class Trainer:
         state = state or self.saver.state()
         self.parts.data.wait_checked()  # nothing is kept of data that are damaged
         self._synchronize()
+        self._guard.check(self.at.step, synchronized=True)
         self.saver.save(self.at, self._steps, state)
 
     def _save_within(self) -> None:

@@ -205,6 +205,7 @@ class TorchModule(Layer):
         x = self._company(x) if absent else x
         with self._device.working():
             self.refresh()
+            self._binding.begin_pass(train=train, absent=absent)
             if self.module.training != train:
                 self.module.train(train)
             self._reduction.reduce = self._sum if self.runtime.reduce else None

@@ -29,6 +29,7 @@ class AsyncGossip(AsynchronousStrategy):
     """
 
     uses_windows = True
+    updates_in_step = True
 
     class Options(Section, frozen=True):
         """Options of async_gossip.
@@ -106,6 +107,10 @@ class AsyncGossip(AsynchronousStrategy):
         self._window.accumulate(partner, -self._other)
         self._tickets.count_update(partner)
         self.sent += 2 * self._other.nbytes
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the ranks have just been given one model."""
+        return synchronized
 
     def synchronize(self) -> StepScalars:
         """All windows become the mean of all."""

@@ -31,6 +31,7 @@ class Hogwild(AsynchronousStrategy):
     """
 
     uses_windows = True
+    updates_in_step = True
 
     class Options(Section, frozen=True):
         """Options of hogwild.
@@ -152,6 +153,10 @@ class Hogwild(AsynchronousStrategy):
         all_reduce(mean, comm=leaders, op="mean", name="parameters of nodes")
         self.count_all_reduce(mean, leaders)
         self.parameters.values += mean - snapshot
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the ranks have just been given one model."""
+        return synchronized
 
     def synchronize(self) -> StepScalars:
         self.context.barrier()

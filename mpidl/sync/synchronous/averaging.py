@@ -23,6 +23,7 @@ class ParameterAveraging(SynchronousStrategy):
     """
 
     averages_locally = True
+    updates_in_step = True
 
     def __init__(
         self,
@@ -83,6 +84,10 @@ class ParameterAveraging(SynchronousStrategy):
             self.average_optimizers()
             self.replicas_differ = False
         return sums
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the replicas have just been averaged."""
+        return synchronized
 
     def diverge(self) -> None:
         """This rank's optimizer has taken a step of its own."""

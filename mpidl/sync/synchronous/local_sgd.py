@@ -84,6 +84,11 @@ class LocalSGD(ParameterAveraging):
             self.combine()
         return sums
 
+    @property
+    def reduces_gradients(self) -> bool:
+        """Whether the current step precedes the local steps."""
+        return self.count <= self.start_step
+
     def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
         """A step with averaged gradients.
 

@@ -61,6 +61,7 @@ class Saver:
             "strategy": parts.strategy,
             "scaler": parts.step.scaler,
             "statistics": parts.step.shared,
+            "dynamic": parts.step.dynamic,
             "average": average,
             "rate": parts.rate,
             "begun": FormerRelease(config.data.window_bytes, parts.feed, parts.step.optimizer),

@@ -29,7 +29,8 @@ from mpidl.train.step.passes import located
 KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales
 SCALARS = StepScalars.NUMBER
 _HELD = codes("HELD")
-_FACTOR = codes("CONTROL")["factor"]
+_CONTROL = codes("CONTROL")
+_FACTOR = _CONTROL["factor"]
 _COMPUTED = slice(2), slice(SCALARS - 1, SCALARS)  # scalars of the passes: loss, correct; present
 Staged = Sequence[MicroBatch | None]
 
@@ -283,6 +284,8 @@ class DeviceStep(TrainingStep):
         outcome[:SCALARS] = parameters.spare[:SCALARS]
         self.strategy.queue_exchange()
         self._update()
+        if self.dynamic.active:
+            self.dynamic.end_step()
         self.strategy.queue_values()
         outcome[SCALARS : 2 * SCALARS] = parameters.spare[:SCALARS]
         outcome[2 * SCALARS :] = self._held
@@ -291,9 +294,13 @@ class DeviceStep(TrainingStep):
         parameters, optimizer, ops = self.model.parameters, self.optimizer, self._ops
         gradients = self.strategy.shard.gradients
         interval = self.scaler.interval if self.scaler.dynamic else 0
+        if self.dynamic.active:
+            self.dynamic.prepare()
         if self._clip_norm or interval:
             ops.slot_squares(gradients, self._slots, self._squares)
             self.strategy.queue_sum(self._squares)
+            if self.dynamic.gradients is not None:
+                self._squares += ops.xp.square(self.dynamic.gradients).sum(dtype=np.float64)
         beta1, beta2 = optimizer.decay_rates
         ops.control_step(
             parameters.spare,
@@ -305,11 +312,27 @@ class DeviceStep(TrainingStep):
             beta2=beta2,
             interval=interval,
         )
+        if not self.dynamic.is_regular:
+            self._update_from_host()
+            return
         if optimizer.per_tensor:  # it looks at the gradients before it steps
             factor = self._control[_FACTOR : _FACTOR + 1]
             ops.xp.multiply(gradients, factor, out=gradients)
             factor[...] = 1
         optimizer.step(self._control)
+
+    def _update_from_host(self) -> None:
+        """Wait for the control of the step: the device has no step counts for single parameters."""
+        ops = self.model.ops
+        with self.strategy.group.during("a step on the device"):
+            control = ops.to_host(self._control).tolist()
+        if not control[_CONTROL["apply"]]:
+            return
+        for gradients in (self.strategy.shard.gradients, self.dynamic.gradients):
+            if gradients is not None and control[_FACTOR] != 1:
+                gradients *= gradients.dtype.type(control[_FACTOR])
+        self.optimizer.count = int(ops.to_host(self._held)[_HELD["updates"]]) - 1
+        self.dynamic.step(control[_CONTROL["rate"]])
 
     # --- after a step ---
     def _settle(self, read: Callable[[], Any], step: int) -> StepScalars:

@@ -98,6 +98,7 @@ class DividedStep(TrainingStep):
         super().__init__(model, loss, strategy, optimizer, division.data_ranks, options, observers)
         self.context = division.context  # the scalars of a step reach all ranks
         self.division = division
+        self.dynamic.divide([division.sequence, division.expert], division.context.rank)
         stages = self.stages = division.stages
         self.samples = samples
         self.neighbors = division.neighbors(model.ops)

@@ -24,6 +24,7 @@ from mpidl.privacy.steps import PrivateSteps
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import TreeSum
+from mpidl.train.step.dynamic.update import DynamicParameters
 from mpidl.train.step.full_memory import explain_memory
 from mpidl.train.step.passes import TrainingPasses
 from mpidl.train.step.shared_state import SharedState
@@ -91,6 +92,7 @@ class OptimizerStep:
         clip_norm: See `StepOptions`.
         scaler: Scales the loss; None: it is not scaled.
         noise: Added to the sum of the gradients of all ranks.
+        dynamic: Handles unused, unfrozen and changed parameters; None: the model has none.
     """
 
     def __init__(
@@ -101,12 +103,14 @@ class OptimizerStep:
         clip_norm: float = 0.0,
         scaler: LossScaler | None = None,
         noise: GaussianNoise | None = None,
+        dynamic: DynamicParameters | None = None,
     ) -> None:
         self.strategy = strategy
         self.optimizer = optimizer
         self.clip_norm = clip_norm
         self.scaler = scaler
         self.noise = noise
+        self.dynamic = dynamic
         strategy.optimizer = optimizer
 
     def run(self, own: StepScalars, lr: float) -> StepScalars:
@@ -120,8 +124,9 @@ class OptimizerStep:
         if strategy.averages_locally:  # each rank takes the mean over its own targets
             self._correct(strategy.parameters, own)
         if isinstance(strategy, AsynchronousStrategy):
+            self._prepare()
             self._clip(strategy.parameters)
-            strategy.apply_gradients(lr, self.optimizer.step)
+            strategy.apply_gradients(lr, (self.dynamic or self.optimizer).step)
             return own
         return strategy.step(own, partial(self._update, lr))
 
@@ -135,19 +140,28 @@ class OptimizerStep:
     def _update(self, lr: float) -> None:
         """The optimizer's step, unless 16-bit gradients have overflowed."""
         phases.enter("update")
-        shard = self.strategy.shard
+        shard, extra = self.strategy.shard, self._prepare()
         if not self.strategy.averages_locally:
             self._correct(shard, self.strategy.sums)
+            if extra is not None:
+                extra *= extra.dtype.type(self.strategy.sums.correction)
         if self.noise is not None:
             self.noise.add(self.strategy)
-        if self.scaler is None or self.scaler.accept(shard):
-            self._clip(shard)
-            self.optimizer.step(lr)
+        if self.scaler is None or self.scaler.accept(shard, extra):
+            self._clip(shard, extra)
+            (self.dynamic or self.optimizer).step(lr)
         phases.enter("reduce")  # some strategies send the new parameters
 
-    def _clip(self, gradients: Parameters) -> None:
+    def _prepare(self) -> Array | None:
+        """Prepare dynamic parameters for the update; return the gradients of unfrozen ones."""
+        if self.dynamic is None:
+            return None
+        self.dynamic.prepare(self.scaler.scale if self.scaler else 1.0)
+        return self.dynamic.gradients
+
+    def _clip(self, gradients: Parameters, extra: Array | None = None) -> None:
         if self.clip_norm:
-            clip_by_global_norm(gradients, self.strategy.parameters.ops, self.clip_norm)
+            clip_by_global_norm(gradients, self.strategy.parameters.ops, self.clip_norm, extra)
 
 
 class TrainingStep:
@@ -160,6 +174,7 @@ class TrainingStep:
     Attributes:
         scaler: Scales the loss, for float16.
         shared: What layers share across ranks besides gradients.
+        dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or change.
         lag: Steps that may be taken before the scalars of one are asked for.
         division: This rank's place among those that divide the model; None: it has all of it.
     """
@@ -188,12 +203,14 @@ class TrainingStep:
         self.scaler = LossScaler(model.parameters, dynamic=options.scale_loss)
         self.shared = SharedState(model, context, options.seed)
         private = options.private
+        self.dynamic = DynamicParameters(strategy, optimizer, private=private is not None)
         self._finish = OptimizerStep(
             strategy,
             optimizer,
             clip_norm=options.clip_norm,
             scaler=self.scaler,
             noise=private.noise if private else None,
+            dynamic=self.dynamic if self.dynamic.active else None,
         )
         graphs = options.graphs == "on" or (options.graphs == "auto" and not strategy.overlaps)
         self._passes: TrainingPasses | ClippedPasses = (
@@ -231,6 +248,15 @@ class TrainingStep:
                 asynchronous strategies.
             NumericsError: The loss is not finite.
         """
+        try:
+            return self._run(batches, lr, step, flags)
+        finally:
+            if self.dynamic.active:
+                self.dynamic.end_step()
+
+    def _run(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> StepScalars:
         if isinstance(self.strategy, AsynchronousStrategy):
             return self._finish.run(self._compute(batches, step), lr)
         try:

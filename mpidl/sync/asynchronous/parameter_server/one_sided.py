@@ -33,6 +33,7 @@ class OneSidedParameterServer(ServerStrategy):
     """
 
     uses_windows = True
+    updates_in_step = True
 
     class Options(ServerOptions, frozen=True):
         """Options of one_sided_server.

@@ -70,3 +70,7 @@ class ServerStrategy(AsynchronousStrategy):
         self.ranges = [block_range(index, servers, parameters.length) for index in range(servers)]
         self.serves = context.rank >= self.workers
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the ranks have just been given one model."""
+        return synchronized

@@ -59,6 +59,7 @@ class AllReduce(SynchronousStrategy):
     """
 
     admits_unequal_shares = True
+    updates_in_step = True
 
     class Options(Section, frozen=True):
         """Options of allreduce.
@@ -141,6 +142,8 @@ class AllReduce(SynchronousStrategy):
             *(chosen.overlap, self.group, context, on_host), packed=self.compressor is not None
         )
         self.overlaps = self.overlap in ("thread", "layers") and context.size > 1
+        self.sends_early = self.overlap != "off" and context.size > 1
+        self.allows_extra_gradients = not chosen.masked
         # a compressor keeps what it has not sent yet, and changes it before the ranks meet
         self.replicated = self.compressor is None
         self.exchange = BucketExchange(
@@ -199,6 +202,10 @@ class AllReduce(SynchronousStrategy):
         """Also without what looks at gradients or at the time."""
         looks = self.compressor is not None or self.meter is not None or self.tuner is not None
         return self.group.stream_ordered and not looks
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return True: all ranks apply the same update."""
+        return True
 
     def begin_step(self) -> None:
         """All buckets are to be sent."""

@@ -54,6 +54,7 @@ class Robust(SynchronousStrategy):
         quarantine: Annotated[int, Meta(ge=0, le=1 << 40)] = 20
 
     options: Options
+    updates_in_step = True
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
@@ -83,6 +84,10 @@ class Robust(SynchronousStrategy):
         make = parameters.ops.xp.zeros
         self._own: Array = make(self._columns * size, parameters.dtype)
         self._all: Array = make(self._columns * size, parameters.dtype)
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return True: all ranks apply the same update."""
+        return True
 
     # --- a step ---
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:

@@ -41,6 +41,7 @@ class Zero(SynchronousStrategy):
     """
 
     admits_unequal_shares = True
+    updates_in_step = True
 
     class Options(Section, frozen=True):
         """Options of zero.
@@ -55,6 +56,7 @@ class Zero(SynchronousStrategy):
 
     options: Options
     reduces_micro_batches = True
+    allows_extra_gradients = True
 
     takes_parts = True
 
@@ -184,6 +186,10 @@ class Zero(SynchronousStrategy):
     def queues(self) -> bool:
         """Not where ranks meet in the middle of a pass."""
         return self.group.stream_ordered and self.options.stage < 3
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return True: whatever is not sharded is gathered from the same shards."""
+        return True
 
     def begin_step(self) -> None:
         """All buckets are to be sent."""

@@ -1,0 +1,131 @@
+"""Detects which parameters a module changes in its own code, without copying all in each step.
+
+In-place operations advance the version counter of a parameter, and assignments change its address.
+Operations on `.data` leave no such trace, so accesses to `Parameter.data` are intercepted. The
+first pass also compares all values, which finds changes by any other route.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import Any
+
+import torch
+from torch.nn import Parameter
+
+from mpidl.nn.torch.binding.gradients import as_real
+
+# Process-wide, like the property that reads it: the tracker whose module is running.
+_active: ChangeTracker | None = None
+
+
+@cache
+def _intercept_data() -> None:
+    """Wrap `Parameter.data` in a property that behaves the same and notifies the tracker."""
+
+    def get(parameter: Any) -> Any:
+        if _active is not None:
+            _active.accessed(parameter)
+        return super(Parameter, parameter).data
+
+    def assign(parameter: Any, value: Any) -> None:
+        if _active is not None:
+            _active.accessed(parameter)
+        inherited: Any = super(Parameter, type(parameter))
+        inherited.data.__set__(parameter, value)
+
+    patched: Any = Parameter
+    patched.data = property(get, assign, doc=torch.Tensor.data.__doc__)
+
+
+class ChangeTracker:
+    """Keeps the original values of the parameters that a module may have changed.
+
+    Args:
+        tensors: The trainable parameters.
+        watched: Indices of the parameters that are known to be changed in place.
+
+    Attributes:
+        originals: Values at the start of the step by index; None if a change was noticed too late.
+        temporary: Values at the start of a pass whose changes are to be undone.
+        relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
+    """
+
+    def __init__(self, tensors: Sequence[Any], watched: Iterable[int]) -> None:
+        _intercept_data()
+        self._tensors = tensors
+        self._indices = {id(tensor): index for index, tensor in enumerate(tensors)}
+        self._watched = set(watched)
+        self._versions = [tensor._version for tensor in tensors]
+        self._audited: set[str] = set()  # kinds of passes
+        self._audit: list[Any] = []
+        self.originals: dict[int, Any] = {}
+        self.temporary: dict[int, Any] = {}
+        self.relied_on: dict[int, Any] = {}
+        self._saved = self.originals
+
+    def begin_pass(self, *, temporary: bool) -> None:
+        """Copy the parameters that are expected to change, and start intercepting."""
+        self._saved = self.temporary if temporary else self.originals
+        kind = "temporary" if temporary else "training"
+        if not self._audited & {kind, "training"}:
+            self._audited.add(kind)
+            self._audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
+        for index in self._watched:
+            self._save(index)
+        self.resume()
+
+    def resume(self) -> None:
+        """Start intercepting accesses to `.data`."""
+        global _active
+        _active = self
+
+    def pause(self) -> None:
+        """Stop intercepting accesses to `.data`."""
+        global _active
+        _active = None
+
+    def accessed(self, parameter: Any) -> None:
+        """Copy a parameter whose `.data` is about to be used."""
+        index = self._indices.get(id(parameter))
+        if index is not None:
+            self._save(index)
+
+    def scan(self, moved: Iterable[int]) -> None:
+        """Record the changes that have happened without notice; these parameters are then watched.
+
+        Args:
+            moved: Indices of the parameters that were assigned other memory.
+        """
+        changed = set(moved)
+        versions = [tensor._version for tensor in self._tensors]
+        if versions != self._versions:
+            changed.update(i for i, version in enumerate(versions) if version != self._versions[i])
+            self._versions = versions
+        audit, self._audit = self._audit, []
+        for index, original in enumerate(audit):
+            tensor = self._tensors[index].detach()
+            if index in changed or not torch.equal(original, tensor.cpu()):
+                changed.add(index)
+                self._saved.setdefault(index, original.to(tensor.device))
+        for index in changed:
+            self._saved.setdefault(index, None)
+        self._watched |= changed
+
+    def observe(self, index: int, gradient: Any) -> None:
+        """Record which elements of a possibly changed parameter have influenced the loss."""
+        if index in self.originals:
+            self.relied_on[index] = (as_real(gradient) != 0) | self.relied_on.get(index, False)
+
+    def changed(self) -> list[int]:
+        """Return the indices of the parameters whose values may differ from the originals."""
+        return [
+            index
+            for index, original in self.originals.items()
+            if original is None or not torch.equal(original, self._tensors[index])
+        ]
+
+    def _save(self, index: int) -> None:
+        if index not in self._saved:
+            self._saved[index] = self._tensors[index].detach().clone()

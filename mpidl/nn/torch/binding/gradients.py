@@ -1,0 +1,176 @@
+"""Copies the gradients of a module into the flat buffer as autograd computes them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+
+from mpidl.backend import Array
+from mpidl.errors import ConfigError
+from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.torch.device import TorchDevice
+
+Ready = Callable[[int, int], None]
+
+
+def as_real(tensor: Any) -> Any:
+    """Return a tensor or gradient as the flat buffers hold it: dense, real and detached."""
+    tensor = tensor.detach().to_dense()
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+def shape_error(name: str, before: Any, now: Any) -> ConfigError:
+    """Return the error for a parameter whose shape has changed."""
+    return ConfigError(
+        f"the parameter had the shape {tuple(before)} when the run began, and has {tuple(now)} now",
+        where=name,
+        remedy="keep its shape; to continue with a larger model, start a run with model.weights",
+    )
+
+
+class Gradients:
+    """Collects the gradients of each backward pass, and records which parameters had none.
+
+    Args:
+        tensors: The trainable parameters by their names in the model, in the order of the buffer.
+        parameters: The flat buffers.
+        device: Device that holds the gradients.
+        observe: Called with the index and the gradient of each parameter that gets a gradient.
+
+    Attributes:
+        early: Report gradients during the backward pass, from the end of the buffer, so that they
+            can be sent. Otherwise all are reported at its end.
+        unused: Indices of the parameters that have had no gradient in this step.
+        extra: Gradients of this step that are not in the flat buffer, by name. A parameter in
+            several reentrant checkpoints gets its gradient in parts, and nothing announces the
+            last part: parts that arrive after an early report are summed here.
+        discarded: Names of the parameters that got a gradient during a training forward pass.
+    """
+
+    def __init__(
+        self,
+        tensors: Mapping[str, Any],
+        parameters: FlatParameters,
+        device: TorchDevice,
+        observe: Callable[[int, Any], None],
+    ) -> None:
+        self._parameters = parameters
+        self._device = device
+        self._observe = observe
+        self._names = list(tensors)
+        self._tensors = list(tensors.values())
+        self._slots = [parameters.slots[name] for name in self._names]
+        self._all = frozenset(range(len(tensors)))
+        self._views: dict[int, tuple[Array, Any]] = {}
+        self._waiting: set[int] = set()
+        self._next = 0  # parameters after this one have been reported
+        self._ready: Ready | None = None
+        self._in_backward = False
+        self._stray: set[int] = set()  # got a gradient outside of our backward pass
+        self.early = False
+        self.unused: frozenset[int] = self._all
+        self.extra: dict[str, Any] = {}
+        self.discarded: set[str] = set()
+        for index, tensor in enumerate(self._tensors):
+            tensor.register_post_accumulate_grad_hook(partial(self._take, index))
+
+    def reset(self) -> None:
+        """Forget the records of a step."""
+        self.unused, self.extra, self.discarded = self._all, {}, set()
+
+    def before_forward(self) -> None:
+        """Drop gradients that an evaluation or an interrupted backward pass has left."""
+        if self._in_backward or self._stray:
+            self._clear()
+
+    def begin(self, ready: Ready | None) -> None:
+        """Prepare for a backward pass.
+
+        Args:
+            ready: Called with each range [start, stop) of the flat buffer that may be sent.
+        """
+        if self._stray:
+            kept = (index for index in self._stray if self._tensors[index].grad is not None)
+            self.discarded.update(self._names[index] for index in kept)
+            self._clear()
+        self._ready = ready
+        self._waiting = set(self._all)
+        self._next = len(self._names) - 1
+        self._in_backward = True
+
+    def finish(self, *, counts: bool) -> None:
+        """Complete the flat buffer with zeros for the parameters without a gradient.
+
+        Args:
+            counts: False for a pass over placeholder samples, which uses no parameter.
+        """
+        for index in self._waiting:
+            self._view(index).zero_()
+        if counts:
+            self.unused = self.unused & self._waiting
+        self._clear()
+        self._report(-1)
+
+    def add_extra(self, name: str, gradient: Any) -> None:
+        """Add a gradient to `extra`."""
+        gradient = as_real(gradient)
+        self.extra[name] = self.extra[name] + gradient if name in self.extra else gradient
+
+    def _clear(self) -> None:
+        self._in_backward = False
+        self._stray.clear()
+        for tensor in self._tensors:
+            tensor.grad = None
+
+    def _view(self, index: int) -> Any:
+        """Return a gradient in the flat buffer as a tensor."""
+        array = self._parameters.gradient(self._names[index])
+        cached = self._views.get(index)
+        if cached is None or cached[0] is not array:
+            tensor = self._device.tensor(array)
+            if self._tensors[index].is_complex():
+                tensor = torch.view_as_complex(tensor)
+            cached = self._views[index] = array, tensor
+        return cached[1]
+
+    def _take(self, index: int, tensor: Any) -> None:
+        """Store the gradient that autograd has just accumulated."""
+        gradient = tensor.grad
+        if not self._in_backward:
+            self._stray.add(index)
+            return
+        if gradient is None:  # a custom function returned None, or a hook has removed it
+            return
+        self._observe(index, gradient)
+        if index > self._next:
+            self.add_extra(self._names[index], gradient)
+            tensor.grad = None
+            return
+        view = self._view(index)
+        if view.shape != gradient.shape:
+            raise shape_error(self._names[index], view.shape, tensor.shape)
+        if gradient.is_sparse:
+            view.zero_().add_(gradient)
+        else:
+            view.copy_(gradient)
+        tensor.grad = view  # frees the copy; further parts are accumulated in place
+        self._waiting.discard(index)
+        if self.early and index == self._next and self._ready is not None:
+            self._report_early()
+
+    def _report_early(self) -> None:
+        """Report the gradients at the end of the unreported range that have arrived."""
+        index = self._next
+        while index >= 0 and index not in self._waiting:
+            self._tensors[index].grad = None  # autograd must not write to memory that is being sent
+            index -= 1
+        self._report(index)
+
+    def _report(self, remaining: int) -> None:
+        """Report the unreported gradients after the parameter with index `remaining`."""
+        last, self._next = self._next, remaining
+        if self._ready is not None and remaining < last:
+            self._ready(self._slots[remaining + 1].start, self._slots[last].stop)

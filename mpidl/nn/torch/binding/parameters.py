@@ -1,0 +1,265 @@
+"""Binds the trainable parameters of a PyTorch module to the flat parameter and gradient buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from mpidl.errors import ConfigError
+from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.storage import Storage
+from mpidl.nn.torch.binding.changes import ChangeTracker
+from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
+from mpidl.nn.torch.binding.structure import Structure
+from mpidl.nn.torch.device import TorchDevice
+from mpidl.nn.torch.usage import ParameterChange, ParameterUsage, Tracking
+
+_EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
+
+
+def is_trainable(tensor: Any) -> bool:
+    """Return whether a tensor of a newly constructed module belongs in the trainable buffer."""
+    return isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad
+
+
+class ParameterBinding:
+    """Keeps the trainable parameters of a module as views of the flat buffer.
+
+    Implements `mpidl.nn.torch.usage.Binding`, through which a training step learns what the
+    module has done with its parameters.
+
+    Args:
+        module: The module, already on `device`.
+        prefix: Name of the layer, which precedes each parameter name in the flat buffer.
+        parameters: The flat buffers of the model.
+        device: Device that holds the flat buffers.
+
+    Attributes:
+        trained: The bound parameters, by their names in the module. All other tensors of the
+            module are state of the model.
+        names: See `Binding`.
+    """
+
+    def __init__(
+        self, module: Any, prefix: str, parameters: FlatParameters, device: TorchDevice
+    ) -> None:
+        self._module = module
+        self._parameters = parameters
+        self._device = device
+        named = {f"{prefix}.{name}": tensor for name, tensor in module.named_parameters()}
+        self._frozen = {name: named[name] for name in parameters.state_slots if name in named}
+        for tensor in self._frozen.values():  # includes those of `model.frozen`
+            tensor.requires_grad_(False)
+        self.trained = {n: p for n, p in module.named_parameters() if p.requires_grad}
+        bound = {f"{prefix}.{name}": tensor for name, tensor in self.trained.items()}
+        self.names = [*bound, *self._frozen]
+        self._tensors = list(bound.values())
+        self._gradients = Gradients(bound, parameters, device, self._observe)
+        self._structure = Structure(module, prefix)
+        self._tracking = Tracking()
+        self._changes: ChangeTracker | None = None
+        self._storage: Storage | None = None
+        self._views: list[Any] = [None] * len(bound)
+        self._addresses = [0] * len(bound)
+        self._absent = False
+        self.before_forward()
+        parameters.bindings.append(self)
+
+    # --- passes ---
+    def before_forward(self) -> None:
+        """Point each parameter at its current location in the flat buffer."""
+        storage = self._parameters.storage
+        transient = storage.gathers_in_passes  # freed before the backward pass reads them
+        if storage is self._storage and not transient:
+            return
+        self._storage = storage
+        changed = self._changes.originals if self._changes else {}
+        for index, tensor in enumerate(self._tensors):
+            if index not in changed:  # later micro-batches of a step see the changed values
+                array = self._parameters.value(self.names[index])
+                view = self._device.tensor(array.copy() if transient else array)
+                view = torch.view_as_complex(view) if tensor.is_complex() else view
+                tensor.data = self._views[index] = view
+                self._addresses[index] = view.data_ptr()
+
+    def begin_pass(self, *, train: bool, absent: bool) -> None:
+        """Start tracking a forward pass. Only training on real samples may change parameters.
+
+        Args:
+            train: Whether a backward pass follows.
+            absent: The samples are placeholders, because this rank has none.
+        """
+        self._absent = absent
+        self._gradients.before_forward()
+        if self._changes is not None:
+            self._changes.begin_pass(temporary=absent or not train)
+
+    def after_forward(self, *, train: bool) -> None:
+        """Record the changes that a forward pass has made to the parameters.
+
+        Raises:
+            ConfigError: The module has created a trainable parameter.
+        """
+        if not train:
+            self._end_pass()
+            return
+        if self._changes is not None:
+            self._changes.pause()
+            self._changes.scan(self._find_moved())
+        self._structure.check()
+
+    def before_backward(self, ready: Ready | None) -> None:
+        """Prepare to collect gradients.
+
+        Args:
+            ready: Called with each range [start, stop) of the flat gradient buffer that is final.
+        """
+        self._gradients.begin(ready)
+        for tensor in self._frozen.values():
+            tensor.grad = None
+        if self._changes is not None:
+            self._changes.resume()
+
+    def after_backward(self) -> None:
+        """Complete the flat gradient buffer after a backward pass.
+
+        Raises:
+            ConfigError: A parameter has another shape, or was unfrozen but cannot be trained.
+        """
+        self._end_pass()
+        for name, tensor in self._frozen.items():
+            if tensor.grad is not None:
+                self._collect_unfrozen(name, tensor)
+        self._gradients.finish(counts=not self._absent)
+
+    def _observe(self, index: int, gradient: Any) -> None:
+        if self._changes is not None:
+            self._changes.observe(index, gradient)
+
+    def _collect_unfrozen(self, name: str, tensor: Any) -> None:
+        gradient, tensor.grad = tensor.grad, None
+        if self._absent or self._parameters.state_slots[name].spec.frozen:
+            return
+        if not self._tracking.unfreezing:
+            raise ConfigError(
+                "the module has unfrozen this parameter, which it created with requires_grad = "
+                "False; training it requires a run with the strategy allreduce or zero, and "
+                "without sync.masked, [privacy], [parallel] and L-BFGS",
+                where=name,
+                remedy="leave it trainable in __init__, and freeze it in forward() until it is "
+                "needed",
+            )
+        self._gradients.add_extra(name, gradient)
+
+    def _find_moved(self) -> list[int]:
+        """Return the indices of the parameters that no longer view the flat buffer."""
+        addresses = [tensor.data_ptr() for tensor in self._tensors]
+        moved = []
+        if addresses != self._addresses:
+            moved = [i for i, address in enumerate(addresses) if address != self._addresses[i]]
+        if self._changes is not None:  # `w.data = w.data.t()` keeps the address
+            accessed = {*self._changes.originals, *self._changes.temporary}.difference(moved)
+            moved += [i for i in accessed if not self._tensors[i].is_set_to(self._views[i])]
+        return moved
+
+    def _end_pass(self) -> None:
+        """Move assigned values into the flat buffer, and undo the changes of a temporary pass.
+
+        Not before the backward pass, which may still read the values from before an assignment.
+        """
+        changes, moved = self._changes, self._find_moved()
+        if changes is not None:
+            changes.pause()
+            changes.scan(moved)
+        for index in moved:
+            self._check_assignment(index)
+            self._set(index, self._tensors[index].detach().clone())
+        if changes is not None and changes.temporary:
+            self._restore(changes.temporary)
+
+    def _check_assignment(self, index: int) -> None:
+        name, tensor, view = self.names[index], self._tensors[index], self._views[index]
+        if tensor.shape != view.shape:
+            raise shape_error(name, view.shape, tensor.shape)
+        address = tensor.data_ptr()
+        if address != self._addresses[index] and address in self._addresses:
+            raise ConfigError(
+                f"the module assigns the memory of {self.names[self._addresses.index(address)]} to "
+                "this parameter, but two parameters cannot share memory",
+                where=name,
+                remedy="tie them in __init__ (a.weight = b.weight), or assign a clone",
+            )
+
+    def _set(self, index: int, values: Any) -> None:
+        self._views[index].copy_(values)
+        self._tensors[index].data = self._views[index]
+
+    def _restore(self, saved: dict[int, Any]) -> None:
+        for index, values in saved.items():
+            if values is not None:
+                self._set(index, values)
+        saved.clear()
+
+    # --- steps: see `Binding` ---
+    def track(self, tracking: Tracking) -> None:
+        self._tracking = tracking
+        self._gradients.early = tracking.early
+        self._gradients.reset()
+        layers = [layer for layer in self._module.modules() if isinstance(layer, _EMBEDDINGS)]
+        tables = {id(layer._parameters.get("weight")) for layer in layers if layer.max_norm}
+        watched = [index for index, tensor in enumerate(self._tensors) if id(tensor) in tables]
+        self._changes = ChangeTracker(self._tensors, watched) if tracking.changes else None
+
+    def usage(self) -> ParameterUsage:
+        gradients, changes, names = self._gradients, self._changes, self.names
+        usage = ParameterUsage([names[index] for index in gradients.unused])
+        usage.discarded += gradients.discarded
+        if gradients.extra or (changes is not None and changes.originals):
+            with self._device.working():
+                usage.changed += [names[index] for index in changes.changed()] if changes else []
+                dtype = getattr(torch, self._parameters.dtype.name)
+                for name, gradient in gradients.extra.items():
+                    flat = gradient.to(dtype).contiguous().view(-1)
+                    usage.extra[name] = self._device.array(flat)
+        return usage
+
+    def inspect(self, name: str) -> ParameterChange:
+        assert self._changes is not None
+        index, originals = self.names.index(name), self._changes.originals
+        with self._device.working():
+            values = _to_host(self._tensors[index])
+            changed = np.full(values.size, index in originals)
+            if originals.get(index) is not None:
+                changed = values != _to_host(originals[index])
+            relied_on = np.full(values.size, index not in self._gradients.unused)
+            if index in self._changes.relied_on:
+                relied_on = _to_host(self._changes.relied_on[index])
+        return ParameterChange(values, changed, relied_on)
+
+    def end_step(self, *, keep_changes: bool) -> None:
+        self._gradients.reset()
+        changes = self._changes
+        if changes is None:
+            return
+        changes.pause()
+        if not keep_changes and (changes.originals or changes.temporary):
+            with self._device.working():
+                self._restore(changes.temporary)
+                self._restore(changes.originals)
+        changes.originals.clear()
+        changes.relied_on.clear()
+
+    def requires_grad(self) -> list[bool]:
+        return [tensor.requires_grad for tensor in (*self._tensors, *self._frozen.values())]
+
+    def set_requires_grad(self, flags: Sequence[bool]) -> None:
+        for tensor, flag in zip((*self._tensors, *self._frozen.values()), flags, strict=True):
+            tensor.requires_grad_(flag)
+
+
+def _to_host(tensor: Any) -> Any:
+    """Return a flat NumPy copy of a tensor."""
+    return as_real(tensor).cpu().numpy().flatten()

@@ -1,0 +1,91 @@
+"""How a layer with dynamic parameters, such as a PyTorch module, reports their use in a step.
+
+Built-in layers give every parameter a gradient and never change it, so they have no `Binding`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.backend import Array
+
+
+@dataclass(frozen=True)
+class Tracking:
+    """What a training step can handle.
+
+    Attributes:
+        early: Gradients may be reported as final during the backward pass, because the step also
+            reduces parts that arrive afterwards.
+        changes: Record how the layer changes its parameters, and undo changes made in evaluation.
+        unfreezing: The step trains parameters that were frozen when the model was built.
+    """
+
+    early: bool = False
+    changes: bool = False
+    unfreezing: bool = False
+
+
+@dataclass
+class ParameterUsage:
+    """What the passes of one step have done with the parameters, by their names in the model.
+
+    Attributes:
+        unused: Parameters of the flat buffer that got no gradient.
+        changed: Parameters of the flat buffer that the layer has changed.
+        discarded: Parameters that got a gradient outside the backward pass, which was dropped.
+        extra: Flat gradients that are not in the flat buffer: of unfrozen parameters, and parts
+            that arrived after an early report.
+    """
+
+    unused: list[str] = field(default_factory=list)
+    changed: list[str] = field(default_factory=list)
+    discarded: list[str] = field(default_factory=list)
+    extra: dict[str, Array] = field(default_factory=dict)
+
+
+class ParameterChange(NamedTuple):
+    """A parameter on one rank after the passes of a step, as flat host arrays.
+
+    Attributes:
+        values: Its values, valid at the elements that either mask selects.
+        changed: Mask of the elements that the layer has changed.
+        relied_on: Mask of the elements that may have influenced the loss.
+    """
+
+    values: NDArray[Any]
+    changed: NDArray[np.bool_]
+    relied_on: NDArray[np.bool_]
+
+
+class Binding(Protocol):
+    """The parameters of a layer that decides at run time which of them it uses or changes.
+
+    Attributes:
+        names: Names in the model of its trainable parameters, then of its frozen parameters.
+    """
+
+    names: list[str]
+
+    def track(self, tracking: Tracking) -> None:
+        """Start recording for a training step with these capabilities."""
+
+    def usage(self) -> ParameterUsage:
+        """Return the records since the last `end_step`."""
+
+    def inspect(self, name: str) -> ParameterChange:
+        """Return how this rank has changed and used a trainable parameter in this step."""
+
+    def end_step(self, *, keep_changes: bool) -> None:
+        """Clear the records, and undo the recorded changes unless `keep_changes` is set."""
+
+    def requires_grad(self) -> list[bool]:
+        """Return for each of `names` whether the parameter is unfrozen now."""
+
+    def set_requires_grad(self, flags: Sequence[bool]) -> None:
+        """Restore what `requires_grad` has returned."""

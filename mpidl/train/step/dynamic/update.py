@@ -1,0 +1,225 @@
+"""Makes the ranks agree on what happened to each parameter in a step, and updates accordingly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.backend import Array
+from mpidl.collectives import Group, all_reduce
+from mpidl.nn.torch.usage import ParameterUsage, Tracking
+from mpidl.optim import Optimizer, RunState
+from mpidl.sync import AnyStrategy
+from mpidl.train.step.dynamic.inexact import Inexact, Warnings
+from mpidl.train.step.dynamic.merge import merge_change
+from mpidl.train.step.dynamic.unfrozen import UnfrozenParameters
+
+_USED, _CHANGED, _DISCARDED, _EXTRA = range(4)  # rows of the table that the ranks all-reduce
+
+
+class DynamicParameters:
+    """Gives the parameters of PyTorch modules the semantics of `torch.optim` in one process.
+
+    A step calls `prepare` after the gradients are reduced, then `step` in place of the optimizer's,
+    and `end_step` at its end. If every parameter got a gradient and none was changed, the only cost
+    is one small all-reduce.
+
+    Args:
+        strategy: The strategy of the run.
+        optimizer: The optimizer on `strategy.shard`.
+        private: Whether training is differentially private.
+
+    Attributes:
+        active: Whether the model has dynamic parameters. If not, only the state methods are called.
+        gradients: The reduced gradients of unfrozen parameters, concatenated; None if there are
+            none. Whatever scales or measures the flat gradients must include them.
+        unfrozen: Updates the parameters that were frozen at first.
+    """
+
+    def __init__(self, strategy: AnyStrategy, optimizer: Optimizer, *, private: bool) -> None:
+        self._strategy = strategy
+        self._optimizer = optimizer
+        self._private = private
+        self._parameters = parameters = strategy.parameters
+        self._owners = {name: binding for binding in parameters.bindings for name in binding.names}
+        self._names = list(self._owners)
+        self._columns = {name: column for column, name in enumerate(self._names)}
+        self._regular = np.zeros((4, len(self._names)), np.int32)
+        self._regular[_USED] = 1
+        self._groups: Sequence[Group] = [strategy.group]
+        self._rank = strategy.group.rank
+        self._warnings = Warnings()
+        self._skipped: frozenset[str] = frozenset()
+        self._unfrozen_gradients: dict[str, Array] = {}
+        self.active = bool(self._names)
+        self.gradients: Array | None = None
+        self.unfrozen = UnfrozenParameters(parameters, optimizer)
+        self._track(extra=strategy.allows_extra_gradients and not private)
+
+    def divide(self, groups: Sequence[Group], rank: int) -> None:
+        """Adapt to model parallelism.
+
+        Args:
+            groups: Further axes of the mesh over which gradients are summed.
+            rank: Rank of this process in the whole job.
+        """
+        self._groups, self._rank = [self._strategy.group, *groups], rank
+        self._track(extra=False)
+
+    def _track(self, *, extra: bool) -> None:
+        tracking = Tracking(
+            early=extra and self._strategy.sends_early,
+            changes=not self._strategy.uses_windows,  # other ranks may write at any time
+            unfreezing=extra and not self._optimizer.reads_sums,
+        )
+        for binding in self._parameters.bindings:
+            binding.track(tracking)
+
+    # --- a step ---
+    @property
+    def is_regular(self) -> bool:
+        """Whether the prepared step is a plain optimizer step over the whole buffer."""
+        return not (self._skipped or self._optimizer.missed or self._unfrozen_gradients)
+
+    def prepare(self, loss_scale: float = 1.0) -> None:
+        """Apply changes of parameters, and complete the gradients. Collective if these are reduced.
+
+        Args:
+            loss_scale: Factor that has been removed from the flat gradients already.
+        """
+        usage = self._collect()
+        if not self._strategy.updates_in_step:
+            self._warn(Inexact.STRATEGY_UNUSED, usage.unused)
+            self._warn(Inexact.STRATEGY_CHANGED, usage.changed)
+            usage.unused = []
+        elif self._strategy.reduces_gradients:
+            extra = self._agree(usage)
+            self._merge(usage.changed)
+            self._reduce_extra(extra, usage.extra, loss_scale)
+        for binding in self._parameters.bindings:
+            binding.end_step(keep_changes=True)
+        self._warn(Inexact.DISCARDED, usage.discarded)
+        if self._private:
+            self._warn(Inexact.PRIVATE_UNUSED, usage.unused)
+            self._warn(Inexact.PRIVATE_CHANGED, usage.changed)
+            usage.unused = []
+        self._skipped = frozenset(usage.unused)
+        shard = self._strategy.shard
+        if usage.unused and not self._strategy.sums_gradients(self._strategy.options):
+            for name in usage.unused:  # a compressor may have filled them, which clipping would see
+                shard.gradients[shard.slots[name].start : shard.slots[name].stop] = 0
+
+    def step(self, lr: float) -> None:
+        """Update the parameters that got a gradient."""
+        optimizer = self._optimizer
+        if not optimizer.uses_spans:
+            self._warn(Inexact.SHARED_COUNT, optimizer.missed.keys() - self._skipped)
+        optimizer.step_without(self._skipped, lr)
+        self.unfrozen.step(self._unfrozen_gradients, lr)
+
+    def end_step(self) -> None:
+        """End a step: if `prepare` was not reached, undo what its passes did to the parameters."""
+        self.gradients, self._unfrozen_gradients = None, {}
+        for binding in self._parameters.bindings:
+            binding.end_step(keep_changes=not self._strategy.updates_in_step)
+
+    def _collect(self) -> ParameterUsage:
+        usage, *others = (binding.usage() for binding in self._parameters.bindings)
+        for other in others:
+            usage.unused += other.unused
+            usage.changed += other.changed
+            usage.discarded += other.discarded
+            usage.extra |= other.extra
+        return usage
+
+    def _agree(self, usage: ParameterUsage) -> list[str]:
+        """Replace the lists in `usage` with those of all ranks together. Collective.
+
+        Returns:
+            The parameters for which any rank has an extra gradient.
+        """
+        table = self._regular.copy()
+        for row, names in enumerate((usage.unused, usage.changed, usage.discarded, usage.extra)):
+            if names:
+                table[row, [self._columns[name] for name in names]] = row != _USED
+        self._reduce(table.reshape(-1), "max")
+        if table.tobytes() == self._regular.tobytes():
+            usage.unused = []
+            return []
+        usage.unused, usage.changed, usage.discarded, extra = (
+            [self._names[column] for column in np.flatnonzero(row).tolist()]
+            for row in table != self._regular
+        )
+        return extra
+
+    def _reduce(self, array: NDArray[Any], op: str) -> None:
+        for group in self._groups:
+            if group.size > 1:
+                all_reduce(array, comm=group, op=op, name="use of parameters")
+
+    def _merge(self, names: Sequence[str]) -> None:
+        """Give the changed parameters the same values on all ranks and in all shards."""
+        if not names:
+            return
+        ops, values = self._parameters.ops, self._strategy.values()
+        conflicts = []
+        for name in names:
+            slot = self._parameters.slots[name]
+            target = np.array(ops.to_host(values[slot.start : slot.stop]))
+            if not merge_change(self._owners[name].inspect(name), target, self._rank, self._reduce):
+                conflicts.append(name)
+            values[slot.start : slot.stop] = ops.to_device(target)
+        self._strategy.load_values(values)
+        self._warn(Inexact.CONFLICT, conflicts)
+
+    def _reduce_extra(self, names: list[str], local: dict[str, Array], loss_scale: float) -> None:
+        """Sum over the ranks the gradients that were not in the flat buffer."""
+        if not names:
+            return
+        parameters, group = self._parameters, self._strategy.group
+        names.sort(key=lambda name: name in parameters.slots)  # unfrozen parameters first
+        slots = [parameters.slots.get(name) or parameters.state_slots[name] for name in names]
+        edges = [0, *accumulate(slot.stop - slot.start for slot in slots)]
+        message = parameters.ops.xp.zeros(edges[-1], parameters.dtype)
+        parts = {name: message[a:b] for name, (a, b) in zip(names, pairwise(edges), strict=True)}
+        for name, gradient in local.items():
+            parts[name][...] = gradient
+        message *= parameters.dtype.type(1 / loss_scale)
+        all_reduce(message, comm=group, exact=self._strategy.run.exact, name="extra gradients")
+        self._strategy.count_all_reduce(message, group)
+        for name, slot in zip(names, slots, strict=True):
+            if name in parameters.slots:
+                parameters.gradients[slot.start : slot.stop] += parts.pop(name)
+        self._unfrozen_gradients = parts
+        self.gradients = message[: edges[len(parts)]] if parts else None
+
+    def _warn(self, reason: Inexact, names: Iterable[str]) -> None:
+        if names and (self._strategy.group.rank == 0 or not self._strategy.reduces_gradients):
+            self._warnings.warn(reason, names)
+
+    # --- checkpoints ---
+    def state(self) -> RunState:
+        """Return for each parameter the steps that it has missed and whether it is unfrozen."""
+        state = RunState()
+        if self.active:
+            missed = [self._optimizer.missed[name] for name in self._names]
+            flags = [flag for each in self._parameters.bindings for flag in each.requires_grad()]
+            state.shared["table"] = state.own["table"] = np.array([missed, flags], np.float64)
+            state.add("unfrozen", self.unfrozen.state())
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        """Resume from what `state` returned. Without it, no parameter has missed a step."""
+        table = state.take("table")
+        if table is None or table.shape != (2, len(self._names)):
+            return
+        missed, flags = (dict(zip(self._names, row, strict=True)) for row in table.tolist())
+        self._optimizer.missed.clear()
+        self._optimizer.missed.update({name: int(n) for name, n in missed.items() if n > 0})
+        for binding in self._parameters.bindings:
+            binding.set_requires_grad([bool(flags[name]) for name in binding.names])
+        self.unfrozen.load_state(state.take_section("unfrozen"))

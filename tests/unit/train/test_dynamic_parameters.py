@@ -1,0 +1,106 @@
+"""Dynamic parameters of PyTorch modules on one rank: optimizers, devices, resuming and errors."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.errors import ConfigError
+from mpidl.optim import AdamW
+from mpidl.train.step.device_step import DeviceStep
+from tests.raising import raises
+
+torch = pytest.importorskip("torch")
+from tests.unit.nn import dynamic_modules as modules  # noqa: E402
+
+
+@pytest.fixture
+def make_step(context):
+    return partial(modules.make_step, ops=NumpyOps(), context=context)
+
+
+@pytest.mark.parametrize("name", ["Branches", "Staged", "Tables"])
+@pytest.mark.parametrize("scale_loss", [False, True])
+def test_scaled_and_unscaled_steps_equal_pytorch(make_step, name, scale_loss):
+    kind = getattr(modules, name)
+    actual = modules.train(make_step(kind, optimizer="sgd", scale_loss=scale_loss))
+    modules.assert_close(actual, modules.train_with_pytorch(kind, "sgd"))
+
+
+@pytest.mark.quick("Staged")
+@pytest.mark.parametrize("name", ["Branches", "Staged", "Constrained", "Tables"])
+def test_queued_device_steps_equal_pytorch(make_step, gpu_ops, name):
+    kind = getattr(modules, name)
+    actual = modules.train(make_step(kind, ops=gpu_ops, step=DeviceStep, scale_loss=True))
+    modules.assert_close(actual, modules.train_with_pytorch(kind))
+
+
+class Decaying(AdamW):
+    def _update(self, lr):
+        super()._update(lr)
+        self.parameters.values *= 0.9
+
+
+@pytest.mark.parametrize("optimizer", ["lars", "lamb", "lbfgs", Decaying])
+def test_every_optimizer_leaves_unused_parameters_alone(make_step, optimizer):
+    step = make_step(modules.Branches, optimizer=optimizer)
+    before, after = modules.train(step, ()), modules.train(step)
+    unchanged = {name for name in before if np.array_equal(before[name], after[name])}
+    assert unchanged == {"torch1.never.weight", "torch1.never.bias"}
+
+
+def test_evaluation_does_not_change_parameters(make_step):
+    step = make_step(modules.Constrained)
+    before = modules.train(step, range(3))
+    step.model.forward(modules.make_batch(4)[0])
+    np.testing.assert_equal(modules.train(step, ()), before)
+
+
+class Adding(modules.Base):
+    def body(self, hidden, rows, step):
+        if step == 2:
+            self.block.gate = torch.nn.Linear(4, 4, bias=False)
+        return self.block(hidden)
+
+
+class Aliasing(modules.Base):
+    def body(self, hidden, rows, step):
+        if step == 2:
+            self.block.bias.data = self.first.bias.data
+        return self.block(hidden)
+
+
+@pytest.mark.parametrize(("kind", "name"), [(Adding, "gate.weight"), (Aliasing, "bias")])
+def test_added_and_aliased_parameters_are_rejected_by_name(make_step, kind, name):
+    with raises(ConfigError, location=f"torch1.block.{name}"):
+        modules.train(make_step(kind))
+
+
+class Failing(modules.Constrained):
+    def body(self, hidden, rows, step):
+        outputs = super().body(hidden, rows, step)
+        if step == 3:
+            raise ConfigError("failed", where="body")
+        return outputs
+
+
+def test_a_failed_step_leaves_the_parameters_of_the_last_step(make_step):
+    step = make_step(Failing)
+    before = modules.train(step, range(3))
+    with raises(ConfigError, location="body"):
+        modules.train(step, [3])
+    np.testing.assert_equal(modules.train(step, ()), before)
+
+
+class Differentiating(modules.Base):
+    def body(self, hidden, rows, step):
+        if step == 2:
+            self.block(hidden.detach()).sum().backward()
+        return self.block(hidden)
+
+
+def test_gradients_from_the_forward_pass_are_discarded_with_a_warning(make_step, capsys):
+    actual = modules.train(make_step(Differentiating))
+    modules.assert_close(actual, modules.train_with_pytorch(modules.Base))
+    assert capsys.readouterr().err.count("torch1.block.weight") == 1
