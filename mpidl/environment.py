@@ -175,8 +175,8 @@ SAVED = Variable(
 CODE = Variable(
     "MPIDL_CODE",
     "",
-    "files with the code of models, separated by colons, that may run where a checkpoint names "
-    "them, see [pytorch.md](../how-to/pytorch.md#predictions)",
+    "files with the code of models, or `code` folders of runs, separated by colons, that may run "
+    "if a checkpoint names them, see [pytorch.md](../how-to/pytorch.md#predictions)",
 )
 
 VARIABLES = (

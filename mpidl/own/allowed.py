@@ -4,26 +4,29 @@ Only the user's own settings may name code without a checksum; doing so records 
 to that content in `~/.config/mpidl/code`. Settings from any other source (a checkpoint, a weights
 file, a bundle) pass through `distrust`. Their code runs only if its content has such a record or is
 listed in `MPIDL_CODE`, because their author could name any function on this machine.
+
+The checksum covers the user's files that the code imports, and each of them must pass the guard.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from mpidl.environment import CODE
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.own.code import SUFFIX, Code, Guard, is_code, read_code, read_file, split_name
+from mpidl.own.copies import is_readable_copy, with_copied_imports
 
-COPY = "the folder 'code' of the run has a copy"
+COPY = "the folder 'code' of the run has a copy; name that folder to allow its imports too"
 NO_CHECKSUM = "none"  # in place of a missing checksum in stored settings; matches no file
-LARGEST_COPY = 16 << 20  # bytes
 _IMPORT = re.compile(rb"^\s*(?:from|import)\s+(\w+)", re.MULTILINE)
 
 _agreed: ContextVar[bool] = ContextVar("agreed", default=False)
@@ -92,15 +95,16 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
     """
     guard = _guard.get()
     if not sha256:
-        code = read_code(name, setting, guard, import_packages=True)
+        code = read_code(name, setting, guard, import_packages=True).with_current_imports()
+        _admit_imports(code, guard)
         _record_consent(code)
         return code
     split_name(name, setting)
     listed = []
-    for path in filter(None, CODE.value.split(os.pathsep)):
-        listed.append(read_file(name, Path(path), guard))
-        if listed[-1].sha256 == sha256:
-            return listed[-1]
+    for allowed, folders in _read_listed(name, guard):
+        listed.append(allowed.content)
+        if matching := _matching(allowed, sha256, folders, guard):
+            return matching
     try:
         code = read_code(name, setting, guard, import_packages=_agreed.get())
     except ConfigError as error:
@@ -108,25 +112,75 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
             return trained
         remedy = f"put it there again, or name it: {CODE.name}=FILE; {COPY}"
         raise error.replace(remedy=remedy) from None
-    if sha256 == NO_CHECKSUM:
-        if any(code.content == allowed.content for allowed in listed):
-            return code
+    if sha256 != NO_CHECKSUM:
+        return _find_checked(code, sha256, guard)
+    if code.content not in listed:
         raise _not_allowed(code, "without a checksum")
-    if code.sha256 != sha256 and (trained := _find_trained(name, sha256, guard)):
-        return trained
-    code.check(sha256, f"name the file as it was: {CODE.name}=FILE; {COPY}")
+    _admit_imports(code.with_current_imports(), guard)
+    return code
+
+
+def _find_checked(named: Code, sha256: str, guard: Guard) -> Code:
+    """Return the code with a checksum, given the file that its name leads to now."""
+    consented = _consented_paths(named.name, sha256)
+    copies = _copy_folders if consented or _agreed.get() else ()
+    code = _matching(named, sha256, copies, guard)
+    if code is None:
+        if trained := _find_trained(named.name, sha256, guard):
+            return trained
+        imports = ", or one of its imports has," if named.with_current_imports().imports else ""
+        raise ConfigError(
+            f"has changed{imports} since the model was trained that names {named.name!r}",
+            file=named.path,
+            remedy=f"name the file as it was: {CODE.name}=FILE; {COPY}",
+        )
     if _agreed.get():
         return code
-    if not (consented := _consented_paths(name, sha256)):
+    if not consented:
         raise _not_allowed(code, "and you have not trained with it here")
     return _with_original(code, consented)
 
 
+def _read_listed(name: str, guard: Guard) -> Iterator[tuple[Code, list[Path]]]:
+    """Yield each file that `MPIDL_CODE` allows, and the folders whose copies it may import."""
+    for path in map(Path, filter(None, CODE.value.split(os.pathsep))):
+        if path.is_dir():
+            for file in sorted(filter(is_readable_copy, path.glob(f"*{SUFFIX}"))):
+                yield read_file(name, file, guard), [path]
+        else:
+            yield read_file(name, path, guard), []
+
+
+def _matching(code: Code, sha256: str, copies: Iterable[Path], guard: Guard) -> Code | None:
+    """Complete a file with the imports that give it a checksum, or return None.
+
+    Args:
+        copies: The `code` folders of runs to take the imports from if the user's files differ.
+    """
+    if code.sha256 == sha256:
+        return code
+    candidates = (with_copied_imports(code, folder, sha256) for folder in tuple(copies))
+    for candidate in chain([code.with_current_imports()], candidates):
+        if candidate.sha256 == sha256:
+            _admit_imports(candidate, guard)
+            return candidate
+    return None
+
+
+def _admit_imports(code: Code, guard: Guard) -> None:
+    """Read the imported files again under the guard, which may require their signatures."""
+    for file in code.imports:
+        if read_file(code.name, file.path, guard).content != file.content:
+            raise ConfigError("changed while it was read", file=file.path, remedy="start again")
+
+
 def _not_allowed(code: Code, reason: str) -> ConfigError:
+    imports = ", ".join(str(file.path) for file in code.imports)
     return ConfigError(
         f"a checkpoint or weights file names this code as {code.name!r}, {reason}",
         file=code.path,
-        remedy=f"read it, and if you trust it, allow it: {CODE.name}={code.path}",
+        remedy=f"read it{f' and its imports ({imports})' if imports else ''}, and if you trust it, "
+        f"allow it: {CODE.name}={code.path}",
     )
 
 
@@ -204,10 +258,10 @@ def _find_trained(name: str, sha256: str, guard: Guard) -> Code | None:
     copies = (path for folder in tuple(_copy_folders) for path in folder.glob(f"*{SUFFIX}"))
     for path in (*reversed(consented), *copies) if consented else ():
         try:
-            is_readable = path.is_file() and path.stat().st_size <= LARGEST_COPY
-            code = read_file(name, path, guard) if is_readable else None
+            code = read_file(name, path, guard) if is_readable_copy(path) else None
+            code = code and _matching(code, sha256, _copy_folders, guard)
         except (OSError, MpidlError):
             continue
-        if code is not None and code.sha256 == sha256:
+        if code is not None:
             return _with_original(code, consented)
     return None

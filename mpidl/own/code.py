@@ -6,22 +6,27 @@ A file is read once: what is compared with a checksum is what runs.
 from __future__ import annotations
 
 import hashlib
+import os
+import sys
 import types
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import ConfigError, nearest
+from mpidl.errors import ConfigError, nearest, notice
 from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
-from mpidl.own.modules import execute_file, execute_module, find_module
+from mpidl.own.imports import INIT, Folders, ImportedFile, find_imports
+from mpidl.own.isolation import PrivatePackage, private_names, public_name
+from mpidl.own.local import is_installed
+from mpidl.own.modules import execute_file, execute_module, extend_search_path, find_module
 
 SUFFIX = ".py"
 Guard = Callable[[Path], AbstractContextManager[None]]
-_files: set[Path] = set()  # that were executed
+_files: dict[Path, set[str]] = {}  # for each executed file, its path and those of its imports
 
 
 def is_code(name: object) -> bool:
@@ -37,35 +42,52 @@ class Code:
         name: The code as settings name it, "FILE.py:NAME" or "MODULE:NAME".
         original: The file that the user trained with, if `path` may be a run's copy of it. Modules
             are imported from next to the original, never from a run directory.
+        imports: The user's files that it imports, which the checksum covers too. Empty for code
+            that a checkpoint of mpidl 0.3 or earlier names: its imports are read when it is loaded.
     """
 
     name: str
     path: Path
     content: bytes
     original: Path | None = None
+    imports: tuple[ImportedFile, ...] = ()
+
+    @property
+    def file_sha256(self) -> str:
+        """The checksum of the named file alone."""
+        return hashlib.sha256(self.content).hexdigest()
 
     @property
     def sha256(self) -> str:
-        """Its checksum."""
-        return hashlib.sha256(self.content).hexdigest()
+        """The checksum of the named file and of the files that it imports."""
+        if not self.imports:
+            return self.file_sha256
+        # No Python file contains a zero byte, so no single file has this checksum.
+        digest = hashlib.sha256(f"\0{self.file_sha256}".encode())
+        for file in self.imports:
+            digest.update(os.fsencode(f"\0{file.relative}\0"))
+            digest.update(hashlib.sha256(file.content).digest())
+        return digest.hexdigest()
+
+    @property
+    def module(self) -> str:
+        """The dotted name of the module that the settings name; "" if they name a file."""
+        source = self.name.rpartition(":")[0]
+        return "" if source.endswith(SUFFIX) else source
+
+    def with_current_imports(self) -> Code:
+        """Return this code with the user's files that it imports, as they are now."""
+        return replace(self, imports=find_imports(self.content, self.location(), self.module))
+
+    def location(self) -> Path:
+        """Return the path of the file in the user's project, if it is known."""
+        current = find_module(self.module, False) if self.module else None
+        return current or self.original or self.path
 
     @property
     def attribute(self) -> str:
         """What of the file is meant."""
         return self.name.rpartition(":")[2]
-
-    def check(self, sha256: str, remedy: str) -> None:
-        """Refuse a file that is not what it was.
-
-        Raises:
-            ConfigError: Its checksum is another one.
-        """
-        if self.sha256 != sha256:
-            raise ConfigError(
-                f"has changed since the model was trained that names {self.name!r}",
-                file=self.path,
-                remedy=remedy,
-            )
 
     def load(self) -> Any:
         """The function or class that the setting names; its file is executed once.
@@ -74,7 +96,9 @@ class Code:
             ConfigError: The file cannot be executed, or has nothing of that name.
         """
         source, _, attribute = self.name.rpartition(":")
-        module = _execute(source, self.path, self.content, self.original or self.path)
+        complete = self if self.imports else self.with_current_imports()
+        original = self.original or self.path
+        module = _execute(replace(complete, name=f"{source}:", original=original))
         found = getattr(module, attribute, None)
         if callable(found):
             return found
@@ -141,19 +165,70 @@ def read_file(name: str, path: Path, guard: Guard) -> Code:
 
 
 @cache
-def _execute(source: str, path: Path, content: bytes, original: Path) -> types.ModuleType:
-    """Execute `content`, which was read from `path`, as the file or module `source`."""
-    _files.add(path)
+def _execute(code: Code) -> types.ModuleType:
+    """Execute the checked content of a file, whichever of its classes or functions is meant."""
+    _files[code.path] = {str(file) for file in (code.path, *(one.path for one in code.imports))}
+    original = code.original or code.path
+    if not code.module:
+        extend_search_path(original)
+    folders, modules = list(sys.path), set(sys.modules)
     try:
-        if source.endswith(SUFFIX):
-            return execute_file(path, content, original)
-        return execute_module(source, path, content, original)
+        if private := private_names(code.imports, code.module or original.stem):
+            module = _execute_privately(code, private)
+        elif code.module:
+            module = execute_module(code.module, code.path, code.content, original)
+        else:
+            module = execute_file(code.path, code.content, original)
     except Exception as error:
         raise ConfigError(
-            f"cannot be executed: {explain(error, path)}",
-            file=path,
+            f"cannot be executed: {explain(error, code.path)}",
+            file=code.path,
             remedy=_remedy(error),
         ) from error
+    _warn_of_unsaved(code, set(sys.modules) - modules, folders)
+    return module
+
+
+def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
+    """Execute a file in a private package, with its imports that have one of some top names."""
+    location = code.location()
+    name = code.module or location.stem.replace(".", "_")
+    while not code.module and any(file.module.split(".")[0] == name for file in code.imports):
+        name += "_"
+    private = {*private, name.partition(".")[0]}
+    is_package = bool(code.module) and location.name == INIT
+    relative = name.replace(".", "/") + (f"/{INIT}" if is_package else SUFFIX)
+    files = [file for file in code.imports if file.module.partition(".")[0] in private]
+    files.append(ImportedFile(relative, code.path, code.content))
+    folders = Folders(location, code.module)
+    return PrivatePackage(code.sha256, files, folders, {name: location}).import_module(name)
+
+
+def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None:
+    """Warn of the user's files that executing `code` has imported in a way that was not foreseen.
+
+    Args:
+        folders: `sys.path` before the execution; it may lead to libraries in development.
+    """
+    home = code.location().absolute()
+    known = {code.module or home.stem, *(file.module for file in code.imports)}
+    unsaved = []
+    for name in sorted(imported):
+        file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+        if not isinstance(file, str) or not file.endswith(SUFFIX) or public_name(name) in known:
+            continue
+        path = Path(file)
+        if path.is_absolute() and path != home and not is_installed(path):
+            root = path.parents[public_name(name).count(".") + (path.name == INIT) :][:1]
+            if root == (home.parent,) or not any(str(folder) in folders for folder in root):
+                unsaved.append(path)
+    if unsaved:
+        notice(
+            f"{code.path} imports {unsaved[0]}, which is not saved with the run: later edits "
+            "change the trained model. To save it, import it with an import statement from the "
+            "folder of the model, the working directory or PYTHONPATH",
+            "warning",
+        )
 
 
 def _remedy(error: Exception) -> str:
@@ -171,7 +246,7 @@ def explain(error: BaseException, path: Path | None = None) -> str:
         path: The file; None: any that settings have named.
     """
     text = next(iter(str(error).strip().splitlines()), "")
-    files = {str(path)} if path is not None else {str(one) for one in _files}
+    files = set().union(*_files.values()) if path is None else _files.get(path, {str(path)})
     place, trace = "", error.__traceback__
     if path is not None and isinstance(error, SyntaxError):
         place = f" (line {error.lineno})"

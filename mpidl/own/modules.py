@@ -11,15 +11,20 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
+from mpidl.own.imports import added_folders
+from mpidl.own.local import is_installed
+
 
 def find_module(name: str, import_packages: bool) -> Path | None:
     """Return the file of a module, or None if there is no such module.
 
     Args:
         name: The dotted name.
-        import_packages: Import the parent packages, which may extend their search path. Otherwise
-            no code is executed.
+        import_packages: Import the parent packages if the module is not found otherwise, since
+            they may extend their search path. If False, no code is executed.
     """
+    if import_packages and (path := find_module(name, False)) is not None:
+        return path
     top, *rest = [name] if import_packages else name.split(".")
     try:
         spec = importlib.util.find_spec(top)
@@ -31,6 +36,14 @@ def find_module(name: str, import_packages: bool) -> Path | None:
     return Path(spec.origin) if spec is not None and spec.origin else None
 
 
+def extend_search_path(file: Path) -> None:
+    """Let modules next to a file and in the working directory be imported, as for a script."""
+    for folder in (str(file.parent.absolute()), str(Path.cwd())):
+        if folder not in sys.path:
+            sys.path.append(folder)
+            added_folders.add(folder)
+
+
 def execute_file(path: Path, content: bytes, original: Path) -> types.ModuleType:
     """Execute the content of a file as a new top-level module.
 
@@ -38,10 +51,6 @@ def execute_file(path: Path, content: bytes, original: Path) -> types.ModuleType
         path: The file that the content was read from, for tracebacks.
         original: The module's `__file__`.
     """
-    # as for a script: modules next to it and in the working directory can be imported
-    for folder in (str(original.parent.absolute()), str(Path.cwd())):
-        if folder not in sys.path:
-            sys.path.append(folder)
     return _execute_new(original.stem, "", _CheckedContent(path, content, original))
 
 
@@ -63,14 +72,10 @@ def execute_module(name: str, path: Path, content: bytes, original: Path) -> typ
             return importlib.import_module(name)
         finally:
             sys.meta_path.remove(checked)
-    if current is not None and _is_installed(current) and current.read_bytes() == content:
+    if current is not None and is_installed(current) and current.read_bytes() == content:
         return sys.modules[name]  # libraries register names on import, and cannot run twice
     checked.original = current or original
     return _execute_new(name, name if checked.is_package else parent, checked)
-
-
-def _is_installed(path: Path) -> bool:
-    return not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
 
 
 def _execute_new(name: str, package: str, checked: _CheckedContent) -> types.ModuleType:

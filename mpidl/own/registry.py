@@ -123,8 +123,12 @@ class OpenChoice(Choice, frozen=True):
         """
         known = before.get("code", "")
         if known and self.code and known != self.code:
+            code = self.found()
+            if code is not None and code.file_sha256 == known:
+                return  # the checksums of mpidl 0.3 and earlier do not cover imported files
+            imports = " or one of its imports" if code is not None and code.imports else ""
             raise ConfigError(
-                f"{getattr(self, self.KEY)} has changed since this checkpoint was written",
+                f"{getattr(self, self.KEY)}{imports} has changed since this checkpoint was written",
                 where=where,
                 setting=f"{self.SECTION}.{self.KEY}",
                 file=where,

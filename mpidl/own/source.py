@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError
+from mpidl.own.isolation import public_name
 
 FUTURE = "from __future__ import annotations"
 MAIN = "__main__", "__mp_main__"  # the second is what `multiprocessing` calls it
@@ -154,7 +155,8 @@ def _free_names(table: symtable.SymbolTable) -> set[str]:
 def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
     """The line that imports it; None: it is defined by the program itself, or a constant."""
     if isinstance(value, types.ModuleType):
-        return f"import {value.__name__}" + _renamed(value.__name__, name)
+        public = public_name(value.__name__)
+        return f"import {public}" + _renamed(public, name)
     if is_plain(value):
         return None
     theirs = getattr(value, "__name__", name)
@@ -164,7 +166,7 @@ def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
         if whole and _is_beside(held):
             continue
         if held is not None and vars(held).get(theirs) is value:
-            return f"from {module} import {theirs}" + _renamed(theirs, name)
+            return f"from {public_name(str(module))} import {theirs}" + _renamed(theirs, name)
     return None
 
 

@@ -212,12 +212,10 @@ def import_folder(run):
 
 def test_imports_come_from_the_runs_own_project_and_never_from_a_foreign_one(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.delitem(sys.modules, "blocks", raising=False)
     for project in ("a", "b", "foreign"):
         write_project(project, "ReLU")
     monkeypatch.chdir("a")
     mpidl.fit(X, X[:, 0] > 0, model="net.py:net", epochs=1, output="run", verbose=False)
-    del sys.modules["blocks"]
     shutil.copytree("run", "../foreign/run")
     assert import_folder("../foreign/run") == "a"
     monkeypatch.chdir("../b")

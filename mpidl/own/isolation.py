@@ -1,0 +1,150 @@
+"""Executes a file and the user's files that it imports in a private package.
+
+Two models can then import different files of the same name in one process, and what runs is the
+content that was checked, even if an import happens long after the files were edited.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import importlib.util
+import os
+import re
+import sys
+import time
+import types
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+from mpidl.own.imports import INIT, Folders, ImportedFile
+
+_PRIVATE = re.compile(r"^_mpidl_[0-9a-f]+_*\.")
+
+
+def public_name(module: str) -> str:
+    """Return the name under which the user imports a module of a private package."""
+    return _PRIVATE.sub("", module)
+
+
+def _top(name: str) -> str:
+    return name.partition(".")[0]
+
+
+def private_names(files: Sequence[ImportedFile], entry: str) -> set[str]:
+    """Return the top-level names among `files` that the model cannot share with the program.
+
+    A module that the program has itself imported from exactly this content is shared, so that the
+    program's changes to it stay visible and its side effects are not repeated.
+
+    Args:
+        entry: The name under which the files may import the file that the settings name.
+    """
+    private = {_top(file.module) for file in files if not _is_loaded(file)}
+    uses = {(_top(file.module), _top(name)) for file in files for name in file.imported_names()}
+    while private:
+        users = {user for user, used in uses if used in private or used == _top(entry)} - private
+        if not users:
+            break
+        private |= users
+    return private
+
+
+def _is_loaded(file: ImportedFile) -> bool:
+    loader = getattr(sys.modules.get(file.module), "__loader__", None)
+    if not isinstance(loader, SourceFileLoader):
+        return False
+    with suppress(OSError, ValueError, AttributeError):
+        path = Path(loader.path)
+        return path.stat().st_ctime < _process_start() and path.read_bytes() == file.content
+    return False
+
+
+def _process_start() -> float:
+    """Return a time between the start of this process and its first import of a user's file."""
+    ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age + 0.02  # the start is rounded down to a clock tick
+
+
+class PrivatePackage(MetaPathFinder, Loader):
+    """Supplies modules from memory, and redirects their imports of each other.
+
+    Args:
+        digest: Checksum of the files, from which the package gets its name.
+        files: The modules of the package.
+        folders: Locates the user's originals, whose paths become `__file__` and `__path__`.
+        originals: The original paths that are known already, by module name.
+    """
+
+    def __init__(
+        self,
+        digest: str,
+        files: Sequence[ImportedFile],
+        folders: Folders,
+        originals: dict[str, Path],
+    ) -> None:
+        self._name = f"_mpidl_{digest[:12]}"
+        while self._name in sys.modules:
+            self._name += "_"
+        self._files = {file.module: file for file in files}
+        self._tops = {top: folders.locate(top) for top in map(_top, self._files)}
+        self._originals = originals
+        self._builtins = vars(builtins) | {"__import__": self._import}
+        self._importlib = types.ModuleType("importlib")
+        vars(self._importlib).update(
+            __getattr__=lambda name: getattr(importlib, name), import_module=self.import_module
+        )
+        root = ModuleSpec(self._name, None, is_package=True)
+        sys.modules[self._name] = importlib.util.module_from_spec(root)
+        sys.meta_path.insert(0, self)
+
+    def import_module(self, name: str, package: str | None = None) -> types.ModuleType:
+        """Import a module as `importlib.import_module` does, preferring the private modules."""
+        name = importlib.util.resolve_name(name, package)
+        return importlib.import_module(f"{self._name}.{name}" if _top(name) in self._tops else name)
+
+    def _import(
+        self,
+        name: str,
+        globals: Any = None,
+        locals: Any = None,
+        fromlist: Any = (),
+        level: int = 0,
+    ) -> Any:
+        if level or _top(name) not in self._tops:
+            module = builtins.__import__(name, globals, locals, fromlist, level)
+            return self._importlib if module is importlib else module
+        module = builtins.__import__(f"{self._name}.{name}", globals, locals, fromlist)
+        return module if fromlist else sys.modules[f"{self._name}.{_top(name)}"]
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return the specification of a private module or namespace package, else None."""
+        root, _, name = fullname.partition(".")
+        if root != self._name:
+            return None
+        file = self._files.get(name)
+        if file is None and not any(module.startswith(f"{name}.") for module in self._files):
+            return None
+        spec = ModuleSpec(fullname, self)
+        top, *rest = name.split(".")
+        places = [place.with_name(top).joinpath(*rest) for place in self._tops[top]]
+        if file is None or file.is_package:
+            spec.submodule_search_locations = list(map(str, places))
+        if file is not None:
+            beside = [place / INIT if file.is_package else f"{place}.py" for place in places]
+            origin = self._originals.get(name) or next(iter(beside), file.path)
+            spec.origin, spec.has_location = str(Path(origin).absolute()), True
+        return spec
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        """Execute the checked content of a module."""
+        if (file := self._files.get(module.__name__.partition(".")[2])) is not None:
+            vars(module)["__builtins__"] = self._builtins
+            exec(compile(file.content, str(file.path), "exec", dont_inherit=True), vars(module))
