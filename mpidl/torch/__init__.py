@@ -20,7 +20,9 @@ load_extra("torch", "mpidl.torch")
 from mpidl.distributed import barrier  # noqa: E402
 from mpidl.errors import MpidlError as HorovodInternalError  # noqa: E402
 from mpidl.torch import elastic  # noqa: E402
-from mpidl.torch.exchange import Compression  # noqa: E402
+from mpidl.torch.batches.loader import share_batches  # noqa: E402
+from mpidl.torch.batches.norm import SyncBatchNorm  # noqa: E402
+from mpidl.torch.compression import Compression  # noqa: E402
 from mpidl.torch.grouped import (  # noqa: E402
     alltoall_async,
     grouped_allgather_async,
@@ -59,7 +61,6 @@ from mpidl.torch.operations import (  # noqa: E402
 from mpidl.torch.optimizer import DistributedOptimizer  # noqa: E402
 from mpidl.torch.parallel import (  # noqa: E402
     DistributedDataParallel,
-    SyncBatchNorm,
     use_all_ranks,
 )
 from mpidl.torch.processes import init_process_group  # noqa: E402
@@ -90,7 +91,7 @@ from mpidl.torch.ranks import (  # noqa: E402
     size,
 )
 from mpidl.torch.saving import save_model  # noqa: E402
-from mpidl.torch.shards import Shards, share_batches  # noqa: E402
+from mpidl.torch.shards import Shards  # noqa: E402
 from mpidl.torch.state import State  # noqa: E402
 from mpidl.torch.values import (  # noqa: E402
     allgather_object,

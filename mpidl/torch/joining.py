@@ -8,53 +8,57 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from functools import partial
-from typing import Any
+from typing import Protocol
 
 import numpy as np
 
 from mpidl import distributed as dist
 from mpidl.distributed import joining
 from mpidl.distributed.groups import world
-from mpidl.torch.values import broadcast_optimizer_state, broadcast_parameters
+
+
+class Member(Protocol):
+    """A gradient exchange in which a joined rank can take part."""
+
+    def stand_in(self) -> None:
+        """Take part in an exchange of the ranks that still have data."""
+
+    def broadcast_from(self, root: int) -> None:
+        """Give all ranks the parameters and optimizer states of one rank."""
 
 
 class Members:
-    """The optimizers whose steps all ranks take together. One of a process, as the world is.
+    """The gradient exchanges of this process that span all ranks.
 
     Attributes:
-        stepped: Numbers of those that have taken a step since the ranks last joined.
+        stepped: The ids of the exchanges that have run since the ranks last joined.
     """
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._next: dict[int, int] = {}  # which of them took a step behind which
+        self._exchanges: weakref.WeakValueDictionary[int, Member] = weakref.WeakValueDictionary()
+        self._next: dict[int, int] = {}  # the exchange that last followed each exchange
         self._latest = -1
         self._until_all_have = False  # the world is joinable
         self.stepped: set[int] = set()
 
-    def add(self, optimizer: Any) -> int:
-        """Its number, the same on all ranks."""
+    def add(self, exchange: Member) -> int:
+        """Register an exchange and return its id, which is the same on all ranks."""
         number = next(self._numbers)
-        self._optimizers[number] = optimizer
+        self._exchanges[number] = exchange
         return number
 
-    def callbacks(self, number: int) -> dict[str, Any]:
-        """What an `Exchange` calls."""
-        return {"begun": partial(self.begin_step, number), "ended": partial(self.end_step, number)}
-
     def begin_step(self, number: int) -> None:
-        """The first gradient of a step is there: joined ranks are to take part."""
+        """Announce an exchange to the ranks that have joined."""
         if world().joinable:
             joining.announce_step(number)
 
     def end_step(self, number: int, ranks: float, joined: bool) -> None:
-        """A step is over.
+        """Record a finished exchange.
 
         Args:
-            ranks: How many had gradients.
-            joined: This rank had none.
+            ranks: The number of ranks that had data.
+            joined: Whether this rank had none.
         """
         self._next[self._latest] = self._latest = number
         self.stepped.add(number)
@@ -63,26 +67,26 @@ class Members:
             joining.begin_joining(joined)
 
     def stand_in(self, number: int) -> None:
-        """Take part in a step of the others."""
-        self._optimizers[number].stand_in()
+        """Take part in an exchange of the other ranks."""
+        self._exchanges[number].stand_in()
 
     def stand_in_next(self) -> bool:
-        """Take part in the step that came behind the latest one before; False: there was none."""
+        """Take part in the exchange whose turn it is; return False if none has run yet."""
         if self.stepped:
             self.stand_in(self._next.get(self._latest, self._latest))
         return bool(self.stepped)
 
     def share(self, root: int) -> None:
-        """The ranks that have joined early get the parameters and states of the last one."""
+        """Give the ranks that joined early the parameters and optimizer states of `root`."""
         if self._until_all_have:
             self._until_all_have = world().joinable = False
         numbers = sorted(self.stepped)
-        alive = np.array([number in self._optimizers for number in numbers], np.int64)
+        exchanges = [self._exchanges.get(number) for number in numbers]
+        alive = np.array([exchange is not None for exchange in exchanges], np.int64)
         dist.all_reduce(alive, "min")
-        for number in np.array(numbers)[alive > 0].tolist():
-            optimizer = self._optimizers[number]
-            broadcast_parameters([one for g in optimizer.param_groups for one in g["params"]], root)
-            broadcast_optimizer_state(optimizer, root)
+        for exchange, is_alive in zip(exchanges, alive, strict=True):
+            if is_alive and exchange is not None:
+                exchange.broadcast_from(root)
         self.stepped.clear()
 
 

@@ -11,7 +11,8 @@ from mpidl import distributed as dist
 from mpidl.distributed import Handle
 from mpidl.distributed.groups import resolve_group
 from mpidl.errors import CollectiveError
-from mpidl.torch.exchange import Compression
+from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.compression import Compression
 from mpidl.torch.ranks import ProcessSet, group_of
 
 Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
@@ -55,6 +56,7 @@ class _AllReduce(torch.autograd.Function):  # type: ignore[misc]
         """The same operation on gradients."""
         if ctx.op not in _LINEAR:
             raise CollectiveError(f"allreduce ({ctx.op}) has no gradient", remedy="detach() first")
+        batch_weights.record_collective("allreduce")
         return _reduce(dy.contiguous().clone(), ctx.op, None, ctx.group), None, None, None
 
 
@@ -209,6 +211,7 @@ class _AllGather(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
         """The sum over the ranks, of the rows that are this one's."""
+        batch_weights.record_collective("allgather")
         summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
         return summed.split(ctx.lengths)[dist.rank(ctx.group)], None
 
@@ -243,6 +246,7 @@ class _Broadcast(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
         """Zeros on other ranks."""
+        batch_weights.record_collective("broadcast")
         summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
         own = dist.rank(ctx.group) == ctx.root
         return summed if own else torch.zeros_like(summed), None, None

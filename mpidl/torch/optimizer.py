@@ -8,70 +8,78 @@ from typing import Any
 
 import torch
 
-from mpidl import distributed as dist
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
-from mpidl.torch.exchange import Compression, GradientExchange, settings_of, trainable
-from mpidl.torch.joining import members
-from mpidl.torch.operations import Adasum, Average, Sum, adasum, allreduce
-from mpidl.torch.ranks import ProcessSet, context_of, group_of, init
+from mpidl.torch.compression import Compression, settings_of
+from mpidl.torch.gradients.step import StepExchange
+from mpidl.torch.gradients.tracking import optimized_tensors
+from mpidl.torch.operations import Adasum, Average, Sum, adasum
+from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import broadcast_parameters
 
 # Gradients travel in one buffer, as dense ones, and are added up in float32
 NOT_NEEDED = ("gradient_predivide_factor", "num_groups", "groups", "sparse_as_dense")
+# Set on the instance by a scheduler or by `use_all_ranks`; they would hide the mixin's methods.
+_INSTANCE_METHODS = (
+    *("step", "synchronize", "skip_synchronize"),
+    *("set_backward_passes_per_step", "add_param_group"),
+)
 
 
 class _Distributed:
-    """What an optimizer gets in addition; its own class stays the base."""
+    """The methods that are mixed into the class of a distributed optimizer."""
 
-    _exchange: GradientExchange
-    _ranks: ProcessSet | None
+    _exchange: StepExchange
     _skips: bool
     _is_synchronized: bool
-    _opt_called: bool  # schedulers of learning rates ask for it
+    _opt_called: bool  # read by learning rate schedulers
 
     def synchronize(self) -> None:
-        """Wait until the gradients are those of all ranks: before clipping them, for example."""
-        if self._exchange.strategy.averages_locally:
+        """Replace the local gradients by those of all ranks, for example before clipping."""
+        if self._exchange.averages_locally:
             return  # each rank takes its own steps
-        self._exchange.finish()
+        self._exchange.synchronize()
         self._is_synchronized = True
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """A block in which `step` exchanges nothing, since `synchronize` has."""
+        """Return a context in which `step` exchanges nothing, because `synchronize` has."""
         self._skips = True
         try:
             yield
         finally:
             self._skips = False
 
-    def stand_in(self) -> None:
-        """Take part in a step of ranks that still have data."""
-        self._exchange.finish(joined=True)
-
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Change the number of backward passes, between two steps."""
         self._exchange.passes = passes
-        self._exchange._begin()
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add parameters, with rank 0's values. Collective."""
+        base: Any = super()
+        base.add_param_group(param_group)
+        self._exchange.broadcast_new()
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step with the gradients of all ranks."""
         self._opt_called = True
-        own: Any = super()
+        base: Any = super()
+        exchange = self._exchange
         if closure is not None:
-            return own.step(self._together(closure))
-        results: list[Any] = []
-        if self._skips or (self._is_synchronized and not self._exchange.began):
-            results.append(own.step())
-        else:
-            self._exchange.finish(lambda: results.append(own.step()))
+            return base.step(self._synchronized(closure))
+        is_complete = self._skips or (self._is_synchronized and not exchange.began)
         self._is_synchronized = False
-        return results[0] if results else None
+        if exchange.averages_locally:
+            results: list[Any] = []
+            exchange.local_step(lambda: results.append(base.step()))
+            return results[0] if results else None
+        if not is_complete:
+            exchange.synchronize()
+        return base.step()
 
-    def _together(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """A function that computes loss and gradients, with those of all ranks."""
-        if self._exchange.strategy.averages_locally:
+    def _synchronized(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a closure that computes the loss and the gradients of all ranks."""
+        if self._exchange.averages_locally:
             raise ConfigError(
                 "optimizers that compute losses themselves need the gradients of all ranks",
                 where="mpidl.torch",
@@ -81,22 +89,10 @@ class _Distributed:
         def compute() -> Any:
             with torch.enable_grad():
                 loss = closure()
-            self._exchange.finish()
-            # a line search must come to the same end on all ranks
-            return allreduce(loss.detach(), process_set=self._ranks)
+            self._exchange.synchronize()
+            return self._exchange.reduce_loss(loss)
 
         return compute
-
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Forget the gradients."""
-        if self._exchange.began and not set_to_none:
-            raise ConfigError(
-                "zero_grad between backward and step would erase gradients that are being sent",
-                where="mpidl.torch",
-                remedy="call it before backward, or after step",
-            )
-        base: Any = super()
-        base.zero_grad(set_to_none)
 
 
 class _Adasum:
@@ -133,6 +129,7 @@ class _Adasum:
 _KINDS: tuple[Any, ...] = _Distributed, _Adasum
 for _kind in _KINDS:
     _kind.step._wrapped_by_lr_sched = True  # else schedulers warn, which wrap the step of one rank
+    _kind.step.hooked = True  # the base class's step runs the step hooks already
 
 
 def DistributedOptimizer(
@@ -171,28 +168,28 @@ def DistributedOptimizer(
         )
     init()
     base = type(optimizer)
-    every = [one for group in optimizer.param_groups for one in group["params"]]
-    broadcast_parameters(every, 0, process_set)
-    optimizer.__dict__.pop("step", None)  # a scheduler's, around the step of one rank
     if op == Adasum:
-        optimizer.__class__ = type(base.__name__, (_Adasum, base), {})
+        broadcast_parameters(list(optimized_tensors(optimizer)), 0, process_set)
         optimizer._group = group_of(process_set)
-        return optimizer
-    options = {name: one for name, one in options.items() if name not in NOT_NEEDED}
-    if (chosen := settings_of(compression)) != "none":
-        options["compression"] = chosen
-    context = context_of(process_set)
-    can_join = strategy == "allreduce" and context.size == dist.size()
-    number = members.add(optimizer) if can_join else None
-    optimizer._exchange = GradientExchange(
-        trainable(every, named_parameters),
-        DistributedStrategy(strategy, options).settings(),
-        context,
-        passes=backward_passes_per_step,
-        average=op == Average,
-        **({} if number is None else members.callbacks(number)),
-    )
-    optimizer._ranks = process_set
-    optimizer._skips = optimizer._is_synchronized = False
-    optimizer.__class__ = type(base.__name__, (_Distributed, base), {})
+    else:
+        options = {name: value for name, value in options.items() if name not in NOT_NEEDED}
+        if (chosen := settings_of(compression)) != "none":
+            options["compression"] = chosen
+        exchange = StepExchange(
+            DistributedStrategy(strategy, options).settings(),
+            process_set,
+            names={id(tensor): name for name, tensor in named_parameters or ()},
+            average=op == Average,
+        )
+        exchange.passes = backward_passes_per_step
+        exchange.tracked.add_optimizer(optimizer)
+        exchange.start()
+        exchange.allow_join()
+        optimizer._exchange = exchange
+        optimizer._skips = optimizer._is_synchronized = False
+    for name in _INSTANCE_METHODS:
+        vars(optimizer).pop(name, None)
+    mixin = _Adasum if op == Adasum else _Distributed
+    if not isinstance(optimizer, mixin):
+        optimizer.__class__ = type(base.__name__, (mixin, base), {})
     return optimizer

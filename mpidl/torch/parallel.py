@@ -12,12 +12,14 @@ import torch
 
 from mpidl import distributed as dist
 from mpidl.fleet import DistributedStrategy
-from mpidl.nn.torch.norm import NormReduction, normalize
-from mpidl.torch.exchange import GradientExchange, settings_of, trainable
-from mpidl.torch.optimizer import DistributedOptimizer
-from mpidl.torch.ranks import ProcessSet, context_of, group_of, init
-from mpidl.torch.shards import share_batches
-from mpidl.torch.values import broadcast_parameters
+from mpidl.torch.batches.loader import share_batches
+from mpidl.torch.batches.noise import separate_generators
+from mpidl.torch.batches.norm import SyncBatchNorm as SyncBatchNorm
+from mpidl.torch.compression import settings_of
+from mpidl.torch.gradients.backward import BackwardExchange
+from mpidl.torch.gradients.replica import replicate
+from mpidl.torch.gradients.tracking import is_lazy
+from mpidl.torch.ranks import ProcessSet, group_of, init
 
 # Arguments of PyTorch's class that choose how it does what happens here anyway
 NOT_NEEDED = (
@@ -38,7 +40,7 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
         module: Begins with rank 0's parameters and buffers everywhere.
         device_ids: Not needed, as `output_device`: a module stays on its device.
         output_device: See `device_ids`.
-        broadcast_buffers: Rank 0's running statistics reach all ranks before each training pass.
+        broadcast_buffers: Rank 0's running statistics reach all ranks after each backward pass.
         process_group: The ranks; None: all.
         compression: See `DistributedOptimizer`.
         options: Options of the strategy allreduce, as in the section [sync]; what
@@ -60,63 +62,60 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
         init()
         self.module = module
         self._group = process_group
-        broadcast_parameters(module.state_dict(), 0, process_group)
-        given = {name: one for name, one in options.items() if name not in NOT_NEEDED}
+        self._broadcasts_buffers = broadcast_buffers
+        self._options = {name: value for name, value in options.items() if name not in NOT_NEEDED}
         if compression is not None:
-            given["compression"] = settings_of(compression)
-        self._exchange = GradientExchange(
-            trainable(module.parameters(), module.named_parameters()),
-            DistributedStrategy("allreduce", given).settings(),
-            context_of(process_group),
-            begun=self._await_end,
-        )
-        self._buffers_travel = broadcast_buffers
+            self._options["compression"] = settings_of(compression)
+        self._exchange: _ModuleExchange | None = None
+        self._started_exchange()
 
-    def _await_end(self) -> None:
-        """The first gradient of a pass: the exchange ends with the pass."""
-        torch.autograd.Variable._execution_engine.queue_callback(self._exchange.finish)
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the exchange; a copy starts its own in its first training pass."""
+        return {**super().__getstate__(), "_exchange": None}
+
+    def _started_exchange(self) -> _ModuleExchange:
+        if self._exchange is None:
+            settings = DistributedStrategy("allreduce", self._options).settings()
+            self._exchange = _ModuleExchange(self.module, settings, self._group)
+            self._exchange.broadcasts_buffers = self._broadcasts_buffers
+            self._exchange.start()
+        return self._exchange
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """A block whose gradients stay here, and are added to those of the next pass behind it."""
-        before, self._exchange.is_on = self._exchange.is_on, False
+        """Return a context whose gradients accumulate locally, until the next pass outside it."""
+        exchange = self._started_exchange()
+        was_on, exchange.is_on = exchange.is_on, False
         try:
             yield
         finally:
-            self._exchange.is_on = before
+            exchange.is_on = was_on
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """That of the module."""
-        if self._buffers_travel and self.training and torch.is_grad_enabled():
-            for buffer in self.module.buffers():
-                dist.broadcast(buffer.detach(), 0, group=group_of(self._group))
+        """Call the module."""
+        is_new_copy = self._exchange is None and self.training and torch.is_grad_enabled()
+        if is_new_copy and dist.is_initialized():
+            self._started_exchange()
         return self.module(*args, **kwargs)
 
 
-class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc]
-    """Takes the place of `torch.nn.BatchNorm1d` to 3d.
+class _ModuleExchange(BackwardExchange):
+    """Also broadcasts rank 0's buffers after each exchange.
 
-    Args:
-        features: Channels.
-        process_set: The ranks; None: all.
-        options: Options of PyTorch's class.
+    PyTorch's DDP broadcasts them before the next forward pass. The values are the same, but here
+    one rank can evaluate alone.
     """
 
-    def __init__(
-        self, features: int, *args: Any, process_set: ProcessSet | None = None, **options: Any
-    ) -> None:
-        super().__init__(features, *args, **options)
-        self._reduction = NormReduction()
-        self._reduction.reduce = lambda sums: dist.all_reduce(sums, group=group_of(process_set))
+    broadcasts_buffers = True
 
-    def _check_input_dim(self, x: Any) -> None:
-        if x.dim() < 2:
-            raise ValueError(f"expected at least 2 axes, got {x.dim()}")
-
-    def forward(self, x: Any) -> Any:
-        """Normalize (n, c, ...)."""
-        alone = not dist.is_initialized() or dist.size() == 1  # a saved model needs no job
-        return super().forward(x) if alone else normalize(self, super().forward, x, self._reduction)
+    def finish(self, *, everything: bool = False) -> None:
+        """Average the new gradients and broadcast the buffers. Collective."""
+        super().finish(everything=everything)
+        if self.broadcasts_buffers and self.context.size > 1:
+            for layer in self.tracked.layers.values():
+                for buffer in layer._buffers.values():
+                    if buffer is not None and not is_lazy(buffer) and not buffer.is_sparse:
+                        dist.broadcast(buffer.detach(), 0, group=group_of(self.process_set))
 
 
 def replace_norms(module: Any, old: Any, new: Any) -> None:
@@ -131,26 +130,36 @@ def replace_norms(module: Any, old: Any, new: Any) -> None:
             setattr(module, name, norm.train(part.training))
 
 
-def use_all_ranks(module: Any, optimizer: Any, loader: Any, *, quiet: bool = True) -> Any:
-    """Let a loop for one process train on all ranks, with the same result. Collective.
+def use_all_ranks(
+    module: Any, optimizer: Any, loader: Any, *, quiet: bool = True, **options: Any
+) -> Any:
+    """Make a loop for one process train on all ranks, with the same result. Collective.
+
+    Gradients are averaged when `backward` returns, so clipping, `GradScaler`, accumulation and
+    further optimizers need no change. The loss must be a mean over the samples. Batch norms use
+    the statistics of the global batch, and ranks that were seeded alike get different random
+    numbers. A loop with several modules calls this function once for each.
 
     Args:
-        module: Begins with rank 0's parameters and buffers everywhere. Its batch norms become
-            `SyncBatchNorm`, so that it is the same on all ranks after each step.
-        optimizer: Any of PyTorch, with its parameters; becomes a `DistributedOptimizer`.
-        loader: A `torch.utils.data.DataLoader` with the batches of all ranks.
-        quiet: Only rank 0 prints from now on; errors and warnings (stderr) come from all.
+        module: Starts with rank 0's parameters and buffers on all ranks. No layer is replaced.
+        optimizer: Any PyTorch optimizer. Its parameters outside `module` are trained too.
+        loader: A `torch.utils.data.DataLoader` that yields global batches, or the result of an
+            earlier call.
+        quiet: Only rank 0 writes to stdout from now on; all ranks still write to stderr.
+        options: Options of the strategy allreduce, as in the section [sync].
 
     Returns:
-        A loader with this rank's part of each batch, see `share_batches`.
+        A loader that yields this rank's part of each batch.
 
     Raises:
-        ConfigError: The data set has no numbered samples.
+        ConfigError: The dataset is iterable-style, or an option is unknown.
     """
     shared = share_batches(loader)
-    replace_norms(module, torch.nn.modules.batchnorm._BatchNorm, SyncBatchNorm)
-    broadcast_parameters(module.state_dict(), 0)
-    DistributedOptimizer(optimizer, module.named_parameters())
+    if "compression" in options:
+        options["compression"] = settings_of(options["compression"])
+    exchange = replicate(module, optimizer, DistributedStrategy("allreduce", options).settings())
+    shared.epoch_callbacks.append(exchange.broadcast_new)
+    separate_generators()
     if quiet and dist.rank():
         sys.stdout = open(os.devnull, "w")  # for the rest of the program
     return shared

@@ -31,6 +31,14 @@ class ProcessSet:
         self.ranks = None if ranks is None else sorted(ranks)
         self._group: ProcessGroup | None = None
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> ProcessSet:
+        """Return this object: copies of a module communicate over the same group."""
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the ranks without their group, which must be added again."""
+        return ProcessSet, (self.ranks,)
+
     @property
     def group(self) -> ProcessGroup | None:
         """What `mpidl.distributed` calls it; None: all ranks."""

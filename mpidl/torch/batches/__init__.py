@@ -1,0 +1,1 @@
+"""Splitting the batches of a DataLoader among the ranks."""

@@ -1,0 +1,83 @@
+"""Batch norm over the parts of a batch that the ranks of a loop hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+from mpidl import distributed as dist
+from mpidl.nn.torch.norm import NormReduction, synchronize_batch_norm
+from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.ranks import ProcessSet, group_of
+
+
+class _LoopReduction(NormReduction):
+    """Combines statistics over some ranks, with the weights of the current batch."""
+
+    def __init__(self, process_set: ProcessSet | None) -> None:
+        self._process_set = process_set
+
+    @property
+    def reduce(self) -> Callable[[Any], Any] | None:  # type: ignore[override]
+        """The all-reduce, or None without other ranks: a saved model needs no job."""
+        if not dist.is_initialized() or dist.size() == 1:
+            return None
+        return partial(dist.all_reduce, group=group_of(self._process_set))
+
+    @property
+    def weight(self) -> float:  # type: ignore[override]
+        """The weight of this rank's loss."""
+        return batch_weights.weight
+
+    @property
+    def absent(self) -> bool:  # type: ignore[override]
+        """Whether this rank only repeats another rank's sample."""
+        return not batch_weights.weight
+
+    @property
+    def lockstep(self) -> bool:  # type: ignore[override]
+        """Whether all ranks are iterating over a loader of `use_all_ranks`."""
+        return self._process_set is None and batch_weights.in_loop
+
+
+_world_reduction = _LoopReduction(None)
+
+
+class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc]
+    """Replaces `torch.nn.BatchNorm1d` to 3d, with the statistics of all ranks.
+
+    Args:
+        features: The number of channels.
+        process_set: The ranks; None: all.
+        options: Options of PyTorch's class.
+    """
+
+    def __init__(
+        self, features: int, *args: Any, process_set: ProcessSet | None = None, **options: Any
+    ) -> None:
+        super().__init__(features, *args, **options)
+        self._reduction = _LoopReduction(process_set)
+        self._synchronize()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a copy, and synchronize it too."""
+        super().__setstate__(state)
+        self._synchronize()
+
+    def _synchronize(self) -> None:
+        synchronize_batch_norm(self, self._reduction)
+
+    def _check_input_dim(self, x: Any) -> None:
+        if x.dim() < 2:
+            raise ValueError(f"expected at least 2 axes, got {x.dim()}")
+
+
+def synchronize_module(module: Any) -> None:
+    """Make a module's batch norms use all ranks; a `SyncBatchNorm` keeps its process set."""
+    synchronize_batch_norm(module, _world_reduction)
+    for layer in module.modules():
+        if isinstance(layer, SyncBatchNorm):
+            layer._synchronize()

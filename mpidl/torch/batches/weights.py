@@ -1,0 +1,138 @@
+"""The weight of this rank's loss while a batch is split unevenly among the ranks.
+
+The mean over a batch of N samples is the sum of the ranks' local means, each weighted by n / N. A
+backward pass is attributed to the batch that a shared loader yielded last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+_AMBIGUOUS = (
+    "a batch is not divisible by the number of ranks, and this backward pass does not follow "
+    "exactly one batch of the loader (batches were cached, prefetched or combined)"
+)
+_NOT_WEIGHTED = (
+    "a batch is not divisible by the number of ranks, and only use_all_ranks weights its parts"
+)
+
+
+def local_range(samples: int, rank: int, ranks: int) -> range:
+    """Return the positions in a batch that belong to a rank; empty if the batch is too small."""
+    if samples < ranks:
+        return range(rank, min(rank + 1, samples))
+    return range(rank * samples // ranks, (rank + 1) * samples // ranks)
+
+
+@dataclass(eq=False)
+class Epoch:
+    """One iteration over a shared loader.
+
+    Attributes:
+        is_weighted: Whether the loader comes from `use_all_ranks`.
+        sizes: The sizes of all global batches.
+        samples: The size of the current global batch.
+        drawn: The number of batches yielded since gradients were last exchanged.
+    """
+
+    rank: int
+    ranks: int
+    is_weighted: bool
+    sizes: Sequence[int] = ()
+    samples: int = 0
+    drawn: int = 0
+
+    @property
+    def is_uneven(self) -> bool:
+        """Whether the ranks have different numbers of samples of the current batch."""
+        return self.samples % self.ranks != 0
+
+    @property
+    def has_uneven_batch(self) -> bool:
+        """Whether any batch of the epoch is split unevenly."""
+        return any(size % self.ranks for size in self.sizes)
+
+
+class BatchWeights:
+    """Tracks the current batches of all shared loaders of this process."""
+
+    def __init__(self) -> None:
+        self._epochs: list[Epoch] = []  # running; the last one yielded the current batch
+        self._ended_uneven = False
+        self._collective = ""
+
+    @property
+    def in_loop(self) -> bool:
+        """Whether the program is iterating over a loader of `use_all_ranks`."""
+        return any(epoch.is_weighted for epoch in self._epochs)
+
+    @property
+    def weight(self) -> float:
+        """This rank's share of the current batch, relative to an even split (1.0)."""
+        if not self._epochs:
+            return 1.0
+        epoch = self._epochs[-1]
+        if not (epoch.is_weighted and epoch.is_uneven):
+            return 1.0
+        local = len(local_range(epoch.samples, epoch.rank, epoch.ranks))
+        return local * epoch.ranks / epoch.samples
+
+    def start_batch(self, epoch: Epoch, samples: int) -> None:
+        """Make a global batch of this size the current one."""
+        epoch.samples = samples
+        epoch.drawn += 1
+        if not self._epochs or self._epochs[-1] is not epoch:
+            self._epochs = [*(other for other in self._epochs if other is not epoch), epoch]
+
+    def end_epoch(self, epoch: Epoch) -> None:
+        """Forget an iteration that is exhausted or abandoned."""
+        self._epochs = [other for other in self._epochs if other is not epoch]
+        self._ended_uneven = epoch.has_uneven_batch
+
+    def forget_ended_epochs(self) -> None:
+        """Stop attributing backward passes to earlier loaders."""
+        self._ended_uneven = False
+
+    def record_collective(self, name: str) -> None:
+        """Record that a gradient flows through a collective, which ignores the weights."""
+        if self._epochs and self._epochs[-1].is_uneven:
+            self._collective = name
+
+    def consume(self, *, is_mean: bool, is_applied: bool) -> str:
+        """Mark the batches as used by a gradient exchange, and return why it is inexact, or ''.
+
+        Args:
+            is_mean: Whether gradients are averaged over the ranks rather than summed.
+            is_applied: Whether the exchange multiplies gradients by `weight`.
+        """
+        problem = self._mean_problem(is_applied) if is_mean else self._sum_problem()
+        self._collective = ""
+        for epoch in self._epochs:
+            epoch.drawn = 0
+        return problem
+
+    def _sum_problem(self) -> str:
+        if any(epoch.drawn and epoch.samples < epoch.ranks for epoch in self._epochs):
+            return "a batch has fewer samples than there are ranks, so some samples count twice"
+        return ""
+
+    def _mean_problem(self, is_applied: bool) -> str:
+        if not self._epochs:
+            return _AMBIGUOUS if self._ended_uneven else ""
+        current = self._epochs[-1]
+        if current.is_uneven and not (current.is_weighted and is_applied):
+            return _NOT_WEIGHTED
+        for epoch in self._epochs:
+            differs = epoch.samples != current.samples and (epoch.is_uneven or current.is_uneven)
+            if (epoch.drawn and differs) or (epoch.drawn > 1 and epoch.has_uneven_batch):
+                return _AMBIGUOUS
+        if self._collective:
+            return (
+                "a batch is not divisible by the number of ranks, and gradients flow through "
+                f"{self._collective}"
+            )
+        return ""
+
+
+batch_weights = BatchWeights()

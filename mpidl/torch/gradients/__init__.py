@@ -1,0 +1,1 @@
+"""Gradient synchronization for PyTorch loops."""

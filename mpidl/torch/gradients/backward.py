@@ -1,0 +1,100 @@
+"""Gradient exchange with the timing of PyTorch's DDP: complete when `backward` returns."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import torch
+
+from mpidl.config import SyncConfig
+from mpidl.torch.gradients.exchange import GradientExchange
+from mpidl.torch.gradients.layers import watch_layers
+from mpidl.torch.ranks import ProcessSet
+
+
+class BackwardExchange(GradientExchange):
+    """Averages the gradients of a module at the end of each backward pass that reaches it.
+
+    Gradients of earlier passes are already equal on all ranks, so averaging the accumulated
+    gradient again adds exactly the mean of the new part.
+
+    Attributes:
+        is_on: Whether backward passes exchange gradients; if not, these accumulate locally.
+    """
+
+    _numbers = itertools.count()
+
+    def __init__(self, module: Any, settings: SyncConfig, process_set: ProcessSet | None) -> None:
+        super().__init__(settings, process_set, module=module)
+        self.number = next(self._numbers)
+        self.is_on = True
+        self._contributing: set[int] = set()
+        self.tracked.on_layers_changed = self._on_layers_changed
+
+    def _on_layers_changed(self) -> None:
+        watch_layers(self)
+
+    def on_gradient(self, tensor: Any) -> None:
+        """Schedule the exchange for the end of the running backward pass."""
+        self._contributing.add(id(tensor))
+        if not self.is_on:
+            return
+        if not self.began:
+            self._begin()
+            _passes.waiting.add(self)
+        _passes.call_at_end()
+        if self._sends_early:
+            self._send_early(tensor)
+
+    def finish(self, *, everything: bool = False) -> None:
+        """Average the new gradients. Collective.
+
+        Args:
+            everything: Average all gradients, including those that autograd has not reported.
+        """
+        _passes.waiting.discard(self)
+        contributing, self._contributing = self._contributing, set()
+        all_have_data = self._all_reduce(None if everything else contributing)
+        if all_have_data:
+            self._check_if_due()
+
+
+class _BackwardPasses:
+    """Finishes exchanges when the outermost backward pass ends.
+
+    A reentrant checkpoint runs a nested pass for each segment, and a parameter may receive
+    gradients in several of them.
+
+    Attributes:
+        waiting: The exchanges that have new gradients.
+    """
+
+    def __init__(self) -> None:
+        self.waiting: set[BackwardExchange] = set()
+        self._tasks: set[int] = set()
+        self._hooks: list[Any] = []
+
+    def call_at_end(self, *_: Any) -> None:
+        """Register `_on_end` with the running pass, once."""
+        task = torch._C._current_graph_task_id()
+        if task not in self._tasks:
+            self._tasks.add(task)
+            torch.autograd.Variable._execution_engine.queue_callback(self._on_end)
+
+    def _on_end(self) -> None:
+        # A nested pass ends inside a node of the enclosing pass, whose successors run later.
+        node = torch._C._current_autograd_node()
+        edges = () if node is None else node.next_functions
+        if successors := [successor for successor, _ in edges if successor is not None]:
+            self._hooks += [later.register_prehook(self.call_at_end) for later in successors]
+            return
+        self._tasks.clear()
+        while self._hooks:
+            self._hooks.pop().remove()
+        # Autograd's order may differ between ranks, and the order of collectives must not.
+        for exchange in sorted(self.waiting, key=lambda exchange: exchange.number):
+            exchange.finish()
+
+
+_passes = _BackwardPasses()

@@ -1,0 +1,190 @@
+"""The gradients of a fixed list of PyTorch parameters in a flat buffer, with its strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from mpidl.assembly.build import build_strategy
+from mpidl.backend import create_ops
+from mpidl.collectives import all_reduce
+from mpidl.comm.context import Context
+from mpidl.config import SyncConfig
+from mpidl.errors import ConfigError
+from mpidl.nn import FlatParameters
+from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
+from mpidl.torch.gradients.slots import GradientSlot, describe, view_like
+
+WIDE = (torch.float64, torch.complex128)
+
+
+@dataclass
+class Flags:
+    """What the ranks report along with their gradients; after an exchange, summed over ranks.
+
+    Attributes:
+        dense: For each parameter, whether it has a dense gradient.
+        sparse: For each parameter, whether it has a sparse gradient.
+        outdated: Whether the set of parameters no longer matches the buffer.
+        modified: Whether a gradient changed after it had been sent.
+    """
+
+    dense: list[float]
+    sparse: list[float]
+    outdated: float = 0.0
+    modified: float = 0.0
+
+
+class GradientBuffer:
+    """Holds the gradients of some parameters for a strategy. Creating it is collective.
+
+    Args:
+        named: The parameters by name, in the order of the layers.
+
+    Attributes:
+        positions: The index of each parameter, by its `id`.
+        overlaps: Whether buckets can be all-reduced concurrently with the backward pass.
+    """
+
+    def __init__(self, named: Mapping[str, Any], settings: SyncConfig, context: Context) -> None:
+        tensors = list(named.values())
+        device = tensors[0].device
+        ops = create_ops("numpy" if device.type == "cpu" else "cupy", device.index or 0)
+        self.parameters = parameters = FlatParameters(
+            [describe(name, tensor) for name, tensor in named.items()],
+            ops,
+            "float64" if any(tensor.dtype in WIDE for tensor in tensors) else "float32",
+            spare=StepScalars.NUMBER + 2 + 2 * len(tensors),
+        )
+        parameters.untouched = False
+        run = RunInfo(ranks=context.size, host_memory=device.type == "cpu")
+        with context.fail_together("setting up the strategy"):
+            settings.chosen.check(settings.options, run)
+        strategy = build_strategy(settings, parameters, context, run)
+        assert isinstance(strategy, SynchronousStrategy), "the exchange accepts no others"
+        self.strategy = strategy
+        self._ranges = [slice(slot.start, slot.stop) for slot in parameters.slots.values()]
+        pairs = list(zip(tensors, self._ranges, strict=True))
+        self.slots = [GradientSlot(tensor, parameters.gradients[part]) for tensor, part in pairs]
+        self.positions = {id(tensor): index for index, tensor in enumerate(tensors)}
+        self.signature = signature_of(tensors)
+        # Blocking all-reduces between layers gain nothing, and can deadlock with batch norm.
+        self.overlaps = context.size > 1 and getattr(strategy, "overlap", "") in (
+            "thread",
+            "stream",
+        )
+        self._is_first_exchange = True
+        self._early: dict[int, tuple[Any, int]] = {}  # stored gradients and their versions
+        self._unsent = len(tensors)
+        self._values: list[Any] = []
+        if strategy.averages_locally:
+            self._values = [view_like(parameters.values[part], tensor) for tensor, part in pairs]
+            self.link_values()
+            strategy.start()
+
+    def close(self) -> None:
+        """Free the strategy's thread and communicators. Collective."""
+        thread = getattr(getattr(self.strategy, "exchange", None), "thread", None)
+        if thread is not None:
+            thread.close()
+        self.strategy.group.free()
+
+    def link_values(self) -> None:
+        """Move parameters into the buffer of a strategy that averages them, if they are not there.
+
+        Raises:
+            ConfigError: The parameters have different dtypes.
+        """
+        for slot, view in zip(self.slots, self._values, strict=False):
+            tensor = slot.tensor
+            if tensor.data_ptr() == view.data_ptr() or tensor.shape != view.shape:
+                continue
+            if tensor.dtype != view.dtype:
+                raise ConfigError(
+                    f"the strategy averages parameters of {view.dtype}, not of {tensor.dtype}",
+                    where="mpidl.torch",
+                    remedy='use strategy="allreduce", or parameters of one dtype',
+                )
+            view.copy_(tensor.detach())
+            tensor.data = view
+
+    def reclaim(self) -> None:
+        """Detach the gradients of the previous exchange from the buffer, before it is written."""
+        for slot in self.slots:
+            slot.reclaim()
+
+    def send_early(self, tensor: Any, factor: float) -> None:
+        """Store a gradient that is expected to be final, and start all complete buckets.
+
+        The first exchange only rehearses this, to find loops that change gradients afterwards.
+        """
+        index = self.positions.get(id(tensor))
+        if index is None or index in self._early or tensor.grad is None:
+            return
+        with torch.no_grad():
+            self.slots[index].store(factor)
+        self._early[index] = tensor.grad, tensor.grad._version
+        stop = self._unsent
+        while self._unsent - 1 in self._early and not self._is_first_exchange:
+            self._unsent -= 1
+        if self._unsent < stop:
+            self.strategy.on_gradients_ready(
+                self._ranges[self._unsent].start, self._ranges[stop - 1].stop
+            )
+
+    def store(self, factor: float, contributing: Container[int] | None) -> Flags:
+        """Store all gradients that have not been sent, and return this rank's flags.
+
+        Args:
+            factor: Multiplies the gradients.
+            contributing: The `id`s of the parameters with new gradients; None: all.
+        """
+        flags = Flags([0.0] * len(self.slots), [0.0] * len(self.slots))
+        for index, slot in enumerate(self.slots):
+            gradient = slot.tensor.grad
+            if index >= self._unsent:
+                sent, version = self._early[index]
+                if gradient is not sent or gradient._version != version:
+                    flags.modified = 1.0
+            elif self._is_first_exchange and index in self._early:
+                rehearsed = slot.view.clone()
+                slot.store(factor)
+                self.overlaps &= torch.allclose(rehearsed, slot.view, 0, 0, equal_nan=True)
+            else:
+                slot.store(factor)
+            if gradient is not None and (contributing is None or id(slot.tensor) in contributing):
+                (flags.sparse if gradient.is_sparse else flags.dense)[index] = 1.0
+        return flags
+
+    def empty_flags(self, *, outdated: bool) -> Flags:
+        """Return the flags of a rank that stores no gradients."""
+        return Flags([0.0] * len(self.slots), [0.0] * len(self.slots), float(outdated))
+
+    def step(
+        self, scalars: StepScalars, flags: Flags, update: Callable[[], None] = lambda: None
+    ) -> StepScalars:
+        """Run the strategy's step, with the flags behind its scalars. Collective."""
+        row = [flags.outdated, flags.modified, *flags.dense, *flags.sparse]
+        parameters = self.parameters
+        spare = parameters.spare[StepScalars.NUMBER :]
+        spare[...] = parameters.ops.to_device(np.array(row, parameters.dtype))
+        self._early.clear()
+        self._unsent, self._is_first_exchange = len(self.slots), False
+        return self.strategy.step(scalars, update)
+
+    def summed_flags(self) -> Flags:
+        """Return the flags of all ranks after the gradients were summed. Collective."""
+        spare, count = self.parameters.spare[StepScalars.NUMBER :], len(self.slots)
+        if self.strategy.averages_locally:  # such a strategy sums the gradients only
+            all_reduce(spare, comm=self.strategy.group, name="gradient flags")
+        outdated, modified, *row = self.parameters.ops.to_host(spare).tolist()
+        return Flags(row[:count], row[count:], outdated, modified)
+
+
+def signature_of(tensors: list[Any]) -> list[tuple[Any, ...]]:
+    """Return the properties of parameters that the layout of a buffer depends on."""
+    return [(id(tensor), tensor.shape, tensor.dtype, tensor.device) for tensor in tensors]

@@ -1,0 +1,348 @@
+"""Averages the gradients of a changing set of parameters over the ranks.
+
+`BackwardExchange` does so at the end of each backward pass, like PyTorch's DDP, and `StepExchange`
+in the optimizer's step, like Horovod. This module holds what both have in common.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Container, Iterable
+from typing import Any
+
+import numpy as np
+import torch
+
+from mpidl import distributed as dist
+from mpidl.collectives import Group
+from mpidl.config import SyncConfig
+from mpidl.distributed.groups import resolve_group, world
+from mpidl.errors import ConfigError, notice
+from mpidl.fleet.stopping import stops
+from mpidl.nn import FlatParameters
+from mpidl.optim import RunState
+from mpidl.sync import StepScalars, SynchronousStrategy
+from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.gradients import guard
+from mpidl.torch.gradients.buffer import Flags, GradientBuffer, signature_of
+from mpidl.torch.gradients.tracking import TrackedParameters, owner_of
+from mpidl.torch.joining import members
+from mpidl.torch.ranks import ProcessSet, context_of, group_of
+from mpidl.torch.values import broadcast_optimizer_state, broadcast_parameters
+
+STRATEGIES = ("allreduce", "local_sgd", "gossip")
+
+
+class GradientExchange(ABC):
+    """Keeps the parameters of a module or optimizer identical on all ranks.
+
+    The buffer holds the parameters that have been trainable at some time. A rank reports a change
+    of that set along with its gradients; all ranks then rebuild the buffer and exchange again.
+
+    Args:
+        settings: The strategy and its options.
+        process_set: The ranks; None: all.
+        module: The module whose parameters are tracked, if there is one.
+        names: Names for the parameters of optimizers, by `id`.
+        average: Whether gradients are averaged over the ranks rather than summed.
+
+    Attributes:
+        began: Whether autograd has produced gradients since the last exchange.
+
+    Raises:
+        ConfigError: The strategy cannot work with PyTorch's optimizers.
+    """
+
+    def __init__(
+        self,
+        settings: SyncConfig,
+        process_set: ProcessSet | None,
+        *,
+        module: Any = None,
+        names: dict[int, str] | None = None,
+        average: bool = True,
+    ) -> None:
+        if settings.strategy not in STRATEGIES:
+            raise ConfigError(
+                f"{settings.strategy} partitions the model, which PyTorch's optimizers cannot do",
+                where="mpidl.torch",
+                remedy="train the module with mpidl train (docs/how-to/pytorch.md), or use "
+                "allreduce, local_sgd or gossip",
+                agreed=True,
+            )
+        self.settings, self.process_set, self.average = settings, process_set, average
+        self.context = context_of(process_set)
+        self.tracked = TrackedParameters(self, module, names or {})
+        self.averages_locally = settings.strategy != "allreduce"
+        self.began = False
+        self._spans_world = self.context.size == dist.size()
+        self._is_weighted = average and self._spans_world and not self.averages_locally
+        self._buffer: GradientBuffer | None = None
+        self._member: int | None = None
+        self._sends_early = False
+        self._exchanges = 0
+        self._warnings: set[str] = set()
+
+    @property
+    def strategy(self) -> SynchronousStrategy | None:
+        """The strategy, or None while no parameter is trainable."""
+        return None if self._buffer is None else self._buffer.strategy
+
+    @property
+    def parameters(self) -> FlatParameters | None:
+        """The flat buffers, or None while no parameter is trainable."""
+        return None if self._buffer is None else self._buffer.parameters
+
+    @property
+    def group(self) -> Group:
+        """The ranks, for collectives outside the strategy."""
+        return resolve_group(group_of(self.process_set)).group()
+
+    @abstractmethod
+    def on_gradient(self, tensor: Any) -> None:
+        """Handle a gradient that autograd has accumulated into `tensor.grad`."""
+
+    # --- the set of parameters ---
+    def start(self) -> None:
+        """Take over the parameters and give them rank 0's values. Collective."""
+        self.tracked.take_over()
+        self._broadcast(self.tracked.new)
+        self.refresh()
+
+    def allow_join(self) -> None:
+        """Let ranks that have called `join` take part in later exchanges."""
+        if self._member is None and self._spans_world and not self.averages_locally:
+            self._member = members.add(self)
+
+    def broadcast_new(self) -> None:
+        """Give rank 0's values to tensors that were added. Collective if there are any."""
+        self.tracked.scan()
+        if self.tracked.new:
+            self._broadcast(self.tracked.new)
+
+    def refresh(self) -> None:
+        """Rebuild the buffer if the trainable parameters have changed. Collective."""
+        self.tracked.scan()
+        if any(self.context.allgather_object(self._is_outdated(), bool)):
+            self._rebuild()
+
+    def _broadcast(self, tensors: dict[str, Any]) -> None:
+        self.tracked.new = {}
+        for name in tensors:
+            if self.tracked.replacements[name] > 2:
+                self.warn(
+                    f"{name} is repeatedly replaced by a new Parameter, and all ranks take rank "
+                    "0's value; update it in place from values that are identical on all ranks"
+                )
+        broadcast_parameters(tensors, 0, self.process_set)
+
+    def _is_buffered(self, tensor: Any) -> bool:
+        buffer = self._buffer
+        return tensor.requires_grad or (buffer is not None and id(tensor) in buffer.positions)
+
+    def _is_outdated(self) -> bool:
+        tensors = list(filter(self._is_buffered, self.tracked.named.values()))
+        signature = [] if self._buffer is None else self._buffer.signature
+        return bool(self.tracked.new) or signature_of(tensors) != signature
+
+    def _rebuild(self) -> None:
+        named, new = self.tracked.named, self.tracked.new
+        used = {name: tensor for name, tensor in new.items() if tensor.grad is not None}
+        if names := guard.differing_tensors(self.group, used):
+            self.warn(
+                f"{', '.join(names)} had different values on the ranks in the first backward "
+                "pass and now take rank 0's; call use_all_ranks or broadcast_parameters after "
+                "creating parameters"
+            )
+        self._broadcast(new)
+        local = [name for name, tensor in named.items() if self._is_buffered(tensor)]
+        trainable = set().union(*self.context.allgather_object(local, list[str]))
+        previous, self._buffer = self._buffer, None
+        if previous is not None:
+            previous.strategy.synchronize()
+            previous.close()
+        if chosen := {name: tensor for name, tensor in named.items() if name in trainable}:
+            self._buffer = GradientBuffer(chosen, self.settings, self.context)
+            if previous is not None and self.averages_locally:  # keeps the averaging schedule
+                vars(self._buffer.strategy)["count"] = vars(previous.strategy)["count"]
+        if previous is None or len(chosen) > len(previous.slots):
+            self._exchanges = 0
+
+    # --- an exchange ---
+    @property
+    def weight(self) -> float:
+        """The weight of this rank's loss, relative to an even split of the batch (1.0)."""
+        return batch_weights.weight if self._is_weighted else 1.0
+
+    @property
+    def _factor(self) -> float:
+        return self.weight / self.context.size if self.average else 1.0
+
+    def _begin(self) -> None:
+        """Prepare for the first gradient since the last exchange."""
+        self.began = True
+        buffer = self._buffer
+        # Joined ranks must hear of an exchange before any of it is sent.
+        if buffer is not None and buffer.overlaps and not world().joinable:
+            self.tracked.scan()
+            self._sends_early = not self._is_outdated()
+            buffer.reclaim()
+
+    def _send_early(self, tensor: Any) -> None:
+        assert self._buffer is not None
+        self._buffer.send_early(tensor, self._factor)
+
+    def _all_reduce(self, contributing: set[int] | None, *, joined: bool = False) -> bool:
+        """Replace local gradients by those of all ranks. Collective.
+
+        A parameter to which no rank contributes keeps its `grad`, which is usually None.
+
+        Args:
+            contributing: The `id`s of the parameters with new gradients; None: all that have one.
+            joined: Whether this rank has run out of data, and only takes part.
+
+        Returns:
+            Whether every rank had data.
+        """
+        self.began = self._sends_early = False
+        if self._member is not None and not joined:
+            members.begin_step(self._member)
+        self.tracked.scan()
+        if contributing is not None:  # parameters without a hook have reported nothing
+            contributing.update(map(id, self.tracked.new.values()))
+        scalars = self._scalars(joined)
+        with torch.no_grad():
+            sums = self._reduce_until_valid(scalars, contributing)
+        self._record(sums)
+        if self._member is not None:
+            members.end_step(self._member, sums.count, joined)
+        return sums.count == self.context.size
+
+    def _scalars(self, joined: bool) -> StepScalars:
+        stop = float(stops.requested)
+        if joined:
+            return StepScalars(stop=stop)
+        return StepScalars(count=1.0, present=self.weight, stop=stop)
+
+    def _record(self, sums: StepScalars) -> None:
+        self._exchanges += 1
+        if self._spans_world:
+            stops.record(sums.stop)
+        if problem := batch_weights.consume(is_mean=self.average, is_applied=self._is_weighted):
+            self.warn(
+                f"{problem}; the gradient differs from the one of a single process. Choose a "
+                "batch size that the number of ranks divides, and drop_last=True"
+            )
+
+    def _reduce_until_valid(
+        self, scalars: StepScalars, contributing: Container[int] | None
+    ) -> StepScalars:
+        if self._buffer is None:
+            self._rebuild()
+        while (buffer := self._buffer) is not None:
+            buffer.reclaim()
+            if self._is_outdated():
+                flags = buffer.empty_flags(outdated=True)
+            else:
+                flags = buffer.store(self._factor, contributing)
+            sums = buffer.step(scalars, flags)
+            flags = buffer.summed_flags()
+            if flags.outdated:
+                self._rebuild()
+            elif flags.modified:
+                buffer.overlaps = False
+            else:
+                if self.average and sums.count < self.context.size and sums.present:
+                    buffer.parameters.gradients *= self.context.size / sums.present
+                self._deliver(buffer, flags)
+                return sums
+        return StepScalars(count=self.context.size)
+
+    def _deliver(self, buffer: GradientBuffer, flags: Flags) -> None:
+        for slot, dense, sparse in zip(buffer.slots, flags.dense, flags.sparse, strict=True):
+            if sparse and not dense and self._keeps_sparse():
+                slot.deliver_sparse(self._gather_indices(slot.tensor.grad))
+            elif dense or sparse:
+                slot.deliver()
+
+    def _keeps_sparse(self) -> bool:
+        """Return whether sparse gradients stay sparse after the exchange."""
+        return True
+
+    def _gather_indices(self, gradient: Any) -> Any:
+        """Return the union of the ranks' indices of a sparse gradient. Collective."""
+        has_indices = gradient is not None and gradient.is_sparse
+        local = gradient.coalesce().indices().cpu().numpy() if has_indices else None
+        gathered = dist.all_gather_object(local, group=group_of(self.process_set))
+        indices = np.concatenate([part for part in gathered if part is not None], axis=1)
+        return torch.from_numpy(np.unique(indices, axis=1))
+
+    def reduce_loss(self, loss: Any) -> Any:
+        """Combine the ranks' losses as their gradients are, so that line searches agree."""
+        if loss is None:
+            return None
+        is_tensor = isinstance(loss, torch.Tensor)
+        local = loss.detach() if is_tensor else torch.tensor(loss, dtype=torch.float64)
+        total = local * self.weight
+        dist.all_reduce(total, "mean" if self.average else "sum", group=group_of(self.process_set))
+        return total if is_tensor else total.tolist()
+
+    # --- ranks that have joined ---
+    def stand_in(self) -> None:
+        """Take part in an exchange of the ranks that still have data."""
+        for tensor in self.tracked.named.values():
+            tensor.grad = None
+        self._all_reduce(None, joined=True)
+
+    def broadcast_from(self, root: int) -> None:
+        """Give all ranks the parameters and optimizer states of one rank. Collective."""
+        broadcast_parameters(self.tracked.named, root)
+        optimizers = [reference() for reference in self.tracked.optimizers]
+        alive = [index for index, optimizer in enumerate(optimizers) if optimizer is not None]
+        everywhere = set(alive).intersection(*self.context.allgather_object(alive, list[int]))
+        for index in sorted(everywhere):
+            broadcast_optimizer_state(optimizers[index], root)
+
+    # --- consistency and checkpoints ---
+    def check_consistency(self) -> None:
+        """Check that the parameters are identical on all ranks. Collective.
+
+        Raises:
+            NumericsError: On every rank, with the name of the first parameter that differs.
+        """
+        if not self.averages_locally and self.context.size > 1:
+            when = f"after {self._exchanges} gradient exchange(s)"
+            guard.require_identical_parameters(self.group, self._replicated(), when)
+
+    def _replicated(self) -> dict[str, Any]:
+        """Return the parameters that must be identical on all ranks."""
+        return self.tracked.named
+
+    def _check_if_due(self) -> None:
+        if guard.is_check_due(self._exchanges):
+            self.check_consistency()
+
+    def warn(self, text: str) -> None:
+        """Print a warning on the first rank, once."""
+        if text not in self._warnings and self.context.size > 1:
+            self._warnings.add(text)
+            if self.context.is_root:
+                notice(text, "warning")
+
+    def state(self) -> RunState:
+        """Return this rank's state of the strategy, such as the residuals of a compressor."""
+        if self._buffer is None:
+            return RunState()
+        self._buffer.link_values()
+        return self._buffer.strategy.state()
+
+    def load_state(self, state: RunState) -> None:
+        """Restore the result of `state`."""
+        if self._buffer is not None:
+            self._buffer.link_values()
+            self._buffer.strategy.load_state(state)
+
+
+def exchanges_of(tensors: Iterable[Any]) -> list[GradientExchange]:
+    """Return the distinct exchanges of some parameters, in the order of their first appearance."""
+    return [owner for owner in dict.fromkeys(map(owner_of, tensors)) if owner is not None]

@@ -1,0 +1,85 @@
+"""Gradient exchange with Horovod's timing: complete in the optimizer's step or `synchronize`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from mpidl.sync import StepScalars
+from mpidl.torch.gradients.exchange import GradientExchange
+
+
+class StepExchange(GradientExchange):
+    """Exchanges the gradients that the parameters of an optimizer have when it steps.
+
+    Until then `grad` is the local gradient. Buckets may be sent from a copy during the last
+    backward pass; they are sent again if the loop changes a gradient afterwards.
+
+    Attributes:
+        passes: The expected number of backward passes per step.
+    """
+
+    passes = 1
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._arrivals: Counter[int] = Counter()
+
+    def on_gradient(self, tensor: Any) -> None:
+        """Start sending a gradient if this is the last backward pass of the step."""
+        if not self.began:
+            self._begin()
+            self._arrivals.clear()
+        if self._sends_early:
+            self._arrivals[id(tensor)] += 1
+            if self._arrivals[id(tensor)] == self.passes:
+                self._send_early(tensor)
+
+    def synchronize(self) -> None:
+        """Replace the local gradients by those of all ranks. Collective."""
+        if self._all_reduce(None):
+            self._check_if_due()
+
+    def local_step(self, update: Callable[[], None]) -> None:
+        """Take a step of a strategy that averages parameters instead of gradients. Collective."""
+        self.began = False
+        self.tracked.scan()
+        if self._buffer is not None:
+            self._buffer.link_values()
+        if self._is_outdated():
+            self._rebuild()
+        buffer = self._buffer
+        if buffer is None:
+            update()
+            return
+        # Post-local SGD averages gradients until its first local step.
+        progress = vars(buffer.strategy)
+        averages_gradients = progress["count"] < progress.get("start_step", 0)
+        flags = buffer.empty_flags(outdated=False)
+        if averages_gradients:
+            buffer.reclaim()
+            with torch.no_grad():
+                flags = buffer.store(1.0, None)
+
+        def update_replica() -> None:
+            if averages_gradients:
+                with torch.no_grad():
+                    self._deliver(buffer, buffer.summed_flags())
+            update()
+            buffer.link_values()  # an optimizer may assign `.data`
+
+        scalars = StepScalars(count=1.0, stop=self._scalars(False).stop)
+        self._record(buffer.step(scalars, flags, update_replica))
+
+    def _keeps_sparse(self) -> bool:
+        """Return True for SparseAdam only; other optimizers get dense gradients."""
+        optimizers = (reference() for reference in self.tracked.optimizers)
+        return any(isinstance(optimizer, torch.optim.SparseAdam) for optimizer in optimizers)
+
+    def _replicated(self) -> dict[str, Any]:
+        """Return the trained parameters; a Horovod script may keep frozen ones per rank."""
+        named = self.tracked.named
+        return {name: tensor for name, tensor in named.items() if self._is_buffered(tensor)}
