@@ -108,6 +108,24 @@ class Run:
             return self._load().predictor
 
     @property
+    def module(self) -> Any:
+        """The trained PyTorch module, in evaluation mode. It takes normalized inputs.
+
+        Raises:
+            ConfigError: The model is not a PyTorch module.
+        """
+        from mpidl.models.weights.module import find_module_source, refresh_module
+
+        model = self.predictor.model
+        if find_module_source(model) is None:
+            raise ConfigError(
+                f"the model {self.settings['model']['name']!r} is not a PyTorch module",
+                where="Run.module",
+                remedy="use Run.predictor.model",
+            )
+        return refresh_module(model).eval()
+
+    @property
     def classes(self) -> NDArray[Any] | None:
         """The classes in the order of `predict_proba`; None: the model learned none."""
         return self._load().classes

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Annotated
 
 from mpidl.cli.arguments import Checkpoint
-from mpidl.cli.command import Command, Duty, JsonObject, Positional
+from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.files import refuse_existing
 from mpidl.inference.export import EXPORTERS, choose_exporter
-from mpidl.inference.export.formats import AUTO, DTYPES
+from mpidl.inference.export.formats import AUTO, DTYPES, NAMES
 from mpidl.options import OneOf
 
 
@@ -22,14 +22,21 @@ class ExportCommand(Command, frozen=True):
         input_dtype: Type of the inputs of an ONNX program (default: as the training data are
             stored, or float32 where they are not at hand).
         overwrite: Replace an existing file.
+        names: Tensor names in a .safetensors file: "module" for the `state_dict` of a PyTorch
+            module, or "mpidl" for the parameter names of checkpoints (default: "module" if the
+            model is a PyTorch module).
+        samples: Dataset or file on which an ONNX model is compared with the trained model
+            (default: the data of the run, if it is available). Random inputs are always tried.
     """
 
-    DUTY = Duty(("checkpoint",), right="export", writes="output", ranks=True)
+    DUTY = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
 
     checkpoint: Checkpoint
     output: Annotated[Path, Positional(known=EXPORTERS)]
     input_dtype: Annotated[str, OneOf(DTYPES, AUTO)] = AUTO
     overwrite: bool = False
+    names: Annotated[str, OneOf(NAMES, AUTO)] = AUTO
+    samples: Annotated[Path | None, Flag(metavar="DATA")] = None
 
     def run(self) -> JsonObject:
         """Export. Collective; rank 0 writes."""
@@ -39,6 +46,7 @@ class ExportCommand(Command, frozen=True):
         context = init()
         with context.fail_together("checking the output"):
             exporter = choose_exporter(self.output, self.input_dtype)
+            exporter.names, exporter.samples = self.names, self.samples
         context.on_root(exporter.check, "checking the output")
         context.on_root(
             lambda: refuse_existing(self.output, overwrite=self.overwrite, option="file"),

@@ -29,6 +29,7 @@ from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
 from mpidl.inference.predict import Predictor, read_trained_spec
+from mpidl.models.own import as_stored
 from mpidl.parallel.ranks import Division
 
 PARAMETERS = ("parameters", "state")  # what of a checkpoint is needed
@@ -70,7 +71,8 @@ class DividedPredictor(Predictor):
             # whole outputs may be larger than a device
             self.scoring_ops = create_ops("numpy", context.local_rank, context.threads)
             part = division.divide
-            self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
+            with as_stored(held.meta.parameters):
+                self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
             self.inputs = Inputs(self.task, self.model)
             self.through = DividedForward(self.model, division)
             rows = find_own_rows(self.task, self.through.samples)

@@ -25,6 +25,7 @@ from mpidl.data.reading.plan import OPEN
 from mpidl.data.schema.field import Arrays
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
+from mpidl.models.own import as_stored
 from mpidl.nn import Forward, Model
 from mpidl.task import InputSpec, Task, regrid
 
@@ -69,7 +70,8 @@ class Predictor:
             self.spec = read_trained_spec(saved.meta, saved.path)
             self.task: Task = self.config.task.create(self.spec)
             self.scoring_ops = self.ops
-            self.model: Model = build_for_data(self.config.model, self.task, self.ops)
+            with as_stored(saved.meta.parameters):
+                self.model: Model = build_for_data(self.config.model, self.task, self.ops)
             self.inputs = self.own_inputs = Inputs(self.task, self.model)
             self.through: Forward = self.task.through_samples(self.model)
             quantized.load(saved, self.model)
@@ -87,7 +89,8 @@ class Predictor:
         task = regrid(self.task, shapes)
         if task is self.task or self.meta.quantized is not None:
             return
-        model, held = build_for_data(self.config.model, task, self.ops), self.model.parameters
+        with as_stored(self.meta.parameters):
+            model, held = build_for_data(self.config.model, task, self.ops), self.model.parameters
         refuse_other_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = held.values, held.state
         model.parameters.untouched = False

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Literal
 
 import msgspec
@@ -19,6 +21,7 @@ from mpidl.extras import load_extra
 from mpidl.models.arguments import FieldArguments
 from mpidl.models.base import Samples, Shape, Split
 from mpidl.nn import Layer
+from mpidl.nn.frozen import TORCH
 from mpidl.own.code import Code, explain
 from mpidl.own.signature import OwnOptions, make_options, parameters_of
 
@@ -27,6 +30,21 @@ TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every m
 
 
 MODULE = "synchronized", "compile", "kernels"
+_stored_kernels: ContextVar[str] = ContextVar("stored_kernels", default="")
+
+
+@contextmanager
+def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
+    """Build modules with the kernels that a checkpoint with these parameters was trained with.
+
+    Releases differ in which modules they convert, so `kernels = "auto"` must not decide again.
+    """
+    in_pytorch = any(name.startswith(f"{TORCH}1.") for name in parameter_names)
+    token = _stored_kernels.set("pytorch" if in_pytorch else "mpidl" if parameter_names else "")
+    try:
+        yield
+    finally:
+        _stored_kernels.reset(token)
 
 
 class ModuleOptions(OwnOptions, frozen=True):
@@ -144,7 +162,7 @@ class OwnModel:
     ) -> list[Layer]:
         """A module as a layer, or our layers in its place: as `model.kernels` says."""
         kernels = own.pop("kernels", "pytorch")
-        if kernels == "pytorch":
+        if "pytorch" in (kernels, _stored_kernels.get()):
             return [self._as_layer(make, fields, own)]
         load_extra("torch", f"the model {self.code.name!r}")
         try:
@@ -174,6 +192,7 @@ class OwnModel:
         how = {
             "synchronized": own.get("synchronized", True),
             "arguments": self._arguments_for(fields),
+            "check": not _stored_kernels.get(),
         }
         return OwnCounterpart(make, shape, self.code.name, **how).make_layers()
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 AUTO = "auto"
+NAMES = ("module", "mpidl")
 DTYPES = (
     "uint8",
     "int8",
@@ -33,7 +34,14 @@ class Exporter(ABC):
     Args:
         path: The file to write.
         input_dtype: Dtype of the inputs of the exported program, or "auto".
+
+    Attributes:
+        names: Whose names exported weights have: "module", "mpidl" or "auto".
+        samples: A dataset or file on which the export is verified; None: the data of the run.
     """
+
+    names = AUTO
+    samples: Path | None = None
 
     def __init__(self, path: Path, input_dtype: str = AUTO) -> None:
         self.path = path

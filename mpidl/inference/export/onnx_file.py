@@ -3,23 +3,31 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any
 
 import numpy as np
 
 import mpidl
-from mpidl.data.schema.field import Field
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.comm.context import single_rank
+from mpidl.data.admission import open_signed
+from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError, notice
 from mpidl.extras import load_extra
 from mpidl.files import write_file, writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph
 from mpidl.inference.export.layers import convert
 from mpidl.inference.export.tasks import RAW, convert_inputs, convert_predictions, input_name
+from mpidl.inference.export.verify import verify_program
+from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.nn import Model
+from mpidl.nn.verify.compare import count_samples
 from mpidl.task import Task
 
 NONE: Mapping[str, str] = {}
@@ -32,6 +40,12 @@ class Onnx(Exporter):
 
     def check(self) -> None:
         super().check()
+        if self.names != AUTO:
+            raise ConfigError(
+                "only a .safetensors file has a choice of tensor names",
+                option="--names",
+                remedy="omit the option",
+            )
         load_extra("onnx", ACTIVITY)
 
     def write(self, predictor: Predictor) -> str:
@@ -45,7 +59,8 @@ class Onnx(Exporter):
         names = [field.name for field in predictor.spec.features]
         ids = predictor.model.takes_ids
         dtypes = {name: self._dtype(fields.get(name), ids=ids) for name in names}
-        program = build_program(predictor.model, predictor.task, dtypes)
+        samples = self._read_samples(predictor)
+        program = build_program(predictor.model, predictor.task, dtypes, samples)
         units = {name: field.units for name, field in fields.items() if field.units}
         about = {"model": predictor.config.model.name, "checkpoint": predictor.digest}
         describe(program, predictor.task, about, units)
@@ -54,6 +69,25 @@ class Onnx(Exporter):
         inputs = [f"{input_name(name, predictor.task)} ({dtypes[name]})" for name in names]
         outputs = [one.name for one in program.graph.output]
         return f"opset {OPSET}, from {', '.join(inputs)} to {', '.join(outputs)}"
+
+    def _read_samples(self, predictor: Predictor) -> Arrays | None:
+        """Return the samples on which the export is verified, or None if there are none."""
+        task, context = predictor.task, single_rank()
+        elements = sum(math.prod(field.shape) for field in task.spec.features)
+        if self.samples is not None:
+            with closing(open_samples([self.samples], task, context)) as source:
+                return source.read(0, count_samples(len(source), elements))
+        folder = next(iter(predictor.config.data.folders), "")
+        try:
+            task.check(load_manifest(folder), folder, needs_label=False)
+            # A few samples do not justify the checksums of a whole training set.
+            with open_signed(folder, context, driver="posix", verify=False) as reader:
+                reader.select([field.name for field in task.spec.features])
+                checked = CheckedReader(reader, task.missing_in(reader.manifest.fields))
+                return checked.read(0, count_samples(len(reader), elements))
+        except MpidlError:
+            notice("verifying the export on random inputs only; --samples DATA adds real ones")
+            return None
 
     def _dtype(self, field: Field | None, *, ids: bool) -> str:
         """Dtype of an input: as wanted, else as the training data are stored."""
@@ -72,14 +106,18 @@ def _stored_fields(folders: tuple[str, ...]) -> Mapping[str, Field]:
         return {}
 
 
-def build_program(model: Model, task: Task, dtypes: Mapping[str, str]) -> Any:
-    """The `onnx.ModelProto` of a model and its task.
+def build_program(
+    model: Model, task: Task, dtypes: Mapping[str, str], samples: Arrays | None = None
+) -> Any:
+    """Return the `onnx.ModelProto` of a model and its task, after comparing their outputs.
 
     Args:
         dtypes: Dtype of each input, by name of the field.
+        samples: Real samples for the comparison, by field. Random inputs are tried in any case.
 
     Raises:
-        ConfigError: A layer, the task or the dtypes cannot be exported, or the model is too large.
+        ConfigError: A layer, the task or the dtypes cannot be exported, the model is too large, or
+            the outputs differ.
     """
     onnx = load_extra("onnx", ACTIVITY)
     _check_dtypes(dtypes, ids=model.takes_ids)
@@ -102,6 +140,7 @@ def build_program(model: Model, task: Task, dtypes: Mapping[str, str]) -> Any:
         producer_version=mpidl.__version__,
     )
     onnx.checker.check_model(program, full_check=True)
+    verify_program(program, model, task, dtypes, samples)
     return program
 
 

@@ -5,31 +5,50 @@ from __future__ import annotations
 import io
 import warnings
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
-from mpidl.errors import ConfigError
-from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Value
+from mpidl.errors import ConfigError, notice
+from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Shape, Value
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
+from mpidl.nn.verify import watch
+from mpidl.nn.verify.attributes import list_causes
+from mpidl.nn.verify.sandbox import sandbox
 from mpidl.own.code import explain
 
 SAMPLES = 2
+FALLBACK = "or export the weights to a .safetensors file"
+TENSOR_CODE = (
+    "use tensor operations instead (torch.where for a branch, x.size(0) for len(x), torch.rand for "
+    f"random numbers); {FALLBACK}"
+)
 
 
 class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
-    """A layer with the axes of mpidl."""
+    """A layer with the axes of mpidl.
 
-    def __init__(self, layer: TorchModule) -> None:
+    Attributes:
+        findings: How the traced pass has used the values of its input.
+    """
+
+    def __init__(self, module: Any, arguments: Any) -> None:
         super().__init__()
-        layer.refresh()
-        self.module = layer.module
-        self.arguments = layer.arguments
+        self.module = module
+        self.arguments = arguments
+        self.findings = watch.Findings()
 
-    def forward(self, x: Any) -> Any:
+    def run(self, x: Any) -> Any:
         """(n, ..., channels) -> (n, ..., channels)."""
         x = channels_second(x) if x.is_floating_point() else x
-        return to_channels_last(self.arguments.call(self.module, x))
+        return to_channels_last(self.arguments.call(self.module, x)).float()
+
+    def forward(self, x: Any) -> Any:
+        """Watch the traced pass itself: libraries skip their checks of values while tracing."""
+        with watch.Watch(x) as watcher:
+            self.findings = watcher.findings
+            return self.run(x)
 
 
 def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
@@ -39,28 +58,64 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         graph: To add to.
 
     Raises:
-        ConfigError: PyTorch cannot export it.
+        ConfigError: PyTorch cannot export it, or Python code decides what a pass computes.
     """
-    dtype = torch.int64 if layer.takes_ids else torch.float32
-    example = torch.zeros(SAMPLES, *x.shape, dtype=dtype)
-    file = io.BytesIO()
     try:
-        with warnings.catch_warnings(), torch.no_grad():
-            warnings.simplefilter("ignore")  # the exporter without more packages is the older one
+        program, findings = _trace(layer, x.shape)
+    except Exception as error:
+        raise ConfigError(
+            f"PyTorch cannot export the module: {explain(error)[:400]}",
+            where=ACTIVITY,
+            remedy=f"use operations that ONNX has, {FALLBACK}",
+        ) from error
+    if decision := findings.describe_decision():
+        raise ConfigError(
+            f"an ONNX model would keep the outcome of one pass: {decision}",
+            where=ACTIVITY,
+            remedy=TENSOR_CODE,
+        )
+    if findings.value_reads:
+        line = findings.value_reads[0]
+        notice(f"the ONNX model has a constant for the input values that {line} reads", "warning")
+    if findings.changed:
+        notice(f"the ONNX model does not update {list_causes(findings.changed)}", "warning")
+    return Value(graph.include(program, x.name), layer.output_shape(x.shape))
+
+
+def explain_mismatch(layer: Any, shape: Shape) -> tuple[str, str]:
+    """Return the likely cause of an ONNX model's wrong outputs, if there is one, and a remedy."""
+    _, findings = _trace(layer, shape)
+    if lines := [*findings.value_reads, *findings.lengths]:
+        return f"a number that {lines[0]} computes in Python has become a constant", TENSOR_CODE
+    if findings.changed:
+        cause = f"forward changes {list_causes(findings.changed)}"
+        return cause, f"change state only if self.training is set, {FALLBACK}"
+    return "", TENSOR_CODE
+
+
+def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
+    """Return the ONNX file of a module, and what Python code does in its passes."""
+    dtype = torch.int64 if layer.takes_ids else torch.float32
+    layer.refresh()
+    file = io.BytesIO()
+    with sandbox(layer.module) as module, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        wrapper = _ChannelsLast(module, layer.arguments).eval()
+        # After an error the exporter logs its whole graph, whatever `verbose` is.
+        with torch.no_grad(), patch.object(torch._C, "_jit_onnx_log", lambda *parts: None):
             torch.onnx.export(
-                _ChannelsLast(layer).eval(),
-                (example,),
+                wrapper,
+                (torch.zeros(SAMPLES, *shape, dtype=dtype),),
                 file,
-                dynamo=False,
+                dynamo=False,  # the newer exporter needs more packages
                 opset_version=OPSET,
                 input_names=["x"],
                 output_names=["y"],
                 dynamic_axes={"x": {0: BATCH}, "y": {0: BATCH}},
             )
-    except Exception as error:
-        raise ConfigError(
-            f"PyTorch cannot export the module: {explain(error)}",
-            where=ACTIVITY,
-            remedy="use operations that ONNX has, or export the parameters to a file .safetensors",
-        ) from error
-    return Value(graph.include(file.getvalue(), x.name), layer.output_shape(x.shape))
+        x = torch.zeros(watch.BATCH, *shape, dtype=dtype)
+        wrapper.run(x)  # fills caches, which are not state
+        findings = watch.watch_pass(module, wrapper.run, x)
+    findings.value_branches = wrapper.findings.value_branches
+    findings.value_reads = wrapper.findings.value_reads
+    return file.getvalue(), findings

@@ -15,7 +15,16 @@ import mpidl
 from mpidl.errors import CheckpointError, ConfigError, errno_of, os_remedy, strerror
 from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
-from mpidl.models.weights.formats import Shapes, Tensor, Tensors, WeightSource, detect_weight_format
+from mpidl.models.weights.formats import (
+    Format,
+    OwnFormat,
+    Shapes,
+    Tensor,
+    Tensors,
+    WeightSource,
+    detect_weight_format,
+)
+from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
 
 SUFFIX = ".safetensors"
@@ -122,7 +131,8 @@ def read_settings(path: Path | str) -> dict[str, Any]:
         CheckpointError: The file cannot be read.
     """
     shapes, about = _describe(path)
-    return detect_weight_format(shapes).model(shapes, about)
+    is_ours = {"release", "model"} <= about.keys()  # a module may have torchvision's names
+    return (OwnFormat if is_ours else detect_weight_format(shapes)).model(shapes, about)
 
 
 def check_model(path: Path | str) -> str:
@@ -182,15 +192,19 @@ def read_json_config(path: Path) -> dict[str, Any]:
 
 def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -> list[str]:
     """Load the weights of a model from a safetensors file, see `load_tensors`."""
-    if not any(hasattr(layer, "adopt") for layer in model.layers):  # modules are what they are
+    tensors = read_tensors(path)
+    is_native = _describe(path)[1].get("format") == "mpidl"
+    if find_module_source(model) is None:  # a module is what its code says
         check_model(path)
-    return load_tensors(model, read_tensors(path), path, new_outputs=new_outputs)
+    elif not is_native and (adopted := _adopt(model, tensors, path)) is not None:
+        return _fill(model, adopted, OwnFormat, path, new_outputs=new_outputs)
+    return load_tensors(model, tensors, path, new_outputs=new_outputs)
 
 
 def load_tensors(
     model: Model, tensors: Tensors, path: Path | str, *, new_outputs: bool = False
 ) -> list[str]:
-    """Load the weights of a model from tensors of any format in FORMATS.
+    """Load the weights of a model from tensors of any format in FORMATS, or of its module.
 
     Args:
         model: The model; it is unchanged if an error is raised.
@@ -204,9 +218,41 @@ def load_tensors(
         CheckpointError: The file cannot be read, or tensors are missing, unknown or of another
             shape.
     """
-    for layer in model.layers:  # modules of PyTorch know their weights by names of their own
+    flat = model.parameters
+    if not tensors.keys() <= flat.slots.keys() | flat.state_slots.keys():
+        tensors = _adopt(model, tensors, path) or tensors
+    has_module = find_module_source(model) is not None
+    for layer in () if has_module else model.layers:  # modules among other layers
         tensors = layer.adopt(tensors) if hasattr(layer, "adopt") else tensors
-    kind = detect_weight_format(tensors)
+    kind = OwnFormat if has_module else detect_weight_format(tensors)
+    return _fill(model, tensors, kind, path, new_outputs=new_outputs)
+
+
+def _adopt(model: Model, tensors: Tensors, path: Path | str) -> Tensors | None:
+    """Translate the names of the model's module; return None for tensors with other names."""
+    try:
+        adopted = adopt_module_names(model, tensors)
+    except CheckpointError as error:
+        raise error.replace(file=path) from error
+    if adopted is None:
+        return None
+    _reject(adopted[1], path)
+    return adopted[0]
+
+
+def _reject(problems: list[str], path: Path | str) -> None:
+    if problems:
+        more = len(problems) - MOST_PROBLEMS
+        raise CheckpointError(
+            "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
+            file=path,
+            remedy="build the model with the options of the file",
+        )
+
+
+def _fill(
+    model: Model, tensors: Tensors, kind: type[Format], path: Path | str, *, new_outputs: bool
+) -> list[str]:
     sources = kind.sources(model, tensors)
     used = {source.name for source in sources.values()}
     if used.isdisjoint(tensors):
@@ -224,13 +270,7 @@ def load_tensors(
     left = [name for name in misfits if new_outputs and name.startswith(head) and name in ready]
     left = [name for name in left if ready[name].shape[:-1] == _shape(model, name)[:-1]]
     problems += [what for name, what in misfits.items() if name not in left]
-    if problems:
-        more = len(problems) - MOST_PROBLEMS
-        raise CheckpointError(
-            "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
-            file=path,
-            remedy="build the model with the options of the file",
-        )
+    _reject(problems, path)
     flat = model.parameters
     for name in ready.keys() - left:
         tensor = np.ascontiguousarray(ready[name].astype(flat.dtype))

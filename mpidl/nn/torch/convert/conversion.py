@@ -18,10 +18,18 @@ from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.graph import Nest
 from mpidl.nn.torch.convert.layout import arrange, last, plain
 from mpidl.nn.torch.convert.made import Counterpart
-from mpidl.nn.torch.convert.operations import make_all
+from mpidl.nn.torch.convert.operations import make_all, rewrite_calls
 from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module
-from mpidl.nn.torch.convert.weights import Draw, Sources, Weighted, by_name, state_of
+from mpidl.nn.torch.convert.weights import (
+    ConvertedWeights,
+    Draw,
+    Sources,
+    Weighted,
+    by_name,
+    state_of,
+)
 from mpidl.nn.torch.tensors import SPATIAL, to_tensor
+from mpidl.nn.verify.attributes import HOOKS, user_hooks
 
 
 def _usual(call: TracedCall) -> Any:
@@ -45,6 +53,11 @@ class Converted:
         for one in self._weighted:
             one.draw = draw
 
+    def name_by(self, weights: ConvertedWeights) -> None:
+        """Let the parameters also have the names that they have in the module."""
+        for layer in self._weighted:
+            layer.weights = weights
+
     def sources(self, shape: Shape) -> Sources:
         """Where the parameters of a model of these layers come from, by name."""
         declare_layers(self.layers, shape)  # names them
@@ -58,6 +71,7 @@ class Conversion:
         module: The module; it is not changed.
         synchronized: Let batch norms take their statistics over the batches of all ranks.
         arguments: How the module takes a batch; None: as one tensor.
+        check: See `trace_module`.
 
     Attributes:
         arguments: How the module takes a batch, and which fields are whole numbers.
@@ -74,13 +88,16 @@ class Conversion:
         *,
         synchronized: bool = True,
         arguments: Arguments | None = None,
+        check: bool = True,
     ) -> None:
         _check_layers(module, title)
         self._module, self._title, self._synchronized = module, title, synchronized
-        record = trace_module(module, _batches(shape, arguments or Arguments()), title)
+        batches = _batches(shape, arguments or Arguments())
+        record = trace_module(module, batches, title, check=check)
         self._first, self._last, self.arguments = record.first, record.last, record.arguments
         if not isinstance(self._last, TracedCall) or not self._last.size:
             raise ConfigError("it returns no tensor", where=title, remedy=REMEDY)
+        rewrite_calls(self._first, self._last)
 
     def make(self) -> Converted:
         """New layers.
@@ -115,8 +132,8 @@ def _check_layers(module: Any, title: str) -> None:
                 remedy="choose a momentum, or train the module in PyTorch",
             )
     for name, one in module.named_modules():
-        kinds = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-        if any(getattr(one, kind, None) for kind in kinds):
+        tensor_hooks = (tensor._backward_hooks for tensor in one.parameters(recurse=False))
+        if any(user_hooks(one, kind) for kind in HOOKS) or any(tensor_hooks):
             raise ConfigError(
                 "it has hooks, which no layer of ours runs",
                 where=", ".join(filter(None, (title, name))),

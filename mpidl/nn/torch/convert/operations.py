@@ -91,10 +91,16 @@ REWRITES: tuple[Callable[[list[TracedCall]], None], ...] = (
 )
 
 
+def rewrite_calls(first: TracedCall, last: TracedCall) -> None:
+    """Join and respell the calls between input and output, in place and only once."""
+    for rewrite in REWRITES:
+        rewrite(_needed(first, last))
+
+
 def make_all(
     first: TracedCall, last: TracedCall, first_made: Counterpart, synchronized: bool
 ) -> dict[TracedCall, Counterpart]:
-    """Counterparts of the calls between input and output.
+    """Counterparts of the calls between input and output, after `rewrite_calls`.
 
     Args:
         first: The input.
@@ -105,8 +111,6 @@ def make_all(
     Raises:
         ConfigError: An operation has no counterpart.
     """
-    for rewrite in REWRITES:
-        rewrite(_needed(first, last))
     calls = _needed(first, last)
     users = Counter(one for call in calls for one in call.inputs)
     known = OPERATIONS | {"batch_norm": images.batch_norm(synchronized)}

@@ -11,7 +11,7 @@ from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.check import check_agreement
 from mpidl.nn.torch.convert.conversion import Conversion
-from mpidl.nn.torch.convert.weights import WeightOrigin
+from mpidl.nn.torch.convert.weights import ConvertedWeights, WeightOrigin
 from mpidl.nn.torch.module import TorchModule
 
 
@@ -22,6 +22,7 @@ class OwnCounterpart:
         make: Returns a new module. Its random initial parameters follow from the seed of the run.
         synchronized: Let batch norms take their statistics over the batches of all ranks.
         arguments: How the module takes a batch; None: as one tensor.
+        check: Check that the layers compute what the module does.
 
     Raises:
         ConfigError: An operation has no counterpart, or the layers compute something else.
@@ -35,16 +36,23 @@ class OwnCounterpart:
         *,
         synchronized: bool = True,
         arguments: Arguments | None = None,
+        check: bool = True,
     ) -> None:
         self._module = TorchModule(make, title, arguments, synchronized=synchronized)
-        own = self._module.module
-        self._found = Conversion(own, shape, title, synchronized=synchronized, arguments=arguments)
-        check_agreement(self._found, own, shape, title)
+        module = self._module.module
+        self._conversion = Conversion(
+            module, shape, title, synchronized=synchronized, arguments=arguments, check=check
+        )
+        if check:
+            check_agreement(self._conversion, module, shape, title)
+        origins = self._conversion.make().sources(shape)
+        self._weights = ConvertedWeights(module, self._conversion.arguments, origins)
         self._draws = {spec.name: spec.draw for spec in self._module.declare(shape)}
 
     def make_layers(self) -> list[Layer]:
         """New layers."""
-        converted = self._found.make()
+        converted = self._conversion.make()
+        converted.name_by(self._weights)
         converted.draw_by(self._initial)
         return converted.layers
 

@@ -46,6 +46,8 @@ def spell_sums(calls: Sequence[TracedCall]) -> None:
                 turned = TracedCall("neg", {"input": other}, _size(other), call.where, torch.neg)
             call.op, call.arguments = "add", call.arguments | {"other": turned}
         elif call.op == "div" and not _varies(call["other"]):
+            if call.arguments.get("rounding_mode") is not None:
+                call.refuse("rounding_mode has no counterpart")
             other = call["other"]
             how = {"input": other}
             turned = TracedCall("reciprocal", how, _size(other), call.where, torch.reciprocal)

@@ -6,7 +6,6 @@ become the same operations, and sizes are numbers.
 
 from __future__ import annotations
 
-import copy
 import logging
 import re
 import warnings
@@ -21,6 +20,8 @@ import torch
 
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.convert.static import check_static, check_views
+from mpidl.nn.verify.sandbox import sandbox
 
 Shape = tuple[int, ...]
 BATCH = 13  # samples of the recorded batch: a number that other sizes seldom have
@@ -167,32 +168,43 @@ class TracedModule:
     arguments: Arguments
 
 
-def trace_module(module: Any, batches: Iterable[tuple[Arguments, Any]], title: str) -> TracedModule:
+def trace_module(
+    module: Any, batches: Iterable[tuple[Arguments, Any]], title: str, *, check: bool = True
+) -> TracedModule:
     """Record a training pass.
 
     Args:
         module: It is not changed.
         batches: What it may get, (BATCH, ...), and how: the first that it takes is recorded.
+        check: Reject a module whose other passes may differ from the recorded one.
 
     Raises:
         ConfigError: It cannot be recorded, or changes itself in a pass.
     """
-    first: Exception | None = None
+    failure: Exception | None = None
     for arguments, x in batches:
-        whole = _Whole(copy.deepcopy(module).train(), arguments)
         try:
             with _quiet():
-                found = torch.export.export(whole, (x,), strict=False)
+                if check:
+                    check_static(module, arguments, x, title)
+                with sandbox(module) as copy:
+                    whole = _Whole(copy.train(), arguments)
+                    program = torch.export.export(whole, (x,), strict=False)
+        except ConfigError:
+            raise
         except Exception as error:
-            first = first or error
+            failure = failure or error
         else:
-            return TracedModule(*_read(found, title), arguments)
-    reason = str(first).strip().partition("\n")[0]
+            first, last = _read(program, title)
+            if check:
+                check_views(program.graph, lambda node: _where(node, title))
+            return TracedModule(first, last, arguments)
+    reason = str(failure).strip().partition("\n")[0]
     raise ConfigError(
         f"its operations cannot be recorded: {reason}",
         where=title,
         remedy="let its sizes and branches not depend on the values of a batch",
-    ) from first
+    ) from failure
 
 
 @contextmanager

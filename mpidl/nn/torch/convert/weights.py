@@ -6,16 +6,21 @@ it is applied to the numbers of the elements.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
+from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Layer, Shape
+from mpidl.nn.model import Model
 from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.trace import Tensor
+from mpidl.nn.torch.state_dict import find_aliases, to_numpy
 
 Values = NDArray[Any]
 Draw = Callable[["WeightOrigin", int], Values]
@@ -73,6 +78,7 @@ class Weighted:
         self.sources = sources
         self._declare = layer.declare
         self.draw: Draw | None = None
+        self.weights: ConvertedWeights | None = None
         layer.declare = self.declare  # type: ignore[method-assign]
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
@@ -80,10 +86,15 @@ class Weighted:
         return [self._drawn(spec) for spec in self._declare(shape)]
 
     def _drawn(self, spec: ParameterSpec) -> ParameterSpec:
-        found, draw = self.sources.get(spec.name), self.draw
-        if found is None or draw is None:
+        origin, draw = self.sources.get(spec.name), self.draw
+        if origin is None or draw is None:
             return spec
-        return replace(spec, draw=lambda seed: draw(found, seed))
+        spec = replace(spec, draw=lambda seed: draw(origin, seed))
+        if self.weights is None:
+            return spec
+        names = tuple(self.weights.aliases[tensor.name] for tensor in origin.tensors)
+        given = {field.name: getattr(spec, field.name) for field in fields(ParameterSpec)}
+        return ModuleParameter(**given, module_names=names, source=self.weights)
 
 
 def by_name(weighted: Iterable[Weighted]) -> Sources:
@@ -93,15 +104,38 @@ def by_name(weighted: Iterable[Weighted]) -> Sources:
     }
 
 
-def state_of(module: Any, names: Sequence[str] | None = None) -> dict[str, Values]:
-    """Tensors of a module by name; no copies."""
+def state_of(module: Any) -> dict[str, Values]:
+    """Return the tensors of a module by name, without copying those on the CPU."""
     state = module.state_dict()
-    return {name: state[name].detach().cpu().numpy() for name in names or state}
+    return {name: to_numpy(state[name]) for name in find_aliases(module)}
 
 
-def aliases_of(module: Any) -> dict[str, list[str]]:
-    """All names of each tensor of a module, under each of them: tied ones have several."""
-    state = module.state_dict(keep_vars=True)
-    return {
-        name: [other for other, same in state.items() if same is one] for name, one in state.items()
-    }
+class ConvertedWeights:
+    """Translates between the parameters of converted layers and the tensors of their module.
+
+    Args:
+        arguments: How the module takes a batch.
+        origins: The origin of each parameter, by its name in the model.
+
+    Attributes:
+        aliases: See `find_aliases`.
+        names: The names of the module's parameters.
+    """
+
+    def __init__(self, module: Any, arguments: Arguments, origins: Sources) -> None:
+        self.module = module
+        self.arguments = arguments
+        self.origins = origins
+        self.aliases = find_aliases(module)
+        self.names = tuple(name for name, _ in module.named_parameters(remove_duplicate=False))
+
+    def state_dict(self, model: Model) -> dict[str, Any]:
+        """Return a new `state_dict` of the module with the parameters of `model`."""
+        state = dict(self.module.state_dict())
+        state |= {name: state[name].detach().clone() for name in self.aliases}
+        for name, origin in self.origins.items():
+            value = model.ops.to_host(model.parameters.value(name))
+            for tensor, part in origin.give(value).items():
+                for alias in self.aliases[tensor]:
+                    state[alias].copy_(torch.from_numpy(part))
+        return state

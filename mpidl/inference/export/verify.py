@@ -1,0 +1,163 @@
+"""Runs an ONNX model and compares its outputs with those of the model that it was made from."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.assembly.inputs import Inputs
+from mpidl.errors import ConfigError, notice
+from mpidl.extras import load_extra
+from mpidl.inference.export.graph import ACTIVITY
+from mpidl.inference.export.tasks import RAW, input_name
+from mpidl.models.weights.module import find_module_source
+from mpidl.nn import Embedding, Model
+from mpidl.nn.frozen import TORCH
+from mpidl.nn.verify.compare import (
+    FLOAT32_TOLERANCE,
+    Batch,
+    find_mismatch,
+    random_probes,
+    real_probes,
+)
+from mpidl.own.code import explain
+from mpidl.task import FieldSpec, Task
+
+HALF_TOLERANCE = 5e-2  # for a model that computes in 16 bits; the ONNX model uses float32
+FALLBACK = "export the weights to a .safetensors file"
+
+
+def verify_program(
+    program: Any, model: Model, task: Task, dtypes: Mapping[str, str], samples: Batch | None
+) -> None:
+    """Compare an ONNX model with the model on real samples and on random ones.
+
+    Args:
+        program: An `onnx.ModelProto`.
+        dtypes: Dtype of each input, by name of the field.
+        samples: Fields as a dataset stores them, if there are any.
+
+    Raises:
+        ConfigError: The ONNX model cannot be run, or its outputs differ.
+    """
+    if samples is not None:
+        samples = {name: _cast(samples[name], dtype) for name, dtype in dtypes.items()}
+    draw = partial(_draw_samples, task, dtypes, _count_ids(model))
+    probes = [*real_probes(samples), *random_probes(draw)]
+    run, runtime = _open_runtime(program, task)
+    is_half = model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision != "float32"
+    tolerance = HALF_TOLERANCE if is_half else FLOAT32_TOLERANCE
+    if _is_random(program):
+        tolerance = np.inf
+        notice("the model draws random numbers in evaluation: only shapes are compared", "warning")
+    try:
+        mismatch = find_mismatch(partial(_run_model, Inputs(task, model)), run, probes, tolerance)
+    except Exception as error:
+        raise ConfigError(
+            f"the ONNX model cannot be verified, because the model fails: {explain(error)}",
+            where=ACTIVITY,
+            option="--samples",
+            remedy="give inputs that the model accepts: --samples DATA",
+        ) from error
+    if mismatch:
+        raise _mismatch_error(f"the ONNX model {mismatch} in {runtime}", model, runtime)
+
+
+def _mismatch_error(what: str, model: Model, runtime: str) -> ConfigError:
+    cause, remedy = "", FALLBACK
+    if model.layers[0].kind == TORCH:
+        from mpidl.inference.export.torch_module import explain_mismatch
+
+        cause, remedy = explain_mismatch(model.layers[0], model.input_shape)
+    if runtime != "onnxruntime" and not cause:
+        remedy = f"pip install onnxruntime, which implements more of ONNX; or {remedy}"
+    return ConfigError(f"{what}: {cause}" if cause else what, where=ACTIVITY, remedy=remedy)
+
+
+def _is_random(program: Any) -> bool:
+    """Return whether the graph samples; dropout has a third input only if it may be active."""
+    return any(
+        node.op_type.startswith(("Random", "Bernoulli", "Multinomial"))
+        or (node.op_type == "Dropout" and len(node.input) > 2)
+        for node in program.graph.node
+    )
+
+
+def _run_model(inputs: Inputs, batch: Batch) -> Any:
+    arrays = {
+        name: array if inputs.ids else array.astype(np.float32) for name, array in batch.items()
+    }
+    return inputs.ops.to_host(inputs.model.forward(inputs.features(arrays))[0])
+
+
+def _open_runtime(program: Any, task: Task) -> tuple[Any, str]:
+    """Return a function that runs the ONNX model on a batch, and the name of the runtime."""
+    os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # else it contacts its vendor
+    try:
+        import onnxruntime
+    except ImportError:
+        runtime = "onnx.reference"
+        load = partial(load_extra(runtime, ACTIVITY).ReferenceEvaluator, program)
+    else:
+        runtime, options = "onnxruntime", onnxruntime.SessionOptions()
+        options.log_severity_level = 4  # errors are raised anyway
+        options.intra_op_num_threads = 1  # its own pool ignores the cores that a rank is bound to
+        content, providers = program.SerializeToString(), ["CPUExecutionProvider"]
+        load = partial(onnxruntime.InferenceSession, content, options, providers)
+    session = cache(load)
+    dims = {value.name: value.type.tensor_type.shape.dim for value in program.graph.input}
+
+    def run(batch: Batch) -> Any:
+        feed = {input_name(name, task): array for name, array in batch.items()}
+        for name, array in feed.items():
+            if array.ndim > 1:  # stored sequences and trajectories end with their targets
+                feed[name] = np.ascontiguousarray(array[:, : dims[name][1].dim_value])
+        return session().run([RAW], feed)[0]
+
+    return run, runtime
+
+
+def _count_ids(model: Model) -> int:
+    """Return the number of ids that every embedding of the model accepts; 0 if it has none."""
+    sizes = [layer.rows for layer in model.walk() if isinstance(layer, Embedding)]
+    if not sizes and (source := find_module_source(model)) is not None:
+        sizes = [getattr(layer, "num_embeddings", 0) for layer in source.module.modules()]
+    return min(filter(None, sizes), default=2 if model.takes_ids else 0)
+
+
+def _draw_samples(
+    task: Task,
+    dtypes: Mapping[str, str],
+    ids: int,
+    generator: np.random.Generator,
+    size: int,
+    scale: float,
+) -> Batch:
+    """Draw raw samples around the statistics of the training data."""
+    ids = min(ids, getattr(task, "vocabulary", ids))
+    batch = {}
+    for field in task.spec.features:
+        shape = (size, *field.shape)
+        if ids and _may_hold_ids(field):
+            values: NDArray[Any] = generator.integers(0, ids, shape)
+        else:
+            mean, std = (np.resize(numbers, field.shape) for numbers in (field.mean, field.std))
+            values = mean + std * scale * generator.standard_normal(shape)
+        batch[field.name] = _cast(values, dtypes[field.name])
+    return batch
+
+
+def _may_hold_ids(field: FieldSpec) -> bool:
+    return len(field.shape) <= 1 and field.mean == (0.0,) and field.std == (1.0,)
+
+
+def _cast(values: NDArray[Any], dtype: str) -> NDArray[Any]:
+    limits = np.iinfo(dtype) if np.dtype(dtype).kind in "iu" else np.finfo(dtype)
+    if not np.can_cast(values.dtype, dtype):
+        values = np.clip(values.astype(np.float64), float(limits.min), float(limits.max))
+    return values.astype(dtype)

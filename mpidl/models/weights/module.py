@@ -1,0 +1,103 @@
+"""Weights under the names of a PyTorch module, whether it runs in PyTorch or was converted."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from mpidl.errors import CheckpointError
+from mpidl.models.weights.formats import Tensor, Tensors
+from mpidl.nn import Model
+from mpidl.nn.frozen import TORCH, ModuleParameter
+
+
+def find_converted(model: Model) -> Any:
+    """Return the `ConvertedWeights` of a model that was converted from a module, else None."""
+    whole = model.parameters.whole
+    specs = (slot.spec for slot in (whole.slots | whole.state_slots).values())
+    return next((spec.source for spec in specs if isinstance(spec, ModuleParameter)), None)
+
+
+def find_module_source(model: Model) -> Any:
+    """Return the object with the `module` and the `arguments` of a model; None if it has none."""
+    if len(model.layers) == 1 and model.layers[0].kind == TORCH:
+        return model.layers[0]
+    return find_converted(model)
+
+
+def refresh_module(model: Model) -> Any:
+    """Give the module of a model the current weights of the model, and return it."""
+    source = find_module_source(model)
+    if source is model.layers[0]:
+        source.refresh()
+    else:
+        source.module.load_state_dict(source.state_dict(model))
+    return source.module
+
+
+def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[str]] | None:
+    """Translate tensors that are named as in the `state_dict` of the model's module.
+
+    Returns:
+        The tensors under the names of the model, and what does not fit the module. None if the
+        model has no module, or the module has none of these names.
+
+    Raises:
+        CheckpointError: A converted model has a constant where the tensors have other values.
+    """
+    source = find_module_source(model)
+    if source is None:
+        return None
+    from mpidl.nn.torch.state_dict import find_aliases
+
+    aliases = find_aliases(source.module)
+    if aliases.keys().isdisjoint(tensors):
+        return None
+    problems = [f"{name} has no place in the module" for name in tensors if name not in aliases]
+    complete: dict[str, Tensor] = {}
+    for group in dict.fromkeys(aliases.values()):
+        given = [name for name in group if name in tensors]
+        if any(tensors[name].tobytes() != tensors[given[0]].tobytes() for name in given[1:]):
+            problems.append(f"{' and '.join(given)} differ, but are tied in the module")
+        complete |= dict.fromkeys(group, tensors[given[0]]) if given else {}
+    if source is model.layers[0]:
+        return source.adopt(complete), problems
+    return _adopt_converted(source, complete, model.layers[-1].name, problems), problems
+
+
+def _adopt_converted(
+    source: Any, tensors: Mapping[str, Tensor], last_layer: str, problems: list[str]
+) -> Tensors:
+    """Rearrange the tensors of a module for its converted layers, and extend `problems`."""
+    from mpidl.nn.torch.convert.weights import state_of
+
+    current, adopted = state_of(source.module), {}
+    used: set[str] = set()
+    for name, origin in source.origins.items():
+        needed = [tensor.name for tensor in origin.tensors]
+        used.update(alias for tensor in needed for alias in source.aliases[tensor])
+        # The caller decides about an output layer with another number of outputs.
+        first = int(name.startswith(f"{last_layer}.") and last_layer.startswith(("dense", "conv")))
+        misfits = [
+            f"{tensor} has shape {tensors[tensor].shape}, the module needs {current[tensor].shape}"
+            if tensor in tensors
+            else f"{tensor} is missing"
+            for tensor in needed
+            if tensor not in tensors
+            or tensors[tensor].shape[first:] != current[tensor].shape[first:]
+        ]
+        problems += misfits
+        if not misfits:
+            adopted[name] = origin.take(tensors)
+    for name in sorted(tensors.keys() - used):
+        is_counter = name.endswith("num_batches_tracked")
+        if not is_counter and not np.array_equal(tensors[name], current[name]):
+            raise CheckpointError(
+                f"the buffer {name} differs from the one that __init__ creates, which mpidl's "
+                "kernels use as a constant",
+                setting="model.kernels",
+                remedy='set model.kernels = "pytorch"',
+            )
+    return adopted

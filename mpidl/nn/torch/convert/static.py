@@ -1,0 +1,89 @@
+"""Checks that the one recorded pass of a module stands for all of its passes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from mpidl.errors import ConfigError
+from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.verify.attributes import list_causes
+from mpidl.nn.verify.sandbox import sandbox
+from mpidl.nn.verify.watch import BATCH, Findings, watch_pass
+
+IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'
+
+
+def check_static(module: Any, arguments: Arguments, x: Any, title: str) -> None:
+    """Reject a module in which Python state, randomness or control flow decides what is computed.
+
+    Args:
+        module: The module; it is not changed.
+        x: A batch of at least `BATCH` samples.
+
+    Raises:
+        ConfigError: The message names the attribute, generator or line.
+        Exception: The module's own error, if it does not take such a batch.
+    """
+    with sandbox(module) as copy:
+        run = partial(arguments.call, copy)
+        training = watch_pass(copy.train(), run, x[:BATCH].clone())
+        evaluation = watch_pass(copy.eval(), run, x[:BATCH].clone())
+    reason = _describe(training) or _describe(evaluation)
+    if not reason and training.custom_gradients:
+        line = training.custom_gradients[0]
+        reason = f"no_grad, a tensor hook or an autograd function changes the gradients ({line})"
+    if reason := reason or _compare_modes(training, evaluation):
+        raise ConfigError(
+            f"it cannot be recorded as a fixed graph: {reason}", where=title, remedy=IN_PYTORCH
+        )
+
+
+def _describe(findings: Findings) -> str:
+    if decision := findings.describe_decision():
+        return decision
+    if findings.changed:
+        return f"forward changes {list_causes(findings.changed)}"
+    if findings.value_reads:
+        return f"values of the inputs are converted to Python or NumPy ({findings.value_reads[0]})"
+    return ""
+
+
+def _compare_modes(training: Findings, evaluation: Findings) -> str:
+    """Describe a clamp or a similar operation that only one of the two modes applies."""
+    for key in training.piecewise | evaluation.piecewise:
+        first, second = (mode.piecewise.get(key, []) for mode in (training, evaluation))
+        if len(first) != len(second):
+            line = min(set(first) ^ set(second) or first)
+            return f"{key[0]} differs between training and evaluation ({line})"
+    return ""
+
+
+def check_views(graph: Any, locate: Callable[[Any], str]) -> None:
+    """Reject an in-place operation whose effect reaches later operations through another view.
+
+    The recorded graph has no edge for such an effect, so that a conversion would drop it.
+
+    Args:
+        graph: The `torch.fx.Graph` of a module.
+        locate: Returns the layer and line of a node.
+    """
+    position = {node: index for index, node in enumerate(graph.nodes)}
+    views: dict[Any, list[Any]] = {}  # node -> all nodes so far that share its memory
+    for node in graph.nodes:
+        schema = getattr(node.target, "_schema", None)
+        alias = schema.returns[0].alias_info if schema is not None and schema.returns else None
+        base = node.args[0] if node.args else None
+        is_item = getattr(node.target, "__name__", "") == "getitem" and len(views[base]) > 1
+        shared = views.get(base, []) if alias is not None or is_item else []
+        if alias is not None and alias.is_write:
+            users = (user for view in shared for user in view.users)
+            if any(position[user] > position[node] for user in users):
+                raise ConfigError(
+                    "an in-place operation changes a tensor through a view",
+                    where=locate(node),
+                    remedy=f"write the operation out of place, or {IN_PYTORCH}",
+                )
+        shared.append(node)
+        views[node] = shared

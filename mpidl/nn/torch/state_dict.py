@@ -1,0 +1,33 @@
+"""The tensors of a `state_dict` as NumPy arrays, and the names that share a tensor."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+
+def to_numpy(value: Any) -> NDArray[Any]:
+    """Return a tensor as an array of the same dtype; a tensor on the CPU is not copied."""
+    if not isinstance(value, torch.Tensor):
+        return np.asarray(value)
+    tensor = value.detach().cpu().resolve_conj()
+    if tensor.dtype == torch.bfloat16:
+        return np.asarray(tensor.view(torch.int16).numpy()).view(ml_dtypes.bfloat16)
+    return np.asarray(tensor.numpy())
+
+
+def find_aliases(module: Any) -> dict[str, tuple[str, ...]]:
+    """Map each name of a tensor in the `state_dict` to all names of that tensor.
+
+    Tied weights and shared buffers have several. Entries that are not tensors are omitted.
+    """
+    state = module.state_dict(keep_vars=True)
+    groups: dict[int, list[str]] = {}
+    for name, value in state.items():
+        if isinstance(value, torch.Tensor):
+            groups.setdefault(id(value), []).append(name)
+    return {name: tuple(names) for names in groups.values() for name in names}

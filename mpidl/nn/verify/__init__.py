@@ -1,0 +1,1 @@
+"""Checks that a saved, converted or exported model computes what its original computes."""

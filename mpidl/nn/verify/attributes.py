@@ -1,0 +1,204 @@
+"""Describes what a PyTorch module holds outside its `state_dict`, so that it can be compared."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import types
+from collections import deque
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+HOOKS = {
+    "_forward_pre_hooks": "forward pre-hook",
+    "_forward_hooks": "forward hook",
+    "_backward_pre_hooks": "backward pre-hook",
+    "_backward_hooks": "backward hook",
+}
+BOOKKEEPING = frozenset(
+    (
+        *vars(torch.nn.Module()),
+        *("_compiled_call_impl", "_initialize_hook", "_load_hook", "_is_hf_initialized"),
+        *("_flat_weights", "_flat_weight_refs", "_has_synchronized_original"),
+    )
+)
+MAX_DEPTH = 5  # of nested containers and objects
+SCALARS = (type(None), bool, int, float, complex, str, bytes, Enum, np.generic, range, slice)
+TORCH_VALUES = (torch.dtype, torch.device)
+GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+Snapshot = dict[str, Any]  # a description such as "the attribute body.scale" -> comparable value
+
+
+def is_from(value: Any, package: str) -> bool:
+    """Return whether a package defines a class, a function or the class of an object."""
+    value = value.func if isinstance(value, partial) else value
+    return str(getattr(value, "__module__", "")).partition(".")[0] == package
+
+
+def user_hooks(module: Any, kind: str) -> dict[int, Any]:
+    """Return one kind of hooks of a module by their ids, without those that mpidl has added."""
+    hooks = getattr(module, kind, {})
+    return {key: hook for key, hook in hooks.items() if not is_from(hook, "mpidl")}
+
+
+def user_attributes(module: Any) -> dict[str, Any]:
+    """Return the Python attributes of one module, without the bookkeeping of PyTorch and mpidl."""
+    return {
+        name: value
+        for name, value in vars(module).items()
+        if name not in BOOKKEEPING and not name.startswith("_mpidl")
+    }
+
+
+def take_snapshot(module: Any) -> Snapshot:
+    """Describe the classes, attributes, hooks and non-persistent buffers of all submodules."""
+    snapshot: Snapshot = {}
+    for path, layer in module.named_modules():
+        prefix, owner = (f"{path}.", f"layer {path!r}") if path else ("", "the module")
+        snapshot[f"the class of {owner}"] = type(layer).__name__
+        for name, value in user_attributes(layer).items():
+            snapshot[f"the attribute {prefix + name!r}"] = fingerprint(value)
+        for name in getattr(layer, "_non_persistent_buffers_set", ()):
+            value = fingerprint(layer._buffers.get(name))
+            snapshot[f"the non-persistent buffer {prefix + name!r}"] = value
+        for kind, title in HOOKS.items():
+            for hook in user_hooks(layer, kind).values():
+                name = getattr(hook, "__name__", type(hook).__name__)
+                snapshot.setdefault(f"the {title} {name!r} of {owner}", []).append(name)
+    return snapshot
+
+
+def find_differences(first: Snapshot, second: Snapshot) -> list[str]:
+    """Return the descriptions of the entries in which two snapshots differ."""
+    missing = object()
+    return [key for key in first | second if first.get(key, missing) != second.get(key, missing)]
+
+
+def list_causes(causes: list[str], limit: int = 3) -> str:
+    """Join the first descriptions for a message."""
+    rest = len(causes) - limit
+    return ", ".join(causes[:limit]) + (f" and {rest} more" if rest > 0 else "")
+
+
+def fingerprint(value: Any, depth: int = 0) -> Any:
+    """Return a value that is equal for equal contents and does not change with `value`."""
+    if isinstance(value, SCALARS + TORCH_VALUES):
+        return repr(value)
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return _hash_array(value)
+    if isinstance(value, GENERATORS):
+        return fingerprint(get_generator_state(value))
+    if isinstance(value, type | types.ModuleType):
+        return value.__name__
+    if isinstance(value, torch.nn.Module) or depth == MAX_DEPTH:
+        return type(value).__name__
+    if isinstance(value, set | frozenset):
+        return sorted(repr(fingerprint(item, depth + 1)) for item in value)
+    return [fingerprint(part, depth + 1) for part in _contents(value)]
+
+
+def _contents(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return [part for item in value.items() for part in item]
+    if isinstance(value, list | tuple | deque):
+        return list(value)
+    if isinstance(value, partial):
+        return [value.func, value.args, value.keywords]
+    if isinstance(value, types.FunctionType):
+        code = value.__code__
+        constants = [item for item in code.co_consts if isinstance(item, SCALARS)]
+        return [code.co_name, code.co_names, constants, value.__defaults__, _closure(value)]
+    if isinstance(value, types.GeneratorType):
+        frame = getattr(value, "gi_frame", None)
+        return [frame and frame.f_lasti, frame and dict(frame.f_locals)]
+    if callable(value) and isinstance(name := getattr(value, "__name__", None), str):
+        return [name]
+    if type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator):
+        text = repr(value)  # that of `itertools.count` shows the position
+        return [getattr(value, "__length_hint__", int)(), "" if " at 0x" in text else text]
+    if is_from(type(value), "logging"):  # its caches change with every call
+        return []
+    slots = [getattr(value, slot, None) for slot in getattr(type(value), "__slots__", ())]
+    return [type(value).__name__, getattr(value, "__dict__", None), slots]
+
+
+def _hash_array(value: Any) -> Any:
+    if isinstance(value, np.ndarray):
+        content = b"" if value.dtype.hasobject else value.tobytes()
+    elif torch.nn.parameter.is_lazy(value) or value.is_meta or value.is_quantized:
+        return type(value).__name__
+    else:
+        dense = value.detach().to_dense().cpu().resolve_conj().resolve_neg()
+        flat = torch.empty(dense.numel(), dtype=dense.dtype).copy_(dense.reshape(-1))
+        content = flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+    return tuple(value.shape), str(value.dtype), hashlib.sha256(content).hexdigest()
+
+
+def _closure(function: types.FunctionType) -> dict[str, Any]:
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            values[name] = cell.cell_contents
+        except ValueError:  # not assigned yet
+            continue
+    return values
+
+
+def get_generator_state(generator: Any) -> Any:
+    """Return the state of a random number generator of Python, NumPy or PyTorch."""
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, random.SystemRandom):
+        return None
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    """Restore what `get_generator_state` has returned."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif state is not None:
+        (generator.setstate if isinstance(generator, random.Random) else generator.set_state)(state)
+
+
+def find_variables(module: Any) -> dict[str, Any]:
+    """Return the class attributes, globals and closure variables that a module's code can use."""
+    variables: dict[str, Any] = {}
+    pending: list[Any] = []
+    for layer in module.modules():
+        pending += user_attributes(layer).values()
+    classes = dict.fromkeys(base for layer in module.modules() for base in type(layer).__mro__)
+    for kind in classes:
+        if kind is not object and not is_from(kind, "torch") and not is_from(kind, "mpidl"):
+            members = {k: v for k, v in vars(kind).items() if not k.startswith("__")}
+            variables |= {f"the class attribute {kind.__name__}.{k}": v for k, v in members.items()}
+            pending += [members.get("forward")]
+    seen: set[int] = set()
+    while pending:
+        function = getattr(candidate := pending.pop(), "__func__", candidate)
+        if not isinstance(function, types.FunctionType) or id(function) in seen:
+            continue
+        seen.add(id(function))
+        names = list(_global_names(function.__code__))
+        used = {name: function.__globals__[name] for name in names if name in function.__globals__}
+        used |= _closure(function)
+        variables |= {f"the variable {k!r} of {function.__qualname__}": v for k, v in used.items()}
+        methods = [vars(kind).get(name) for kind in classes for name in names]
+        pending += [
+            value
+            for value in (*used.values(), *methods)
+            if callable(value) and getattr(value, "__module__", None) == function.__module__
+        ]
+    return {name: value for name, value in variables.items() if not callable(value)}
+
+
+def _global_names(code: types.CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _global_names(constant)

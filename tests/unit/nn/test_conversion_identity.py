@@ -1,0 +1,183 @@
+"""`from_torch` converts operations by their formula, and rejects what Python code decides."""
+
+import math
+import random
+
+import numpy as np
+import pytest
+
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.errors import CheckpointError, ConfigError
+from mpidl.models.weights import load_weights, save_tensors, save_weights
+from mpidl.nn import Model, from_torch, to_torch
+from tests.raising import raises
+
+torch = pytest.importorskip("torch")
+from mpidl.nn.torch.convert.conversion import Conversion  # noqa: E402
+from mpidl.nn.torch.convert.own import OwnCounterpart  # noqa: E402
+
+nn, F = torch.nn, torch.nn.functional
+ROOT = math.sqrt(2 / math.pi)
+
+
+class Apply(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+FUNCTIONS = {
+    "relu6": (nn.ReLU6(), ["clip"]),
+    "F.relu6": (F.relu6, ["clip"]),
+    "hardtanh": (nn.Hardtanh(0, 20), ["clip"]),
+    "distant clamp": (lambda x: x.clamp(max=1e4), ["clip"]),
+    "two clamps": (lambda x: x.relu().clamp(max=500), ["relu", "clip"]),
+    "clamp at zero": (lambda x: x.clamp(min=0), ["relu"]),
+    "silu": (lambda x: x * torch.sigmoid(x), ["silu"]),
+    "silu by exp": (lambda x: x / (1 + torch.exp(-x)), ["silu"]),
+    "clamped silu": (lambda x: F.silu(x).clamp(max=900), ["silu", "clip"]),
+    "tanh": (lambda x: 2 * torch.sigmoid(2 * x) - 1, ["tanh"]),
+    "gelu": (lambda x: x * 0.5 * (1 + torch.erf(x / math.sqrt(2))), ["gelu"]),
+    "gelu factored": (
+        lambda x: 0.5 * x * (1 + torch.tanh(ROOT * x * (1 + 0.044715 * x * x))),
+        ["gelu_tanh"],
+    ),
+    "hard swish": (lambda x: x * F.relu6(x + 3) / 6, ["hard_swish"]),
+    "hard sigmoid": (lambda x: (x / 6 + 0.5).clamp(0, 1), ["hard_sigmoid"]),
+    "affine": (lambda x: 1 - (x + 2) / 4, ["affine"]),
+}
+
+
+@pytest.mark.quick("relu6", "silu by exp", "hard swish")
+@pytest.mark.parametrize("name", FUNCTIONS)
+def test_functions_are_recognized_by_their_formula(name):
+    function, kinds = FUNCTIONS[name]
+    model = from_torch(Apply(function), (4,), NumpyOps())
+    assert [getattr(layer, "function", layer.kind) for layer in model.layers] == kinds
+    x = np.array([[-3e4, -70, -2, -0.1], [0.3, 7, 800, 3e4]], np.float32)
+    np.testing.assert_allclose(model.forward(x)[0], function(torch.tensor(x)), 1e-5, 1e-6)
+
+
+class Dynamic(nn.Module):
+    """Applies a function of the module and the hidden values."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.inner, self.function = nn.Linear(4, 4), function
+        self.passes, self.generator = [], np.random.default_rng(0)
+
+    def forward(self, x):
+        return self.function(self, self.inner(x))
+
+
+class ClipGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x * 1
+
+    @staticmethod
+    def backward(ctx, slope):
+        return slope.clamp(-1e3, 1e3)
+
+
+CALLS = []
+LINE = r"identity\.py:\d+"
+
+
+def clamp_view(module, x):
+    x[:, 0].clamp_(max=1e4)
+    return x
+
+
+DYNAMIC = {
+    "attribute": (lambda module, x: module.passes.append(1) or x, "'passes'"),
+    "global": (lambda module, x: CALLS.append(1) or x, "'CALLS'"),
+    "random": (lambda module, x: -x if random.random() < 1e-9 else x, "random"),
+    "numpy": (lambda module, x: -x if np.random.rand() < 1e-9 else x, "numpy"),  # noqa: NPY002
+    "generator": (lambda module, x: -x if module.generator.random() < 0 else x, "'generator'"),
+    "values": (lambda module, x: -x if x.max() > 1e9 else x, LINE),
+    "len": (lambda module, x: -x if len(x) == 64 else x, LINE),
+    "shape": (lambda module, x: -x if x.shape[0] * 4 > 4096 else x, LINE),
+    "mode": (lambda module, x: x if module.training else x.clamp(max=1e4), LINE),
+    "autograd function": (lambda module, x: ClipGradient.apply(x), LINE),
+    "view": (clamp_view, "view"),
+    "batch mean": (lambda module, x: x / x.size(0), "differs"),
+}
+
+
+@pytest.mark.quick("attribute", "numpy", "values", "len", "mode")
+@pytest.mark.parametrize("name", DYNAMIC)
+def test_python_decisions_are_rejected_without_a_trace(name):
+    function, cause = DYNAMIC[name]
+    module, states = Dynamic(function), (random.getstate(), torch.get_rng_state())
+    with raises(ConfigError, match=cause):
+        from_torch(module, (4,), NumpyOps())
+    assert module.passes == [] and module.training and module.inner.weight.dtype == torch.float32
+    assert module.generator.random() == np.random.default_rng(0).random()
+    assert random.getstate() == states[0] and torch.equal(torch.get_rng_state(), states[1])
+
+
+def validate(module, x):
+    assert x.size(0) < 4096
+    if len(x) > 8192:
+        raise ValueError
+    return F.rms_norm(x, (4,), module.scale) if x.shape[0] > 0 else x
+
+
+@pytest.mark.full
+def test_assertions_and_real_samples_are_accepted():
+    module = Dynamic(validate)
+    module.scale = nn.Parameter(torch.ones(4))
+    from_torch(module, (4,), NumpyOps(), samples=torch.arange(40.0).reshape(10, 4))
+    with raises(ConfigError, match="shapes"):
+        from_torch(module, (4,), NumpyOps(), samples=np.zeros((10, 5)))
+    assert Conversion(Dynamic(DYNAMIC["attribute"][0]), (4,), check=False).make().layers
+
+
+class Tied(nn.Module):
+    """Calls its third layer "dense1", which is also mpidl's name for its first dense layer."""
+
+    def __init__(self):
+        super().__init__()
+        self.table, self.dense0, self.dense1 = nn.Embedding(5, 4), nn.Linear(4, 4), nn.Linear(4, 4)
+        self.head = nn.Linear(4, 5, bias=False)
+        self.head.weight = self.table.weight
+        self.register_buffer("shift", torch.arange(5.0))
+
+    def forward(self, x):
+        return self.head(self.dense1(self.dense0(self.table(x)))) + self.shift
+
+
+@pytest.fixture(scope="module")
+def counterpart():
+    return OwnCounterpart(Tied, (3,), "Tied")
+
+
+def test_frozen_patterns_use_the_names_of_the_module(counterpart):
+    def frozen(*patterns):
+        model = Model(counterpart.make_layers(), (3,), NumpyOps(), frozen=patterns)
+        return set(model.parameters.whole.frozen)
+
+    assert frozen("dense1") == frozen("dense2") == {"dense2.weight", "dense2.bias"}
+    assert frozen("head") == frozen("table.weight") == {"embedding1.weight"}
+    with raises(ConfigError, match="table", setting="model.frozen"):
+        frozen("tabel")
+
+
+def test_weights_load_under_both_kinds_of_names(counterpart, tmp_path):
+    model, other = (Model(counterpart.make_layers(), (3,), NumpyOps()) for _ in range(2))
+    module, path = Tied(), tmp_path / "w.safetensors"
+    state = {name: tensor.numpy() for name, tensor in module.state_dict().items()}
+    save_tensors({k: v for k, v in state.items() if k != "table.weight"}, path, {})
+    load_weights(model, path)
+    torch.testing.assert_close(to_torch(model, Tied()), dict(module.state_dict()))
+    save_weights(model, path)
+    load_weights(other, path)
+    np.testing.assert_array_equal(other.parameters.values, model.parameters.values)
+    for name in ("shift", "head.weight"):
+        save_tensors(state | {name: state[name] + 1}, path, {})
+        with raises(CheckpointError, match=name, file=path):
+            load_weights(model, path)
