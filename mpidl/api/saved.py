@@ -89,9 +89,10 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     for name in COPIED:
         if (source / name).is_file():
             shutil.copyfile(source / name, partial / name)
-    for code in (source / "code").glob("*.py"):
-        (partial / "code").mkdir(exist_ok=True)
-        shutil.copyfile(code, partial / "code" / code.name)
+    for code in (source / "code").rglob("*.py"):
+        copy = partial / code.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(code, copy)
     tree = {name: dict(section) for name, section in about.settings.items()}
     tree["train"]["output"] = str(target)
     write_file(partial / SETTINGS, write_settings(tree, target / SETTINGS).encode())

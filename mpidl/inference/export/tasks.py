@@ -81,6 +81,7 @@ def _filled(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value
 def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
     """(raw - mean) / std in float32."""
     mean, std = np.array(field.mean), np.array(field.std)
+    mean = mean if len(std) > 1 else mean[:1]  # as `Scale` does, with which the model was trained
     x = Value(graph.cast(raw.name, np.float32), raw.shape)
     if (mean != 0).any() or (std != 1).any():
         x = graph.apply("Sub", x, graph.constant(mean))
