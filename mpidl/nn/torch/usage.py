@@ -14,6 +14,10 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 
+# Changes of a parameter that agree within these tolerances are the same change: repeating a
+# projection can move values by a rounding error.
+RTOL, ATOL = 2e-6, 1e-12
+
 
 @dataclass(frozen=True)
 class Tracking:
@@ -38,6 +42,7 @@ class ParameterUsage:
     Attributes:
         unused: Parameters of the flat buffer that got no gradient.
         changed: Parameters of the flat buffer that the layer has changed.
+        uneven: Changed parameters whose values may depend on the split into micro-batches.
         discarded: Parameters that got a gradient outside the backward pass, which was dropped.
         extra: Flat gradients that are not in the flat buffer: of unfrozen parameters, and parts
             that arrived after an early report.
@@ -45,6 +50,7 @@ class ParameterUsage:
 
     unused: list[str] = field(default_factory=list)
     changed: list[str] = field(default_factory=list)
+    uneven: list[str] = field(default_factory=list)
     discarded: list[str] = field(default_factory=list)
     extra: dict[str, Array] = field(default_factory=dict)
 
@@ -85,7 +91,7 @@ class Binding(Protocol):
         """Clear the records, and undo the recorded changes unless `keep_changes` is set."""
 
     def requires_grad(self) -> list[bool]:
-        """Return for each of `names` whether the parameter is unfrozen now."""
+        """Return for each of `names` whether it was unfrozen in the last training pass."""
 
     def set_requires_grad(self, flags: Sequence[bool]) -> None:
         """Restore what `requires_grad` has returned."""

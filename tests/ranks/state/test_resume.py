@@ -96,6 +96,11 @@ if find_spec("torch"):
             "train": {"precision": "float16"},
         },
         "PyTorch, zero 3": {"model": LONE, "sync": {"strategy": "zero", "stage": 3}},
+        "PyTorch, dynamic parameters": {
+            "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+            "optim": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.5},
+            "sync": {"strategy": "zero"},
+        },
         "PyTorch, local": {"model": LONE, "sync": {"strategy": "local_sgd", "steps": 4}},
         "PyTorch, topk, bfloat16": {
             "model": NET,

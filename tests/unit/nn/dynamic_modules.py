@@ -103,6 +103,28 @@ class DataInitialized(Base):
         return self.block(hidden)
 
 
+class Scheduled(nn.Module):
+    """Has all kinds of dynamic parameters, for whole runs on images; a buffer counts its passes."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.rare = nn.Linear(64, 4).requires_grad_(False), nn.Linear(4, 4)
+        self.table, self.last = nn.Embedding(8, 4, max_norm=1.0), nn.Linear(4, 4)
+        self.register_buffer("passes", torch.zeros(()))
+
+    def train(self, mode=True):
+        self.last.requires_grad_(mode)
+        return super().train(mode)
+
+    def forward(self, x):
+        x = x.flatten(1)
+        self.passes += self.training
+        if self.passes == 3:
+            self.first.requires_grad_(True)
+        hidden = self.first(x) + self.table((4 * x[:, 0]).long() % 8)
+        return self.last(self.rare(hidden) if self.passes % 3 == 0 else hidden)
+
+
 def make_batch(step):
     """Return inputs and targets. In step 3 the last half of the micro-batches is empty."""
     rng = np.random.default_rng(step)

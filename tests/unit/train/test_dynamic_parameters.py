@@ -93,6 +93,18 @@ def test_a_failed_step_leaves_the_parameters_of_the_last_step(make_step):
     np.testing.assert_equal(modules.train(step, ()), before)
 
 
+class Shrinking(modules.Base):
+    def body(self, hidden, rows, step):
+        self.block.bias.data.mul_(0.9)
+        return self.block(hidden)
+
+
+@pytest.mark.parametrize("kind", [Shrinking, modules.DataInitialized])
+def test_changes_that_depend_on_the_micro_batches_are_named(make_step, kind, capsys):
+    modules.train(make_step(kind))
+    assert capsys.readouterr().err.count("torch1.block.bias") == 1
+
+
 class Differentiating(modules.Base):
     def body(self, hidden, rows, step):
         if step == 2:

@@ -15,6 +15,7 @@ import torch
 from torch.nn import Parameter
 
 from mpidl.nn.torch.binding.gradients import as_real
+from mpidl.nn.torch.usage import ATOL, RTOL
 
 # Process-wide, like the property that reads it: the tracker whose module is running.
 _active: ChangeTracker | None = None
@@ -50,6 +51,7 @@ class ChangeTracker:
         originals: Values at the start of the step by index; None if a change was noticed too late.
         temporary: Values at the start of a pass whose changes are to be undone.
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
+        uneven: Indices of the parameters that the micro-batches of this step treat differently.
     """
 
     def __init__(self, tensors: Sequence[Any], watched: Iterable[int]) -> None:
@@ -63,7 +65,12 @@ class ChangeTracker:
         self.originals: dict[int, Any] = {}
         self.temporary: dict[int, Any] = {}
         self.relied_on: dict[int, Any] = {}
+        self.uneven: set[int] = set()
         self._saved = self.originals
+        self._is_between = False  # a micro-batch of this step has ended, and no other has begun
+        self._inherited: dict[int, tuple[Any, Any, Any]] = {}  # values, changed and used elements
+        self._touched: set[int] = set()  # in this micro-batch, as is `_used`
+        self._used: set[int] = set()
 
     def begin_pass(self, *, temporary: bool) -> None:
         """Copy the parameters that are expected to change, and start intercepting."""
@@ -72,6 +79,8 @@ class ChangeTracker:
         if not self._audited & {kind, "training"}:
             self._audited.add(kind)
             self._audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
+        if self._is_between and not temporary:
+            self._inherit()
         for index in self._watched:
             self._save(index)
         self.resume()
@@ -90,6 +99,7 @@ class ChangeTracker:
         """Copy a parameter whose `.data` is about to be used."""
         index = self._indices.get(id(parameter))
         if index is not None:
+            self._touched.add(index)
             self._save(index)
 
     def scan(self, moved: Iterable[int]) -> None:
@@ -112,11 +122,45 @@ class ChangeTracker:
         for index in changed:
             self._saved.setdefault(index, None)
         self._watched |= changed
+        self._touched |= changed
 
     def observe(self, index: int, gradient: Any) -> None:
         """Record which elements of a possibly changed parameter have influenced the loss."""
         if index in self.originals:
+            self._used.add(index)
             self.relied_on[index] = (as_real(gradient) != 0) | self.relied_on.get(index, False)
+
+    def _inherit(self) -> None:
+        """Copy what the earlier micro-batches of the step have made of the parameters."""
+        self._is_between = False
+        self._touched, self._used = set(), set()
+        for index, original in self.originals.items():
+            values = as_real(self._tensors[index]).clone()
+            changed = values.isfinite() if original is None else values != as_real(original)
+            self._inherited[index] = values, changed, self.relied_on.get(index, False)
+
+    def end_micro_batch(self) -> None:
+        """Compare the changes of a micro-batch with those of the earlier ones.
+
+        One process makes each change once, from the whole batch. A projection that every
+        micro-batch repeats has the same effect. An update that accumulates does not, and a change
+        that only one micro-batch makes may have been computed from that part of the batch.
+        """
+        inherited, self._inherited, self._is_between = self._inherited, {}, True
+        for index, (values, changed, relied_on) in inherited.items():
+            if index in self._touched:
+                close = torch.isclose(as_real(self._tensors[index]), values, RTOL, ATOL, True)
+                is_uneven = (~close & (changed | relied_on)).any()
+            else:
+                is_uneven = index in self._used and changed.any()
+            if is_uneven:
+                self.uneven.add(index)
+
+    def reset(self) -> None:
+        """Forget the records of a step."""
+        for record in (self.originals, self.relied_on, self.uneven, self._inherited):
+            record.clear()
+        self._is_between = False
 
     def changed(self) -> list[int]:
         """Return the indices of the parameters whose values may differ from the originals."""

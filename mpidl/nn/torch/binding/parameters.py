@@ -65,6 +65,8 @@ class ParameterBinding:
         self._views: list[Any] = [None] * len(bound)
         self._addresses = [0] * len(bound)
         self._absent = False
+        self._all = [*self._tensors, *self._frozen.values()]
+        self._flags = [tensor.requires_grad for tensor in self._all]
         self.before_forward()
         parameters.bindings.append(self)
 
@@ -130,6 +132,10 @@ class ParameterBinding:
             ConfigError: A parameter has another shape, or was unfrozen but cannot be trained.
         """
         self._end_pass()
+        if self._changes is not None and not self._absent:
+            self._changes.end_micro_batch()
+        # Now and not when a checkpoint is written: `eval()` may be overridden to freeze parameters.
+        self._flags = [tensor.requires_grad for tensor in self._all]
         for name, tensor in self._frozen.items():
             if tensor.grad is not None:
                 self._collect_unfrozen(name, tensor)
@@ -219,7 +225,9 @@ class ParameterBinding:
         usage.discarded += gradients.discarded
         if gradients.extra or (changes is not None and changes.originals):
             with self._device.working():
-                usage.changed += [names[index] for index in changes.changed()] if changes else []
+                if changes is not None:
+                    usage.changed += [names[index] for index in changes.changed()]
+                    usage.uneven += [names[index] for index in changes.uneven]
                 dtype = getattr(torch, self._parameters.dtype.name)
                 for name, gradient in gradients.extra.items():
                     flat = gradient.to(dtype).contiguous().view(-1)
@@ -249,15 +257,16 @@ class ParameterBinding:
             with self._device.working():
                 self._restore(changes.temporary)
                 self._restore(changes.originals)
-        changes.originals.clear()
-        changes.relied_on.clear()
+        changes.reset()
 
     def requires_grad(self) -> list[bool]:
-        return [tensor.requires_grad for tensor in (*self._tensors, *self._frozen.values())]
+        return self._flags
 
     def set_requires_grad(self, flags: Sequence[bool]) -> None:
-        for tensor, flag in zip((*self._tensors, *self._frozen.values()), flags, strict=True):
-            tensor.requires_grad_(flag)
+        if list(flags) != self._flags:  # a run that reloads its own state may be in `eval()`
+            self._flags = list(flags)
+            for tensor, flag in zip(self._all, flags, strict=True):
+                tensor.requires_grad_(flag and (tensor.is_floating_point() or tensor.is_complex()))
 
 
 def _to_host(tensor: Any) -> Any:

@@ -18,6 +18,11 @@ class Inexact(Enum):
         "number of ranks; all ranks continue with the values of the lowest rank that changed them. "
         "Initialize data-dependent parameters before the run, and pass them as model.weights"
     )
+    UNEVEN = (
+        "the forward pass changes {} differently in the micro-batches of a step, so the result may "
+        "depend on train.micro_batches. Initialize data-dependent parameters before the run, and "
+        "pass them as model.weights; for a change in every pass, use one micro-batch per rank"
+    )
     DISCARDED = (
         "the module calls backward() in its forward pass; the gradients that this leaves on {} are "
         "discarded. Use torch.autograd.grad, or add that term to the loss"

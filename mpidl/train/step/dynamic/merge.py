@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.nn.torch.usage import ParameterChange
+from mpidl.nn.torch.usage import ATOL, RTOL, ParameterChange
 
 Reduce = Callable[[NDArray[Any], str], None]  # all-reduces a host array in place with an operation
 _NOBODY = np.iinfo(np.int32).max
@@ -36,8 +36,7 @@ def merge_change(change: ParameterChange, target: NDArray[Any], rank: int, reduc
     merged = np.where(owners[indices] == rank, local, 0).astype(target.dtype)
     reduce(merged, "sum")
     target[indices] = merged
-    # A projection that is repeated in several micro-batches can move values by a rounding error.
-    differs = ~np.isclose(local, merged, rtol=2e-6, atol=1e-12, equal_nan=True)
+    differs = ~np.isclose(local, merged, RTOL, ATOL, equal_nan=True)
     conflict = np.array([np.any(differs & (change.changed | change.relied_on)[indices])], np.int32)
     reduce(conflict, "max")
     return not conflict[0]

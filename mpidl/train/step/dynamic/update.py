@@ -18,7 +18,9 @@ from mpidl.train.step.dynamic.inexact import Inexact, Warnings
 from mpidl.train.step.dynamic.merge import merge_change
 from mpidl.train.step.dynamic.unfrozen import UnfrozenParameters
 
-_USED, _CHANGED, _DISCARDED, _EXTRA = range(4)  # rows of the table that the ranks all-reduce
+# The ranks all-reduce a table of flags with a column for each parameter. Its first row says whether
+# the parameter was used; the others stand for the further fields of `ParameterUsage`.
+_USED, _ROWS = 0, 5
 
 
 class DynamicParameters:
@@ -32,6 +34,8 @@ class DynamicParameters:
         strategy: The strategy of the run.
         optimizer: The optimizer on `strategy.shard`.
         private: Whether training is differentially private.
+        extra: Whether gradients outside the flat buffer can be summed as they are. False if the
+            caller reweights the gradients of a rank.
 
     Attributes:
         active: Whether the model has dynamic parameters. If not, only the state methods are called.
@@ -40,7 +44,14 @@ class DynamicParameters:
         unfrozen: Updates the parameters that were frozen at first.
     """
 
-    def __init__(self, strategy: AnyStrategy, optimizer: Optimizer, *, private: bool) -> None:
+    def __init__(
+        self,
+        strategy: AnyStrategy,
+        optimizer: Optimizer,
+        *,
+        private: bool = False,
+        extra: bool = True,
+    ) -> None:
         self._strategy = strategy
         self._optimizer = optimizer
         self._private = private
@@ -48,7 +59,7 @@ class DynamicParameters:
         self._owners = {name: binding for binding in parameters.bindings for name in binding.names}
         self._names = list(self._owners)
         self._columns = {name: column for column, name in enumerate(self._names)}
-        self._regular = np.zeros((4, len(self._names)), np.int32)
+        self._regular = np.zeros((_ROWS, len(self._names)), np.int32)
         self._regular[_USED] = 1
         self._groups: Sequence[Group] = [strategy.group]
         self._rank = strategy.group.rank
@@ -58,7 +69,7 @@ class DynamicParameters:
         self.active = bool(self._names)
         self.gradients: Array | None = None
         self.unfrozen = UnfrozenParameters(parameters, optimizer)
-        self._track(extra=strategy.allows_extra_gradients and not private)
+        self._track(extra=extra and strategy.allows_extra_gradients and not private)
 
     def divide(self, groups: Sequence[Group], rank: int) -> None:
         """Adapt to model parallelism.
@@ -102,6 +113,7 @@ class DynamicParameters:
             self._reduce_extra(extra, usage.extra, loss_scale)
         for binding in self._parameters.bindings:
             binding.end_step(keep_changes=True)
+        self._warn(Inexact.UNEVEN, usage.uneven)
         self._warn(Inexact.DISCARDED, usage.discarded)
         if self._private:
             self._warn(Inexact.PRIVATE_UNUSED, usage.unused)
@@ -132,6 +144,7 @@ class DynamicParameters:
         for other in others:
             usage.unused += other.unused
             usage.changed += other.changed
+            usage.uneven += other.uneven
             usage.discarded += other.discarded
             usage.extra |= other.extra
         return usage
@@ -143,14 +156,15 @@ class DynamicParameters:
             The parameters for which any rank has an extra gradient.
         """
         table = self._regular.copy()
-        for row, names in enumerate((usage.unused, usage.changed, usage.discarded, usage.extra)):
+        rows = usage.unused, usage.changed, usage.uneven, usage.discarded, usage.extra
+        for row, names in enumerate(rows):
             if names:
                 table[row, [self._columns[name] for name in names]] = row != _USED
         self._reduce(table.reshape(-1), "max")
         if table.tobytes() == self._regular.tobytes():
             usage.unused = []
             return []
-        usage.unused, usage.changed, usage.discarded, extra = (
+        usage.unused, usage.changed, usage.uneven, usage.discarded, extra = (
             [self._names[column] for column in np.flatnonzero(row).tolist()]
             for row in table != self._regular
         )
