@@ -152,7 +152,7 @@ class Decoder:
         raw = self._bytes(node.index, node.shape, dtype.itemsize)
         # PyTorch's allocator aligns the copy like the original, which vectorized kernels depend on.
         flat = torch.empty(math.prod(node.shape), dtype=dtype, device="cpu")
-        flat.view(torch.uint8).numpy()[:] = raw
+        flat.view(torch.uint8).copy_(torch.from_numpy(np.require(raw, requirements="W")))
         axes = [node.order.index(axis) for axis in range(len(node.shape))]
         tensor = flat.view(node.shape).permute(axes).detach()
         if node.accelerated and self._device is not None:

@@ -216,7 +216,8 @@ class Encoder:
             order.sort(key=lambda axis: -value.stride(axis))
         stored = value.detach().resolve_conj().resolve_neg().permute(order).contiguous().cpu()
         flat = stored.as_strided((stored.numel(),), (1,))
-        self.arrays.append(flat.view(torch.uint8).numpy())
+        # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
+        self.arrays.append(np.from_dlpack(flat.view(torch.uint8)))
         return nodes.Tensor(
             len(self.arrays) - 1,
             torch_name(value.dtype),
