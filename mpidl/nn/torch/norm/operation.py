@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -32,8 +31,7 @@ class NormReduction:
     apply: Any = None
 
 
-@dataclass(frozen=True)
-class _Call:
+class _Call(NamedTuple):
     """The arguments of a call that need no gradient, and the reduction's state at that time."""
 
     reduce: Reduce
@@ -72,36 +70,30 @@ class _Normalize(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
     def forward(ctx: Any, x: Any, weight: Any, bias: Any, call: _Call) -> Any:
         """Normalize `x` and update the running statistics."""
-        mean, variance, count = _global_moments(x, call)
-        # Checkpointing may abort a recomputation as soon as this function has saved its tensors.
-        # PyTorch's operation has updated the running statistics by then, so this one must too.
-        _update_running_statistics(call, mean, variance, count)
+        moments, count = _global_moments(x, call)
         dtype = _accumulation_dtype(x) if weight is None else weight.dtype
-        mean, variance = mean.to(dtype), variance.to(dtype)
+        mean, variance = moments.to(dtype).unbind()
         ctx.save_for_backward(x, weight, mean, variance)
-        ctx.call, ctx.count = call, count.clamp(min=1)
-        if not x.numel():
-            return torch.empty_like(x)
-        shift = bias if bias is None else bias.to(dtype)
-        return torch.native_batch_norm(x, weight, shift, mean, variance, False, 0.0, call.eps)[0]
+        ctx.call, ctx.count = call, 1 if count is None else count
+        # Checkpointing may abort a recomputation as soon as this method returns. PyTorch's
+        # operation has updated the running statistics by then, so this one must too.
+        if count is not None:
+            _update(call.running_mean, mean, call.momentum)
+            _update(call.running_var, variance * (count / (count - 1)), call.momentum)
+        return _affine(x, weight, None if bias is None else bias.to(dtype), mean, variance, call)
 
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
         """Return the gradients of `x` and this rank's part of those of weight and bias."""
         x, weight, mean, variance = ctx.saved_tensors
-        call, dtype = ctx.call, _accumulation_dtype(x)
-        x, dy, mean, variance = (tensor.to(dtype) for tensor in (x, dy, mean, variance))
-        if torch.is_grad_enabled():
-            gradients = _differentiable_gradients(x, dy, weight, mean, call, ctx.count)
-        else:
-            centered, inverse_std = x - _per_channel(mean, x), (variance + call.eps).rsqrt()
-            d_bias, d_weight = dy.sum(_axes(x)), (dy * centered).sum(_axes(x)) * inverse_std
-            dx = None
-            if ctx.needs_input_grad[0]:
-                means = _weighted_sum(torch.stack([d_bias, d_weight]), call) / ctx.count
-                dx = _input_gradient(dy, centered, inverse_std, weight, means)
-            gradients = dx, d_weight, d_bias
-        needed = zip(gradients, ctx.needs_input_grad, strict=False)
+        if weight is None:
+            weight = torch.ones_like(mean)
+        tensors: tuple[Any, ...] = dy, x, weight, mean, variance
+        dtype = _accumulation_dtype(x)
+        if x.dtype != dtype or weight.dtype != dtype:
+            tensors = tuple(tensor.to(dtype) for tensor in tensors)
+        differentiate = _differentiable_gradients if torch.is_grad_enabled() else _gradients
+        needed = zip(differentiate(ctx, *tensors), ctx.needs_input_grad, strict=False)
         return *(gradient if is_needed else None for gradient, is_needed in needed), None
 
 
@@ -150,67 +142,83 @@ def _differentiable_sum(gradient: Any, call: _Call) -> Any:
     return _AllReduce.apply(gradient * call.weight, call) / call.weight
 
 
-def _global_moments(x: Any, call: _Call) -> tuple[Any, Any, Any]:
-    """Return the mean, the biased variance and the number of values per channel, in float64."""
+def _global_moments(x: Any, call: _Call) -> tuple[Any, Any]:
+    """Return the mean and biased variance as float64 (2, c), and the number of values per channel.
+
+    The number is a tensor, so that a GPU need not synchronize, or None if all batches are empty.
+    """
     local_count = 0 if call.absent else x.numel() // x.shape[1]
-    sums = x.new_zeros((3, x.shape[1]), dtype=torch.float64)
     if local_count:
-        values = x.to(_accumulation_dtype(x))
-        sums[0], sums[1] = torch.batch_norm_update_stats(values, None, None, 0.0)
-        sums[1].addcmul_(sums[0], sums[0])
-        sums[2] = 1
-        sums *= local_count
-    call.reduce(sums.view(-1))
-    count = sums[2, 0]
-    if local_count < 2 and count == 1:  # the first test spares a GPU the synchronization
+        mean, variance = torch.batch_norm_update_stats(x.to(_accumulation_dtype(x)), None, None, 0)
+        sums = torch.stack([mean, variance, torch.ones_like(mean)]).double()
+    else:
+        sums = x.new_zeros((3, x.shape[1]), dtype=torch.float64)
+    first, second, counts = sums.unbind()
+    second.addcmul_(first, first)
+    call.reduce(sums.mul_(local_count).view(-1))
+    count = counts[0]
+    if local_count < 2 and count < 2:
+        if count == 0:
+            return sums[:2], None
         raise ValueError(
             "batch norm expected more than 1 value per channel when training, "
             "but the batches of all ranks together have 1"
         )
-    mean, mean_square = sums[:2] / count.clamp(min=1)
-    return mean, (mean_square - mean * mean).clamp_(min=0), count
+    moments = sums[:2].div_(count)
+    second.addcmul_(first, first, value=-1).clamp_(min=0)
+    return moments, count
 
 
-def _update_running_statistics(call: _Call, mean: Any, variance: Any, count: Any) -> None:
-    momentum = call.momentum * count.clamp(max=1)  # an empty batch changes nothing
-    unbiased = variance * (count / (count - 1).clamp(min=1))
-    for running, value in ((call.running_mean, mean), (call.running_var, unbiased)):
-        if running is not None:
-            # As in PyTorch's operation, the update does not advance autograd's version counter.
-            running.data.copy_(running.double().lerp(value, momentum))
+def _update(running: Any, value: Any, momentum: float) -> None:
+    if running is not None:
+        # As in PyTorch's operation, the update does not advance autograd's version counter.
+        running.data.lerp_(value.to(running.dtype), momentum)
 
 
-def _differentiable_gradients(
-    x: Any, dy: Any, weight: Any, mean: Any, call: _Call, count: Any
-) -> tuple[Any, Any, Any]:
+def _affine(x: Any, weight: Any, bias: Any, mean: Any, variance: Any, call: _Call) -> Any:
+    """Return (x - mean) / std * weight + bias, computed by PyTorch's inference kernel."""
+    if not x.numel():
+        return torch.empty_like(x)
+    return torch.native_batch_norm(x, weight, bias, mean, variance, False, 0.0, call.eps)[0]
+
+
+def _gradients(ctx: Any, dy: Any, x: Any, weight: Any, mean: Any, variance: Any) -> Any:
+    """Return the gradients of x, weight and bias: those for constant statistics, corrected."""
+    call, needs_dx = ctx.call, ctx.needs_input_grad[0]
+    inverse_std = (variance + call.eps).rsqrt_()
+    if x.numel():
+        statistics = mean, variance, mean, inverse_std
+        dx, d_weight, d_bias = torch.ops.aten.native_batch_norm_backward.default(
+            dy, x, weight, *statistics, False, call.eps, [needs_dx, True, True]
+        )
+    else:
+        dx, d_weight, d_bias = dy, torch.zeros_like(mean), torch.zeros_like(mean)
+    if needs_dx:
+        sums = _weighted_sum(torch.stack([d_weight, d_bias]), call)
+        slope, shift = sums.div_(ctx.count).to(x.dtype).mul_(weight * inverse_std).unbind()
+        dx.sub_(_affine(x, slope, shift, mean, variance, call))
+    return dx, d_weight, d_bias
+
+
+def _differentiable_gradients(ctx: Any, dy: Any, x: Any, weight: Any, mean: Any, _: Any) -> Any:
     """Return the gradients of x, weight and bias as differentiable functions of all ranks' data."""
-    axes, shifted = _axes(x), x - _per_channel(mean, x)
+    call, axes = ctx.call, [0, *range(2, x.dim())]
+    shifted = x - _per_channel(mean, x)
     moments = torch.stack([shifted.sum(axes), shifted.square().sum(axes)])
-    offset, mean_square = _AllReduce.apply(moments, call) / count
     # The offset is zero up to rounding, but it carries the derivative of the mean.
-    centered = shifted - _per_channel(offset, x)
-    inverse_std = (mean_square - offset * offset + call.eps).rsqrt()
-    d_bias, d_weight = dy.sum(axes), (dy * centered).sum(axes) * inverse_std
-    means = _differentiable_sum(torch.stack([d_bias, d_weight]), call) / count
-    return _input_gradient(dy, centered, inverse_std, weight, means), d_weight, d_bias
-
-
-def _input_gradient(dy: Any, centered: Any, inverse_std: Any, weight: Any, means: Any) -> Any:
-    """Return the gradient of x, given the global means of dy and of dy times the normalized x."""
-    factor = inverse_std if weight is None else inverse_std * weight
-    slope = _per_channel(-means[1] * inverse_std * factor, dy)
-    dx = torch.addcmul(_per_channel(-means[0] * factor, dy), centered, slope)
-    return dx.addcmul_(dy, _per_channel(factor, dy))
+    offset, mean_square = _AllReduce.apply(moments, call) / ctx.count
+    inverse_std = _per_channel((mean_square - offset * offset + call.eps).rsqrt(), x)
+    normalized = (shifted - _per_channel(offset, x)) * inverse_std
+    d_weight, d_bias = (dy * normalized).sum(axes), dy.sum(axes)
+    slope, shift = _differentiable_sum(torch.stack([d_weight, d_bias]), call) / ctx.count
+    residual = dy - _per_channel(shift, x) - normalized * _per_channel(slope, x)
+    return residual * (inverse_std * _per_channel(weight, x)), d_weight, d_bias
 
 
 def _accumulation_dtype(x: Any) -> Any:
     return torch.float64 if x.dtype == torch.float64 else torch.float32
 
 
-def _axes(x: Any) -> list[int]:
-    return [0, *range(2, x.dim())]
-
-
 def _per_channel(vector: Any, x: Any) -> Any:
     """Reshape a vector of shape (c,) so that it broadcasts along the second axis of `x`."""
-    return vector.to(x.dtype).reshape(1, -1, *(1,) * (x.dim() - 2))
+    return vector.reshape(1, -1, *(1,) * (x.dim() - 2))
