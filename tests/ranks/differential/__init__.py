@@ -1,0 +1,1 @@
+"""Generated modules and loops under mpidl, compared with plain PyTorch in one process."""

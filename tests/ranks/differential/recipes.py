@@ -1,0 +1,140 @@
+"""Draws a test case from a seed: a module, its data, and how a run or a loop trains it."""
+
+import random
+from dataclasses import dataclass, fields
+
+import numpy as np
+import torch
+
+from tests.ranks.differential import modules
+
+# (samples, global batch): even parts, uneven parts, and last batches smaller than the job
+SIZES = ((24, 12), (24, 12), (20, 10), (29, 12), (26, 12), (25, 12))
+RANK_DEPENDENT_WEIGHT = 0.15  # relative to any other block
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """One case. The defaults are the plainest choices, and are omitted when it is printed."""
+
+    seed: int
+    kind: str  # "run" or "loop"
+    blocks: tuple
+    calls: tuple
+    samples: int = 24
+    batch: int = 12
+    double: bool = False
+    shuffle: bool = False
+    optimizer: str = "sgd"
+    weight_decay: float = 0.0
+    gradients: str = "untouched"  # what happens to them between backward and the step
+    freezing: str = "none"
+    evaluates: bool = False
+    overlap: str = "off"
+    resume_at: int = 0  # a step of a run, an epoch of a loop; 0: uninterrupted
+    zero: int = 0  # runs only
+    micro_batches: int = 0  # runs only; 0: one for each rank
+    step: str = "plain"  # loops only
+    extras: tuple = ()  # loops only
+
+    def __str__(self):
+        values = {field.name: (getattr(self, field.name), field.default) for field in fields(self)}
+        chosen = [f"{name}={value!r}" for name, (value, usual) in values.items() if value != usual]
+        return f"Recipe({', '.join(chosen)})"
+
+    def has(self, blocks):
+        return any(name in blocks for name in self.blocks)
+
+    def meets_a_limit(self, ranks):
+        """Return whether the manual says that this case cannot equal one process."""
+        if ranks > 1 and self.has(modules.RANK_DEPENDENT):
+            return True
+        accumulates = self.micro_batches > ranks and self.micro_batches % ranks == 0
+        return accumulates and self.has(modules.BLOCKS.keys() - modules.STATELESS.keys())
+
+    def module_options(self):
+        blocks, calls = list(self.blocks), list(self.calls)
+        return {"blocks": blocks, "calls": calls, "seed": self.seed, "double": self.double}
+
+
+def make_data(samples):
+    """Return float32 inputs and targets."""
+    x = np.random.default_rng(samples).normal(size=(samples, modules.INPUTS)).astype(np.float32)
+    x = torch.from_numpy(x)
+    return x, torch.stack([(2 * x[:, 0]).sin() + x[:, 2], x[:, 1] * x[:, 2] + 0.5], 1)
+
+
+def draw(seed):
+    """Return the recipe of a seed. Only combinations that plain PyTorch rejects are redrawn."""
+    rng = random.Random(seed)
+    while True:
+        common = _draw_common(rng)
+        specific = _draw_loop(rng) if seed % 2 else _draw_run(rng, common["blocks"])
+        recipe = Recipe(seed, **common, **specific)
+        if _runs_in_pytorch(recipe):
+            return recipe
+
+
+def _pick(rng, usual, *others, chance=0.5):
+    return rng.choice(others) if rng.random() < chance else usual
+
+
+def _draw_common(rng):
+    names = list(modules.BLOCKS)
+    weights = [RANK_DEPENDENT_WEIGHT if name in modules.RANK_DEPENDENT else 1 for name in names]
+    blocks = tuple(rng.choices(names, weights, k=rng.randint(1, 4)))
+    samples, batch = rng.choice(SIZES)
+    return {
+        "blocks": blocks,
+        "calls": tuple(_pick(rng, *modules.CALLS, chance=0.35) for _ in blocks),
+        "samples": samples,
+        "batch": batch,
+        "double": rng.random() < 0.15,
+        "shuffle": rng.random() < 0.5,
+        "optimizer": _pick(rng, "sgd", "adam", "adamw"),
+        "weight_decay": _pick(rng, 0.0, 0.1),
+        "evaluates": rng.random() < 0.25,
+        "overlap": _pick(rng, "off", "thread", "layers"),
+    }
+
+
+def _draw_run(rng, blocks):
+    # Gradient accumulation changes what a stateful module computes, so most users avoid it there.
+    is_stateless = all(name in modules.STATELESS for name in blocks)
+    return {
+        "kind": "run",
+        "gradients": _pick(rng, "untouched", "clip norm", chance=0.3),
+        "freezing": _pick(rng, "none", "always", chance=0.15),
+        "resume_at": _pick(rng, 0, 1, 2, 3, chance=0.4),
+        "zero": _pick(rng, 0, 1, 2, 3),
+        "micro_batches": _pick(rng, 0, 4, 8, chance=0.6 if is_stateless else 0.03),
+    }
+
+
+def _draw_loop(rng):
+    edits = "clip norm", "clip value", "replace", "add decay"
+    steps = "accumulate", "two losses", "closure", "scaler", "overflow", "discard", "penalty"
+    extras = "scheduler", "two optimizers", "keep zeros", "step hook", "regularizer", "update_bn"
+    return {
+        "kind": "loop",
+        "gradients": _pick(rng, "untouched", *edits),
+        "freezing": _pick(rng, "none", "unfreeze", "freeze", "add group", chance=0.4),
+        "resume_at": _pick(rng, 0, 1, 2, chance=0.4),
+        "step": _pick(rng, "plain", *steps, chance=0.7),
+        "extras": tuple(name for name in extras if rng.random() < 0.15),
+    }
+
+
+def _runs_in_pytorch(recipe):
+    is_dense_only = recipe.optimizer != "sgd" or recipe.weight_decay
+    is_dense_only = is_dense_only or recipe.gradients != "untouched" or recipe.step == "penalty"
+    is_real_only = recipe.step in ("scaler", "overflow") or recipe.gradients == "clip value"
+    is_reentrant = any("reentrant" in call for call in recipe.calls)
+    pairs = zip(recipe.blocks, recipe.calls, strict=True)
+    return not (
+        (recipe.has(["sparse"]) and is_dense_only)
+        or (recipe.has(["complex"]) and is_real_only)
+        or (recipe.has(modules.NORMS) and recipe.samples % recipe.batch == 1)
+        or (recipe.step == "penalty" and is_reentrant)
+        or any(block in ("lazy", "embedding max_norm") and call != "once" for block, call in pairs)
+    )
