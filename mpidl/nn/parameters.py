@@ -94,7 +94,7 @@ class FlatParameters:
         ranges: As of a `ParameterShard`.
         whole: Layout of the whole model.
         untouched: Nobody has initialized them, as far as is known.
-        bindings: One for each layer that uses or changes its parameters dynamically.
+        bindings: Of the layers that use or change their parameters dynamically, by layer name.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class FlatParameters:
         }
         values, message = zeros(self.length, self.dtype), zeros(self.length + spare, self.dtype)
         self.untouched = True
-        self.bindings: list[Binding] = []
+        self.bindings: dict[str, Binding] = {}
         self.use(WholeStorage(values, message))
 
     def use(self, storage: Storage) -> None:

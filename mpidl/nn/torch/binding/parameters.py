@@ -68,7 +68,13 @@ class ParameterBinding:
         self._all = [*self._tensors, *self._frozen.values()]
         self._flags = [tensor.requires_grad for tensor in self._all]
         self.before_forward()
-        parameters.bindings.append(self)
+        self._restored: Sequence[bool] | None = None  # flags from a checkpoint, until a pass
+        previous = parameters.bindings.get(prefix)
+        parameters.bindings[prefix] = self
+        if isinstance(previous, ParameterBinding):  # the layer has constructed its module again
+            self.track(previous._tracking)
+            if previous._restored is not None:
+                self.set_requires_grad(previous._restored)
 
     # --- passes ---
     def before_forward(self) -> None:
@@ -136,6 +142,7 @@ class ParameterBinding:
             self._changes.end_micro_batch()
         # Now and not when a checkpoint is written: `eval()` may be overridden to freeze parameters.
         self._flags = [tensor.requires_grad for tensor in self._all]
+        self._restored = None
         for name, tensor in self._frozen.items():
             if tensor.grad is not None:
                 self._collect_unfrozen(name, tensor)
@@ -264,7 +271,7 @@ class ParameterBinding:
 
     def set_requires_grad(self, flags: Sequence[bool]) -> None:
         if list(flags) != self._flags:  # a run that reloads its own state may be in `eval()`
-            self._flags = list(flags)
+            self._flags = self._restored = list(flags)
             for tensor, flag in zip(self._all, flags, strict=True):
                 tensor.requires_grad_(flag and (tensor.is_floating_point() or tensor.is_complex()))
 

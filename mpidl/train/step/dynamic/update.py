@@ -56,7 +56,10 @@ class DynamicParameters:
         self._optimizer = optimizer
         self._private = private
         self._parameters = parameters = strategy.parameters
-        self._owners = {name: binding for binding in parameters.bindings for name in binding.names}
+        self._bindings = parameters.bindings  # a layer may replace its entry
+        self._owners = {
+            name: layer for layer, each in self._bindings.items() for name in each.names
+        }
         self._names = list(self._owners)
         self._columns = {name: column for column, name in enumerate(self._names)}
         self._regular = np.zeros((_ROWS, len(self._names)), np.int32)
@@ -87,7 +90,7 @@ class DynamicParameters:
             changes=not self._strategy.uses_windows,  # other ranks may write at any time
             unfreezing=extra and not self._optimizer.reads_sums,
         )
-        for binding in self._parameters.bindings:
+        for binding in self._bindings.values():
             binding.track(tracking)
 
     # --- a step ---
@@ -111,7 +114,7 @@ class DynamicParameters:
             extra = self._agree(usage)
             self._merge(usage.changed)
             self._reduce_extra(extra, usage.extra, loss_scale)
-        for binding in self._parameters.bindings:
+        for binding in self._bindings.values():
             binding.end_step(keep_changes=True)
         self._warn(Inexact.UNEVEN, usage.uneven)
         self._warn(Inexact.DISCARDED, usage.discarded)
@@ -136,11 +139,11 @@ class DynamicParameters:
     def end_step(self) -> None:
         """End a step: if `prepare` was not reached, undo what its passes did to the parameters."""
         self.gradients, self._unfrozen_gradients = None, {}
-        for binding in self._parameters.bindings:
+        for binding in self._bindings.values():
             binding.end_step(keep_changes=not self._strategy.updates_in_step)
 
     def _collect(self) -> ParameterUsage:
-        usage, *others = (binding.usage() for binding in self._parameters.bindings)
+        usage, *others = (binding.usage() for binding in self._bindings.values())
         for other in others:
             usage.unused += other.unused
             usage.changed += other.changed
@@ -184,7 +187,8 @@ class DynamicParameters:
         for name in names:
             slot = self._parameters.slots[name]
             target = np.array(ops.to_host(values[slot.start : slot.stop]))
-            if not merge_change(self._owners[name].inspect(name), target, self._rank, self._reduce):
+            change = self._bindings[self._owners[name]].inspect(name)
+            if not merge_change(change, target, self._rank, self._reduce):
                 conflicts.append(name)
             values[slot.start : slot.stop] = ops.to_device(target)
         self._strategy.load_values(values)
@@ -221,7 +225,7 @@ class DynamicParameters:
         state = RunState()
         if self.active:
             missed = [self._optimizer.missed[name] for name in self._names]
-            flags = [flag for each in self._parameters.bindings for flag in each.requires_grad()]
+            flags = [flag for each in self._bindings.values() for flag in each.requires_grad()]
             state.shared["table"] = state.own["table"] = np.array([missed, flags], np.float64)
             state.add("unfrozen", self.unfrozen.state())
         return state
@@ -234,6 +238,6 @@ class DynamicParameters:
         missed, flags = (dict(zip(self._names, row, strict=True)) for row in table.tolist())
         self._optimizer.missed.clear()
         self._optimizer.missed.update({name: int(n) for name, n in missed.items() if n > 0})
-        for binding in self._parameters.bindings:
+        for binding in self._bindings.values():
             binding.set_requires_grad([bool(flags[name]) for name in binding.names])
         self.unfrozen.load_state(state.take_section("unfrozen"))
