@@ -18,7 +18,9 @@ from mpidl.extras import load_extra
 load_extra("torch", "mpidl.torch")
 
 from mpidl.distributed import barrier  # noqa: E402
+from mpidl.errors import STOPPED  # noqa: E402
 from mpidl.errors import MpidlError as HorovodInternalError  # noqa: E402
+from mpidl.fleet import should_stop  # noqa: E402
 from mpidl.torch import elastic  # noqa: E402
 from mpidl.torch.batches.loader import share_batches  # noqa: E402
 from mpidl.torch.batches.norm import SyncBatchNorm  # noqa: E402
@@ -101,6 +103,7 @@ from mpidl.torch.values import (  # noqa: E402
 )
 
 __all__ = [
+    "STOPPED",
     "Adasum",
     "Average",
     "Compression",
@@ -169,6 +172,7 @@ __all__ = [
     "rocm_built",
     "save_model",
     "share_batches",
+    "should_stop",
     "shutdown",
     "size",
     "synchronize",

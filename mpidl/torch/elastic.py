@@ -17,10 +17,9 @@ import torch
 
 from mpidl.comm import context as job
 from mpidl.errors import STOPPED
-from mpidl.fleet import should_stop
+from mpidl.fleet.stopping import should_stop, stops
 from mpidl.torch import ranks
 from mpidl.torch.state import State as SavedState
-from mpidl.torch.values import broadcast_object
 
 FOLDER = "elastic"  # beside the program's other files, where none is named
 
@@ -55,8 +54,7 @@ class State(SavedState):
 
     def check_host_updates(self) -> None:
         """End the job where the batch system has asked for that: it begins again by itself."""
-        asked = job.init().allgather_object(should_stop(), bool)
-        if any(asked):
+        if any(job.init().allgather_object(should_stop() or stops.requested, bool)):
             raise SystemExit(STOPPED)
 
     def sync(self) -> None:
@@ -65,10 +63,7 @@ class State(SavedState):
             for callback in self._resets:
                 callback()
             return
-        for name, part in self._parts.items():
-            part.load_state_dict(broadcast_object(part.state_dict(), name=name))
-        for name in self._values:
-            setattr(self, name, broadcast_object(getattr(self, name), name=name))
+        self._contents.broadcast(vars(self))
 
 
 class TorchState(State):

@@ -1,189 +1,275 @@
-"""What a loop of PyTorch goes on from after a crash or a time limit: files of mpidl's format."""
+"""Checkpoints from which a PyTorch loop resumes exactly after a crash or a time limit."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl import distributed as dist
 from mpidl.checkpoint.lock.job import LoopLock
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, distribute_pieces
 from mpidl.comm import context as job
+from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.admission import Admission
-from mpidl.distributed import values as plain
 from mpidl.errors import CheckpointError, notice
-from mpidl.optim import RunState
-from mpidl.security.section import site_security
-from mpidl.torch.values import join_tensors, split_tensors
+from mpidl.fleet.stopping import stops
+from mpidl.nn.torch.snapshot import codec
+from mpidl.torch.gradients.exchange import exchanges_of
+from mpidl.torch.resume import exchanges, files, sources
+from mpidl.torch.resume.contents import Contents, listed
+from mpidl.torch.resume.position import Epochs, Position
 
-TREE = ckpt.TORCH  # the values, and where their tensors are
+T = TypeVar("T")
+GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
+
+
+def _any_rank(requested: bool) -> bool:
+    if not dist.is_initialized():
+        return requested
+    return bool(objects.largest(job.init().comm, requested))
+
+
+stops.poll = _any_rank
+
+
+def _warn_once(warned: set[str], text: str) -> None:
+    if text not in warned and job.init().is_root:
+        notice(text, "warning")
+    warned.add(text)
 
 
 class State:
     """Modules, optimizers, schedulers and values of a loop, saved and restored together.
 
         state = State("runs/mine", model=model, optimizer=optimizer, epoch=0)
-        state.restore()  # the newest intact file; nothing where there is none
+        state.restore()  # loads the newest intact file, if there is one
         while state.epoch < 10:
             ...
             state.epoch += 1
             state.commit()
 
-    A file is complete, with checksums, or it is not there. Rank 0's values are saved, and reach all
-    ranks; random numbers are those of each rank.
+    Besides the `state_dict` of each object, a file holds the buffers and plain attributes of
+    modules, gradients that wait for a step, the state of compressors and strategies, the global
+    generators of PyTorch, NumPy and `random`, and all generators in the given objects. Each rank
+    gets its own state back. On another number of ranks all get the state of rank 0, except for the
+    generators; a warning names what differed between the ranks.
 
-    The folder is locked from the first optimizer step after `restore`, or from the first `commit`,
-    until this object is deleted or the process ends. A second job stops at that point.
+    A file is complete, with checksums, or absent. The folder is locked from the first optimizer
+    step after `restore`, or from the first `commit`, until this object is deleted or the process
+    ends. A second job stops at that point.
 
     Args:
-        folder: Where the files are.
-        keep: How many of the newest ones stay; 0: all.
-        parts: What has `state_dict` and `load_state_dict`; anything else is a value, which is an
-            attribute of this object.
+        folder: Directory of the checkpoint files.
+        keep: Number of files to keep; 0 keeps all.
+        parts: Objects with `state_dict` and `load_state_dict`, data loaders, random generators and
+            plain values. Each becomes an attribute of this object.
     """
 
     def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
         self._folder, self._keep = Path(folder), keep
-        self._parts = {name: one for name, one in parts.items() if hasattr(one, "load_state_dict")}
-        self._values = [name for name in parts if name not in self._parts]
+        self._warn = partial(_warn_once, set())
+        self._contents = Contents(parts, self._warn)
+        self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
         self._commits = 0
         self._lock = lock = LoopLock()
-        for part in self._parts.values():
-            if isinstance(part, torch.optim.Optimizer) and hasattr(
-                part, "_optimizer_step_pre_hooks"
-            ):
-                part.register_step_pre_hook(lambda *_: lock.before_step())
-        for name, one in parts.items():
-            setattr(self, name, one)
+        for name, extras in self._contents.optimizers.items():
+            parts[name].register_step_pre_hook(lambda *_: lock.before_step())
+            parts[name].register_step_post_hook(extras.after_step)
+        for name, part in parts.items():
+            setattr(self, name, part)
 
     @property
     def _context(self) -> Context:
         return job.init()
 
+    def _generators(self) -> sources.Generators:
+        contents = self._contents
+        values = {name: vars(self)[name] for name in contents.values}
+        return sources.find(values | contents.parts | contents.loaders)
+
+    def iterate(self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of one epoch; a `commit` in the loop's body also saves the position.
+
+        After `restore`, the first call loads and discards the batches before that position. Use
+        it for the training loader only. Give the loader to `State` too if it has generators and
+        does not come from `use_all_ranks`.
+
+        Example:
+            >>> for x, y in state.iterate(loader):
+            ...     train_step(x, y)
+            ...     if should_stop():
+            ...         state.commit()
+            ...         sys.exit(STOPPED)
+        """
+        return self._epochs.iterate(loader, self._generators)
+
     def commit(self, step: int | None = None) -> Path:
-        """Write a file. Collective.
+        """Write a checkpoint file and return its path. Collective.
 
         Args:
-            step: For its name; None: one more than the last one.
-
-        Returns:
-            The file.
+            step: Number in the name of the file; by default one more than the last.
 
         Raises:
-            CheckpointError: It could not be written, or a value is of no kind that can be; on all
-                ranks.
-            RunLockError: Another job is training in the folder; on all ranks.
+            CheckpointError: On all ranks, if the file cannot be written or a value could not be
+                restored from it.
+            NumericsError: On all ranks, if parameters that should be identical differ.
+            RunLockError: On all ranks, if another job is training in the folder.
         """
         context = self._context
         self._lock.before_save(self._folder, context)
-        self._commits = step = self._commits + 1 if step is None else step
-        arrays: list[NDArray[Any]] = []
-        state = RunState()
+        active = exchanges_of(self._contents.parameters())
+        with context.fail_together("comparing the replicas"):  # an exchange may span fewer ranks
+            for exchange in active:
+                exchange.refresh()
+                exchange.check_consistency()
         with context.fail_together("saving the state of the loop"):
-            if context.is_root:
-                tree = {name: one.state_dict() for name, one in self._parts.items()}
-                tree |= {name: getattr(self, name) for name in self._values}
-                encoded = _encode(split_tensors(tree, arrays))
-                state.own[TREE] = np.frombuffer(encoded, np.uint8)
-                state.own |= {f"{TREE}.{index}": one for index, one in enumerate(arrays)}
-            state.own["random"] = torch.get_rng_state().numpy()
-        return self._write(state, step)
-
-    def _write(self, state: RunState, step: int) -> Path:
-        context = self._context
-        meta = ckpt.Meta(
-            version=ckpt.VERSION,
-            step=step,
-            epoch=0,
-            epoch_step=0,
-            config={"data": {"train": ""}},  # of no use without mpidl's models
-            inputs={},
-            parameters={},
-            metrics={},
-            best_score=None,
-        )
+            entries = self._contents.capture(vars(self))
+            generators = self._generators()
+            position = self._epochs.current or self._epochs.restored
+            trees = {
+                GENERATORS: sources.capture(generators),
+                EXCHANGES: exchanges.capture(active),
+                POSITION: position and vars(position),
+            }
+            entries |= {name: codec.encode_parts(tree, name) for name, tree in trees.items()}
+            self._warn_of_omissions(generators)
+        self._commits = step = self._commits + 1 if step is None else step
         path = ckpt.checkpoint_path(self._folder, step)
-
-        def finish() -> None:
-            if self._keep:
-                ckpt.retain(path, keep=self._keep)
-
-        selected = ckpt.select(meta, {}, state, context)
-        seal_for = site_security(context).seal_for
-        ckpt.begin_writing(path, selected, context, finish, seal_for=seal_for).finish()
+        files.write(path, step, entries, self._keep, context)
         return path
 
-    def restore(self) -> bool:
-        """Go on from the newest intact file. Collective.
+    def _warn_of_omissions(self, generators: sources.Generators) -> None:
+        contents = self._contents
+        if names := self._unsaved.advanced(generators):
+            self._warn(
+                f"the loop draws random numbers from {listed(names)}, which State does not save. "
+                f"To resume exactly, pass it: State(..., {names[0]}={names[0]})"
+            )
+        loaders = contents.loaders | sources.registered_loaders()
+        if names := [n for n, one in loaders.items() if getattr(one, "persistent_workers", False)]:
+            self._warn(
+                f"State cannot save the random generators of the workers of {listed(names)}. To "
+                "resume exactly, set persistent_workers=False"
+            )
+        in_epoch = any(getattr(loader, "in_epoch", False) for loader in loaders.values())
+        if in_epoch and self._epochs.current is None:
+            self._warn(
+                "State is committed within an epoch, and does not save the position of the loader. "
+                "To resume at the next batch, write: for batch in state.iterate(loader)"
+            )
+        given = contents.parts | contents.loaders | contents.values
+        if names := [name for name in vars(self) if name not in given and name[0] != "_"]:
+            self._warn(
+                f"State does not save its attribute {listed(names)}. To save it, pass an initial "
+                f"value: State(..., {names[0]}=None)"
+            )
 
-        Returns:
-            Whether there was one.
+    def restore(self) -> bool:
+        """Load the newest intact file, and return whether there was one. Collective.
 
         Raises:
-            CheckpointError: It belongs to another program; on all ranks.
+            CheckpointError: On all ranks, if the file belongs to another program.
         """
         context, folder = self._context, self._folder
         self._lock.before_restore(folder, context, will_save=True)
-        found = context.on_root(
+        exists = context.on_root(
             lambda: folder.is_dir() and bool(ckpt.list_checkpoints(folder)),
             f"looking into {folder}",
             bool,
         )
-        if not found:
-            return False
-        path, held = ckpt.load_newest(folder, context, self._say, Admission.of_site().file)
-        own = held.meta.own
-        if TREE not in own:
+        if exists:
+            self._load_newest()
+        self._unsaved.advanced(self._generators())
+        return bool(exists)
+
+    def _say(self, text: str) -> None:
+        if self._context.is_root:
+            notice(text)
+
+    def _load_newest(self) -> None:
+        context = self._context
+        path, snapshot = ckpt.load_newest(
+            self._folder, context, self._say, Admission.of_site().file
+        )
+        if ckpt.TORCH not in snapshot.meta.own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",
                 file=path,
                 remedy="choose another folder",
                 agreed=True,
             )
-        fits = held.meta.ranks == context.size  # each rank has random numbers of its own there
-        arrays, wanted = {}, []
-        for name, one in own.items():
-            rank = context.rank if name == "random" and fits else 0
-            arrays[name] = np.empty(one.shapes[rank] or (), one.dtype)
-            start, _ = one.span(rank)
-            wanted.append(ArrayPiece(f"{ckpt.OWN}{name}", start, arrays[name].reshape(-1)))
-        distribute_pieces([held], wanted, context)
-        with context.fail_together(f"reading {path}"):
-            self._load(arrays, str(path))
-        self._commits = held.meta.step
-        return True
+        first, local = files.fetch(snapshot, context)
+        if files.is_version_1(first):
+            with context.fail_together(f"reading {path}"):
+                self._load_version_1(first, local if snapshot.meta.ranks == context.size else first)
+            exchanges.restart(exchanges_of(self._contents.parameters()))
+        else:
+            self._load(first, local, path, snapshot.meta.ranks)
+        self._commits = snapshot.meta.step
 
-    def _say(self, text: str) -> None:
-        if self._context.is_root:
-            notice(text)
+    def _load_version_1(self, first: files.Arrays, local: files.Arrays) -> None:
+        trees = files.read_version_1(first)
+        self._contents.check_names(trees, str(self._folder))
+        for name, part in self._contents.parts.items():
+            part.load_state_dict(trees[name])
+        for name in self._contents.values:
+            setattr(self, name, trees[name])
+        torch.set_rng_state(torch.from_numpy(local["random"]))
 
-    def _load(self, arrays: dict[str, NDArray[Any]], file: str) -> None:
-        tensors = [arrays[f"{TREE}.{index}"] for index in range(len(arrays) - 2)]
-        tree = join_tensors(plain.decode(arrays[TREE].tobytes()), tensors)
-        if set(tree) != {*self._parts, *self._values}:
-            raise CheckpointError(
-                f"holds {', '.join(tree)}, not {', '.join([*self._parts, *self._values])}",
-                file=file,
-                remedy="give State the same names, or another folder",
+    def _load(self, first: files.Arrays, local: files.Arrays, path: Path, ranks: int) -> None:
+        context, activity = self._context, f"reading {path}"
+        same_ranks = ranks == context.size
+        shared = self._shared_generators() if ranks < context.size else set()
+        with context.fail_together(activity):
+            stored = files.read(first, local, path)
+            entries = stored.local if same_ranks and stored.local else stored.first
+            self._contents.check_names(entries, str(path))
+            self._contents.restore(entries, vars(self), same_ranks=same_ranks)
+        active = exchanges_of(self._contents.parameters())
+        exchanges.restart(active)
+        with context.fail_together(activity):
+            saved = codec.decode_parts(entries[EXCHANGES], EXCHANGES)
+            if unused := exchanges.load(active, saved, same_ranks=same_ranks):
+                self._warn(
+                    f"did not restore {listed(unused)} of the gradient exchange. To resume "
+                    "exactly, keep its settings and the number of ranks, and set it up before "
+                    "restore()"
+                )
+            self._load_randomness(stored, shared)
+        differing = [n for n in stored.differing if n not in (GENERATORS, EXCHANGES, POSITION)]
+        if not same_ranks:
+            lost = f"; all ranks continue with rank 0's {listed(differing)}" if differing else ""
+            self._warn(
+                f"{path} was written by {ranks} ranks and is restored on {context.size}, so the "
+                f"loop draws other random numbers than it would have{lost}"
             )
-        for name, one in self._parts.items():
-            one.load_state_dict(tree[name])
-        for name in self._values:
-            setattr(self, name, tree[name])
-        torch.set_rng_state(torch.from_numpy(arrays["random"]))
 
+    def _shared_generators(self) -> set[str]:
+        """Return the paths of the generators that are in the same state as on rank 0."""
+        states = sources.capture(self._generators())
+        digests = {path: sources.digest(state) for path, state in states.items()}
+        first = self._context.bcast_object(digests, dict[str, bytes])
+        return {path for path, digest in digests.items() if first.get(path) == digest}
 
-def _encode(tree: Any) -> bytes:
-    try:
-        return plain.encode(tree)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise CheckpointError(
-            f"the state of the loop cannot be saved: {error}",
-            remedy="give State numbers, texts, tensors, lists and dictionaries of them, and "
-            "objects with state_dict",
-        ) from error
+    def _load_randomness(self, stored: files.Stored, shared: set[str]) -> None:
+        def for_this_rank(states: dict[str, Any]) -> dict[str, Any]:
+            if stored.local is not None:
+                return states
+            return sources.states_for_new_rank(states, shared, self._context.rank)
+
+        entries = stored.local or stored.first
+        states = for_this_rank(codec.decode_parts(entries[GENERATORS], GENERATORS))
+        if missing := sources.load(self._generators(), states):
+            self._warn(
+                f"did not restore the random generators {listed(missing)}, which only the file or "
+                "only this program has. To resume exactly, create them before restore()"
+            )
+        position = codec.decode_parts(entries[POSITION], POSITION)
+        self._epochs.restored = position and Position(
+            position["batches"], position["length"], for_this_rank(position["start"])
+        )

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import pytest
 
 from tests.fuzz.target import Target, by_file, target
 
@@ -44,6 +45,25 @@ def _value(folder: Path) -> Target:
             objects.unpack(content[1:], Everything)
 
     return Target([b"T" + objects.pack(held), b"F" + free], parse)
+
+
+@target("state of a PyTorch program", "mpidl.nn.torch.snapshot.codec", "mpidl.torch.resume.files")
+def _snapshot(folder: Path) -> Target:
+    torch = pytest.importorskip("torch")
+    from mpidl.nn.torch.snapshot import codec
+    from mpidl.torch.resume import files
+
+    value = {1: (np.ones(2), {b"a"}), "b": [torch.eye(2).to_sparse(), np.random.default_rng(0)]}
+    index = msgspec.msgpack.encode(files.Index(files.VERSION, {"a": [(True, 0)]}, ["a"]))
+
+    def parse(content: bytes) -> None:
+        raw = np.frombuffer(content[1:], np.uint8)
+        if content[:1] == b"I":
+            files.read({"torch": raw, "torch.0": raw}, {}, folder)
+        else:
+            codec.decode(raw, "value")
+
+    return Target([b"V" + codec.encode(value, "value").tobytes(), b"I" + index], parse)
 
 
 @target("request over REST", "mpidl.serving.endpoints.json_body", "mpidl.serving.protocol.tensors")

@@ -14,6 +14,7 @@ from mpidl.errors import ConfigError, notice
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
+from mpidl.torch.resume import sources
 
 
 class RankBatches:
@@ -52,9 +53,11 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
 
     Attributes:
         epoch_callbacks: Collective functions that `use_all_ranks` runs before each epoch.
+        in_epoch: Whether an iteration is in progress.
     """
 
     epoch_callbacks: list[Callable[[], None]]
+    in_epoch = False
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's batches, and keep the weight of its loss up to date. Collective."""
@@ -66,12 +69,14 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
 
     def _track(self, batches: Iterator[Any]) -> Iterator[Any]:
         epoch = Epoch(dist.rank(), dist.size(), is_weighted=bool(self.epoch_callbacks))
+        self.in_epoch = True
         try:
             for index, batch in enumerate(batches):
                 sizes = epoch.sizes = epoch.sizes or self.batch_sampler.sizes
                 batch_weights.start_batch(epoch, sizes[index % len(sizes)] if sizes else 0)
                 yield batch
         finally:
+            self.in_epoch = False
             batch_weights.end_epoch(epoch)
 
 
@@ -108,6 +113,7 @@ def share_batches(loader: Any) -> Any:
     vars(shared).update(_iterator=None, in_order=True, epoch_callbacks=[])
     if dist.rank():
         shared.worker_init_fn = WorkerInit(loader.worker_init_fn, dist.rank())
+    sources.register(shared)
     return shared
 
 

@@ -76,6 +76,16 @@ def create(saved: dict[str, Any]) -> Any:
     return generator
 
 
+def reseeded(saved: dict[str, Any], seed: int) -> dict[str, Any]:
+    """Return the state that a generator of the same kind as `saved` has for a seed."""
+    kind = saved["kind"]
+    if kind == "torch":
+        return state_of(torch.Generator(saved["device"]).manual_seed(seed))
+    if kind == "python":
+        return state_of(random.Random(seed))
+    return state_of(_CLASSES[kind](_BIT_GENERATORS[saved["state"]["bit_generator"]](seed)))
+
+
 def _check_position(state: dict[str, Any]) -> None:
     """Reject buffer positions that NumPy would use as indices without a bounds check."""
     if not (0 <= state["state"].get("pos", 0) <= 624 and 0 <= state.get("buffer_pos", 0) <= 4):

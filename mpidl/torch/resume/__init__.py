@@ -1,0 +1,1 @@
+"""What `State` saves of a PyTorch loop, and its files."""

@@ -1,0 +1,182 @@
+"""Collect everything that a loop needs to resume, and put it back."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from mpidl import distributed as dist
+from mpidl.comm import context as job
+from mpidl.errors import CheckpointError
+from mpidl.nn.torch.snapshot import codec, generators
+from mpidl.nn.torch.snapshot.hidden import HiddenState
+from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
+from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.torch.resume.files import Entries
+from mpidl.torch.resume.optimizers import OptimizerExtras, parameters_of
+
+# Names of entries: the user's names are keyword arguments, which have no spaces
+HIDDEN, EXTRAS = " (buffers and attributes)", " (gradients and groups)"
+REPLACED = "replaced values"
+Warn = Callable[[str], None]
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return the first few of some names as text."""
+    unique = list(dict.fromkeys(names))
+    return ", ".join(unique[:6]) + (f" and {len(unique) - 6} more" if len(unique) > 6 else "")
+
+
+class Contents:
+    """The objects and values that were given to a `State`.
+
+    Attributes:
+        parts: Objects with `state_dict` and `load_state_dict`, by name.
+        loaders: Loaders, samplers and datasets without these methods; only their generators are
+            saved.
+        values: The initial values of all other names.
+        optimizers: The trackers of the parts that are PyTorch optimizers.
+    """
+
+    def __init__(self, given: dict[str, Any], warn: Warn) -> None:
+        self.parts = {name: part for name, part in given.items() if _has_state(part)}
+        self.loaders = {
+            name: loader
+            for name, loader in given.items()
+            if isinstance(loader, DataLoader | Dataset | Sampler) and name not in self.parts
+        }
+        self.values = {
+            name: value for name, value in given.items() if name not in self.parts | self.loaders
+        }
+        # A container with initial content may be a configuration that the program still uses.
+        self._in_place = {
+            name
+            for name, value in self.values.items()
+            if not (isinstance(value, dict | list | tuple | set | deque) and value)
+        }
+        self._modules = self._parts_of(torch.nn.Module)
+        self._hidden = {name: HiddenState(module, name) for name, module in self._modules.items()}
+        self.optimizers = {
+            name: OptimizerExtras(optimizer)
+            for name, optimizer in self._parts_of(torch.optim.Optimizer).items()
+            if hasattr(optimizer, "_optimizer_step_pre_hooks")  # not a wrapper around another one
+        }
+        initial = [self.values]
+        for part in self.parts.values():
+            with suppress(Exception):  # it may have no state yet; `commit` reports other failures
+                initial.append(part.state_dict())
+        self._known = KnownCode(initial)
+        self._warn = warn
+
+    def _parts_of(self, kind: type) -> dict[str, Any]:
+        return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
+
+    def _named_parameters(self) -> dict[str, Any]:
+        return {
+            path: tensor
+            for name, module in self._modules.items()
+            for path, tensor in module.named_parameters(name)
+        }
+
+    def parameters(self) -> list[Any]:
+        """Return the parameters of all modules and optimizers."""
+        optimizers = self._parts_of(torch.optim.Optimizer).values()
+        optimized = [tensor for optimizer in optimizers for tensor in parameters_of(optimizer)]
+        return [*optimized, *self._named_parameters().values()]
+
+    def capture(self, current: dict[str, Any]) -> Entries:
+        """Encode all parts and values.
+
+        Args:
+            current: The present values, by name.
+
+        Raises:
+            CheckpointError: Something could not be restored; `where` is its path.
+        """
+        trees = {name: part.state_dict() for name, part in self.parts.items()}
+        trees |= {name: current[name] for name in self.values}
+        trees[REPLACED] = [name for name in self.values if current[name] is not self.values[name]]
+        for name, hidden in self._hidden.items():
+            trees[name + HIDDEN], omitted = hidden.capture()
+            if omitted:
+                self._warn(
+                    f"State cannot save {listed(omitted)}, set after the State was created. If "
+                    "later steps depend on it, return its content from get_extra_state()"
+                )
+        names = {id(tensor): name for name, tensor in self._named_parameters().items()}
+        trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}
+        return {name: codec.encode_parts(tree, name, self._known) for name, tree in trees.items()}
+
+    def check_names(self, stored: Iterable[str], file: str) -> None:
+        """Reject a file that holds other parts or values than this loop has."""
+        names, expected = [name for name in stored if " " not in name], [*self.parts, *self.values]
+        if set(names) != set(expected):
+            raise CheckpointError(
+                f"holds {', '.join(names)}, not {', '.join(expected)}",
+                file=file,
+                remedy="give State the same names, or another folder",
+            )
+
+    def restore(self, entries: Entries, current: dict[str, Any], *, same_ranks: bool) -> None:
+        """Load the result of `capture` into the parts, and the values into `current`."""
+        device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+
+        def decode(name: str, device: Any = device) -> Any:
+            return codec.decode_parts(entries[name], name, self._known, device)
+
+        for name, part in self.parts.items():
+            if name in self._hidden and name + HIDDEN in entries:
+                self._restore_hidden(name, decode(name + HIDDEN), same_ranks)
+            if name in self.optimizers and name + EXTRAS in entries:
+                extras = decode(name + EXTRAS, None)
+                self.optimizers[name].restore(decode(name, None), extras, self._named_parameters())
+            else:
+                part.load_state_dict(decode(name, None if name in self._modules else device))
+        replaced = decode(REPLACED)
+        for name, initial in self.values.items():
+            if name in self._in_place and name not in replaced:
+                current[name] = restore_into(initial, decode(name))
+            else:
+                present = None if name in self._in_place else current[name]
+                current[name] = restore_item(present, decode(name))
+
+    def broadcast(self, current: dict[str, Any]) -> None:
+        """Give all ranks rank 0's parts and values, but not its generators. Collective."""
+        context = job.init()
+        names = [name for name in self.values if not generators.kind_of(current[name])]
+        entries: Entries = {}
+        with context.fail_together("sending the state of the loop"):
+            if context.is_root:
+                trees = {name: part.state_dict() for name, part in self.parts.items()}
+                trees |= {name: current[name] for name in names}
+                entries = {n: codec.encode_parts(tree, n, self._known) for n, tree in trees.items()}
+        entries = dist.broadcast_object(entries)
+        with context.fail_together("receiving the state of the loop"):
+            for name, arrays in () if context.is_root else entries.items():
+                tree = codec.decode_parts(arrays, name, self._known)
+                if name in self.parts:
+                    self.parts[name].load_state_dict(tree)
+                else:
+                    current[name] = restore_item(current[name], tree)
+
+    def _restore_hidden(self, name: str, saved: Any, same_ranks: bool) -> None:
+        differences = self._hidden[name].restore(saved, same_ranks=same_ranks)
+        if differences.restored:
+            self._warn(
+                f"restored {listed(differences.restored)}, which this program had set to other "
+                "values. To change them, assign them after restore()"
+            )
+        if differences.kept:
+            self._warn(
+                f"did not restore {listed(differences.kept)}: this program builds them differently "
+                "than the saved one. To resume exactly, build the module in the same way"
+            )
+
+
+def _has_state(part: Any) -> bool:
+    return hasattr(part, "load_state_dict") and not isinstance(part, type)

@@ -1,0 +1,160 @@
+"""Write and read the checkpoint files of `State`.
+
+Each rank has named entries, which are lists of byte arrays from the snapshot codec. Rank 0 stores
+all of its arrays, equal ones once; another rank stores only the arrays that rank 0 does not have.
+The run state holds the `Index` of each rank as "torch", and its arrays as "torch.0", "torch.1", ...
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Snapshot, distribute_pieces
+from mpidl.comm.context import Context
+from mpidl.distributed import values as plain
+from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.nn.torch.snapshot.codec import Bytes
+from mpidl.optim import RunState
+from mpidl.security.section import site_security
+from mpidl.torch.values import join_tensors
+
+VERSION = 2  # version 1 has no index: see `read_version_1`
+Entries = dict[str, list[Bytes]]
+Arrays = dict[str, NDArray[Any]]
+
+
+class Index(msgspec.Struct, frozen=True):
+    """Locates the entries of one rank.
+
+    Attributes:
+        entries: For each array of an entry, whether rank 0 stores it, and its number there.
+        differing: The entries that are not equal on all ranks.
+    """
+
+    version: int
+    entries: dict[str, list[tuple[bool, int]]]
+    differing: list[str]
+
+
+@dataclass(frozen=True)
+class Stored:
+    """The content of a file that concerns this rank.
+
+    Attributes:
+        first: The entries of rank 0.
+        local: The entries of this rank; None if the file was written by fewer ranks.
+        differing: The entries that were not equal on all ranks.
+    """
+
+    first: Entries
+    local: Entries | None
+    differing: list[str]
+
+
+def write(path: Path, step: int, entries: Entries, keep: int, context: Context) -> None:
+    """Write the entries of all ranks and remove old files. Collective."""
+    meta = ckpt.Meta(
+        version=ckpt.VERSION,
+        step=step,
+        epoch=0,
+        epoch_step=0,
+        config={"data": {"train": ""}},  # of no use without mpidl's models
+        inputs={},
+        parameters={},
+        metrics={},
+        best_score=None,
+    )
+
+    def finish() -> None:
+        if keep:
+            ckpt.retain(path, keep=keep)
+
+    selected = ckpt.select(meta, {}, _deduplicate(entries, context), context)
+    seal_for = site_security(context).seal_for
+    ckpt.begin_writing(path, selected, context, finish, seal_for=seal_for).finish()
+
+
+def _deduplicate(entries: Entries, context: Context) -> RunState:
+    digests = {
+        name: [hashlib.sha256(array.data).digest() for array in arrays]
+        for name, arrays in entries.items()
+    }
+    first = context.bcast_object(digests, dict[str, list[bytes]])
+    unique = dict.fromkeys(digest for entry in first.values() for digest in entry)
+    on_first = {digest: number for number, digest in enumerate(unique)}
+    differ = [name for name in {**first, **digests} if first.get(name) != digests.get(name)]
+    differing = sorted(set().union(*context.allgather_object(differ, list[str])))
+    state = RunState()
+    local: dict[bytes, int] = {}
+    places: dict[str, list[tuple[bool, int]]] = {name: [] for name in entries}
+    for name, arrays in entries.items():
+        for digest, array in zip(digests[name], arrays, strict=True):
+            shared = digest in on_first
+            number = on_first[digest] if shared else local.setdefault(digest, len(local))
+            places[name].append((shared, number))
+            if context.is_root or not shared:
+                state.own[f"{ckpt.TORCH}.{number}"] = array
+    index = msgspec.msgpack.encode(Index(VERSION, places, differing))
+    state.own[ckpt.TORCH] = np.frombuffer(index, np.uint8)
+    return state
+
+
+def fetch(snapshot: Snapshot, context: Context) -> tuple[Arrays, Arrays]:
+    """Return the stored arrays of rank 0 and of this rank. Collective."""
+    by_rank: dict[int, Arrays] = {0: {}, context.rank: {}}
+    wanted = []
+    for name, stored in snapshot.meta.own.items():
+        for rank, arrays in by_rank.items():
+            if rank < len(stored.shapes) and (shape := stored.shapes[rank]) is not None:
+                arrays[name] = np.empty(shape, stored.dtype)
+                start, _ = stored.span(rank)
+                wanted.append(ArrayPiece(f"{ckpt.OWN}{name}", start, arrays[name].reshape(-1)))
+    distribute_pieces([snapshot], wanted, context)
+    return by_rank[0], by_rank[context.rank]
+
+
+def is_version_1(first: Arrays) -> bool:
+    """Return whether a file was written by mpidl 0.3 or earlier."""
+    return "random" in first
+
+
+def read_version_1(first: Arrays) -> Any:
+    """Return rank 0's state dicts and values by name; "random" is PyTorch's CPU generator."""
+    tensors = [first[f"{ckpt.TORCH}.{index}"] for index in range(len(first) - 2)]
+    return join_tensors(plain.decode(first[ckpt.TORCH].tobytes()), tensors)
+
+
+def read(first: Arrays, local: Arrays, path: Path) -> Stored:
+    """Return the entries in the result of `fetch`.
+
+    Raises:
+        CheckpointError: The index is malformed or has a later version.
+    """
+
+    def entries_of(arrays: Arrays) -> tuple[Entries, list[str]]:
+        index = msgspec.msgpack.decode(arrays[ckpt.TORCH].tobytes(), type=Index)
+        if index.version != VERSION:
+            raise ValueError(f"its format is {index.version}, expected {VERSION}")
+        entries = {
+            name: [(first if shared else arrays)[f"{ckpt.TORCH}.{n}"] for shared, n in places]
+            for name, places in index.entries.items()
+        }
+        return entries, index.differing
+
+    try:
+        entries, differing = entries_of(first)
+        return Stored(entries, entries_of(local)[0] if local else None, differing)
+    except (*UNDECODABLE, KeyError, ValueError) as error:
+        raise CheckpointError(
+            f"cannot read the state of the loop: {error}",
+            file=path,
+            remedy="use the release of mpidl that wrote the file, or an earlier checkpoint",
+        ) from error

@@ -1,0 +1,89 @@
+"""Save and restore what `state_dict` and `load_state_dict` of a PyTorch optimizer lose."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from typing import Any
+
+import torch
+
+
+def parameters_of(optimizer: Any) -> list[Any]:
+    """Return the parameters of an optimizer in the order of its `state_dict`."""
+    return [tensor for group in optimizer.param_groups for tensor in group["params"]]
+
+
+class OptimizerExtras:
+    """Tracks parameter groups that are added, and gradients that wait for the next step."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer = optimizer
+        self._used: list[tuple[weakref.ref[Any], int]] = []
+
+    def after_step(self, *_: Any) -> None:
+        """Note the gradients that a step has used; they need not be saved."""
+        self._used = [
+            (weakref.ref(gradient), gradient._version)
+            for group in self._optimizer.param_groups
+            for tensor in group["params"]
+            if (gradient := tensor.grad) is not None
+        ]
+
+    def capture(self, names: dict[int, str]) -> dict[str, Any]:
+        """Return the extra state.
+
+        Args:
+            names: The names of the parameters of all saved modules, by `id`.
+        """
+        tensors = parameters_of(self._optimizer)
+        used = {(id(reference()), version) for reference, version in self._used}
+        return {
+            "groups": [
+                [names.get(id(tensor)) for tensor in group["params"]]
+                for group in self._optimizer.param_groups
+            ],
+            "dtypes": [tensor.dtype for tensor in tensors],
+            "gradients": {
+                index: tensor.grad
+                for index, tensor in enumerate(tensors)
+                if tensor.grad is not None and (id(tensor.grad), tensor.grad._version) not in used
+            },
+        }
+
+    def restore(self, state_dict: Any, extras: dict[str, Any], named: dict[str, Any]) -> None:
+        """Load a `state_dict` together with the result of `capture`.
+
+        Args:
+            named: The parameters of all saved modules, by name.
+        """
+        optimizer = self._optimizer
+        for names in extras["groups"][len(optimizer.param_groups) :]:
+            if all(name in named for name in names):
+                optimizer.add_param_group({"params": [named[name] for name in names]})
+        optimizer.load_state_dict(state_dict)
+        tensors = parameters_of(optimizer)
+        for index, gradient in extras["gradients"].items():
+            tensors[index].grad = gradient.to(tensors[index].device, tensors[index].dtype)
+        if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
+            for index, tensor in enumerate(tensors):
+                if tensor.dtype == extras["dtypes"][index] and tensor in optimizer.state:
+                    _undo_casts(optimizer.state[tensor], state_dict["state"].get(index, {}))
+
+
+def _undo_casts(loaded: Any, saved: Any) -> None:
+    """Undo the conversions of `Optimizer.load_state_dict`.
+
+    It casts every tensor to the dtype of its parameter, and rebuilds every iterable from its items.
+    """
+    if not isinstance(saved, dict):
+        return
+    for key in saved.keys() & loaded.keys():
+        value = saved[key]
+        if isinstance(value, torch.Tensor):
+            if value.dtype != loaded[key].dtype:
+                loaded[key] = value.to(loaded[key].device)
+        elif isinstance(value, deque):
+            loaded[key] = deque(loaded[key], value.maxlen)
+        elif isinstance(value, str):
+            loaded[key] = value

@@ -1,0 +1,77 @@
+"""Resume an epoch of any data loader at the batch after a commit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from operator import length_hint
+from typing import Any, TypeVar
+
+from mpidl.nn.torch.snapshot import generators
+from mpidl.torch.resume import sources
+
+T = TypeVar("T")
+
+
+@dataclass
+class Position:
+    """A place within an epoch.
+
+    Attributes:
+        batches: Number of batches that the loop has received.
+        length: Number of batches of the epoch; 0 if the loader has no length.
+        start: The states of all generators when the epoch began.
+    """
+
+    batches: int
+    length: int
+    start: dict[str, Any]
+
+
+class Epochs:
+    """Counts the batches of the current epoch.
+
+    Attributes:
+        current: The position of the iteration in progress, if there is one.
+        restored: The position at which the next iteration begins, if it was restored.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self.current: Position | None = None
+        self.restored: Position | None = None
+
+    def iterate(self, loader: Iterable[T], find: Callable[[], sources.Generators]) -> Iterator[T]:
+        """Yield the batches of an epoch, or the batches after the restored position.
+
+        Args:
+            find: Returns the generators of the loop and of the loader.
+        """
+        found = find()
+        position, self.restored = self.restored, None
+        length = length_hint(loader)
+        if position is not None and position.length != length:
+            self._warn(
+                f"the epoch starts again: State was committed after batch {position.batches} of "
+                f"{position.length}, but the loader has {length} batches"
+            )
+            position = None
+        if position is None:
+            position, batches = Position(0, length, sources.capture(found)), iter(loader)
+        else:
+            # Replaying the epoch's start reproduces its order and the seeds of worker processes.
+            committed = sources.capture(found)
+            sources.load(found, position.start)
+            batches = iter(loader)
+            for _ in islice(batches, position.batches):
+                pass
+            for path, state in committed.items():
+                generators.load_state(found[path], state)
+        outer, self.current = self.current, position
+        try:
+            for batch in batches:
+                position.batches += 1
+                yield batch
+        finally:
+            self.current = outer
