@@ -32,6 +32,7 @@ nav:
       - Clusters: how-to/clusters.md
       - Resume, and survive failures: how-to/resuming.md
       - PyTorch models: how-to/pytorch.md
+      - Check a job: how-to/check.md
       - Python, and loops of your own: how-to/python.md
       - Predict: how-to/prediction.md
       - Serve: how-to/serving.md

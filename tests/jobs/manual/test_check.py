@@ -1,0 +1,29 @@
+"""docs/how-to/check.md."""
+
+from importlib.util import find_spec
+
+import pytest
+
+from tests.jobs.helpers import mpidl
+from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.test_pytorch import FILES, NAMES
+from tests.jobs.manual.test_pytorch import PAGE as EXAMPLE
+
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+PAGE = "docs/how-to/check.md"
+
+
+@checks(PAGE, exact="--set train.micro_batches=1", table="4 step(s)")
+@checks(PAGE, inexact="check run.toml\n", failure="FAILED")
+def test_example_module(terminal, monkeypatch, exact, table, inexact, failure):
+    for name, excerpt in zip(NAMES, FILES.values(), strict=True):
+        terminal.save(name, find_block(EXAMPLE, excerpt))
+    terminal.run("python data.py")
+    terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
+    terminal.assert_shown(table, terminal.run_pooled(exact))
+
+    monkeypatch.chdir(terminal.folder)
+    job = mpidl(2, *terminal.text(inexact).split()[4:])
+    assert job.status == 1
+    terminal.assert_shown(failure, job.out)
+    assert not list(terminal.folder.glob("mpidl-check-*")) and not (terminal.folder / "runs").exists()
