@@ -18,8 +18,9 @@ from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.former import with_former_arguments, with_former_names
 from mpidl.nn import Loss, Model
-from mpidl.optim import Optimizer
+from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
+from mpidl.train.step.dynamic.update import DynamicParameters
 from mpidl.train.step.engine import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
 
@@ -31,10 +32,13 @@ class _UnlessIdle(OptimizerStep):
         passes: Know whether there are any.
         strategy: See `OptimizerStep`.
         optimizer: See `OptimizerStep`.
+        dynamic: See `OptimizerStep`.
     """
 
-    def __init__(self, passes: BackwardPasses, optimizer: Optimizer) -> None:
-        super().__init__(passes.strategy, optimizer)
+    def __init__(
+        self, passes: BackwardPasses, optimizer: Optimizer, dynamic: DynamicParameters
+    ) -> None:
+        super().__init__(passes.strategy, optimizer, dynamic=dynamic if dynamic.active else None)
         self._passes = passes
 
     def _update(self, lr: float) -> None:
@@ -98,7 +102,8 @@ class DistributedOptimizer:
         if self.strategy.shard is not model.parameters:
             optimizer.bind(self.strategy.shard)
         self._passes = BackwardPasses(model, self.strategy, micro_batches)
-        self._finish = _UnlessIdle(self._passes, optimizer)
+        self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
+        self._finish = _UnlessIdle(self._passes, optimizer, self._dynamic)
         self._shared = SharedState(model, self.context, seed)
         self._begin(0)
         for array in (values, model.parameters.state):
@@ -166,6 +171,7 @@ class DistributedOptimizer:
             self._say_uncounted()
         own = StepScalars(loss, correct, count=count, stop=float(stops.requested))
         sums = self._finish.run(own, lr)
+        self._dynamic.end_step()
         if isinstance(self.strategy, SynchronousStrategy):
             stops.record(sums.stop)
         self._begin(self._step + 1)
@@ -223,8 +229,9 @@ class DistributedOptimizer:
     # --- checkpoints ---
     @cached_property
     def _checkpoints(self) -> LoopCheckpoints:
+        stateful: dict[str, Stateful] = {"statistics": self._shared, "dynamic": self._dynamic}
         return LoopCheckpoints(
-            self.model, self._loss, self.optimizer, self.strategy, self._shared, self._settings
+            self.model, self._loss, self.optimizer, self.strategy, stateful, self._settings
         )
 
     def save(

@@ -24,10 +24,9 @@ from mpidl.errors import CheckpointError, ConfigError, notice
 from mpidl.fleet.described import describe_loop
 from mpidl.models.added import shorten
 from mpidl.nn import Loss, Model
-from mpidl.optim import Optimizer, RunState
+from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.security.section import site_security
 from mpidl.sync import AnyStrategy
-from mpidl.train.step.shared_state import SharedState
 
 VALUES, STEPS = "values", "steps"  # sections of the run state
 SUFFIX = ".h5"
@@ -54,7 +53,7 @@ class LoopCheckpoints:
     Args:
         loss: What it is trained with, if that is known.
         optimizer: The optimizer on the shard of this rank.
-        shared: What else the layers share across ranks.
+        stateful: Further parts whose state is saved, by section name.
     """
 
     def __init__(
@@ -63,14 +62,14 @@ class LoopCheckpoints:
         loss: Loss | None,
         optimizer: Optimizer,
         strategy: AnyStrategy,
-        shared: SharedState,
+        stateful: dict[str, Stateful],
         sync: SyncConfig,
     ) -> None:
         self.context: Context = strategy.context
         self.model = model
         self.loss = loss
         self.strategy = strategy
-        self.shared = shared
+        self.stateful: dict[str, Stateful] = {"strategy": strategy, **stateful}
         self.sync = sync
         self.arrays = RunArrays(model, optimizer, strategy, self.context)
         self.lock = LoopLock()
@@ -79,14 +78,14 @@ class LoopCheckpoints:
     def state(self) -> RunState:
         """All but the buffers over the whole model; asked for before the ranks synchronize."""
         state = RunState()
-        state.add("strategy", self.strategy.state())
-        state.add("statistics", self.shared.state())
+        for name, part in self.stateful.items():
+            state.add(name, part.state())
         return state
 
     def load_state(self, state: RunState) -> None:
         """Go on from what `state` returned."""
-        self.strategy.load_state(state.take_section("strategy"))
-        self.shared.load_state(state.take_section("statistics"))
+        for name, part in self.stateful.items():
+            part.load_state(state.take_section(name))
 
     def write(
         self,

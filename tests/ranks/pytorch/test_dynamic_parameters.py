@@ -5,14 +5,18 @@ from functools import partial
 import numpy as np
 import pytest
 
+from mpidl import fleet
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.compression.choice import CompressionChoice
 from mpidl.errors import ConfigError
+from mpidl.nn import Model
+from mpidl.optim import AdamW
 from mpidl.options import Place
 from mpidl.sync.consistency import require_identical
 from tests.raising import raises
 
 pytest.importorskip("torch")
+from mpidl.nn.torch.module import TorchModule
 from tests.unit.nn import dynamic_modules as modules
 
 pytestmark = pytest.mark.mpi
@@ -69,3 +73,19 @@ def test_a_strategy_that_cannot_train_unfrozen_parameters_names_them(make_step):
     step = make_step(modules.Staged, strategy=STRATEGIES["masked"])
     with raises(ConfigError, location="torch1.block.weight", agreed=True):
         modules.train(step)
+
+
+def test_a_fleet_loop_skips_unused_parameters(context):
+    model = Model([TorchModule(modules.Branches)], (5,), NumpyOps())
+    model.parameters.initialize(0)
+    fleet.init("allreduce")
+    optimizer = fleet.distributed_optimizer(
+        AdamW(model.parameters, model.ops, weight_decay=1), model
+    )
+    before = model.parameters.value("torch1.never.weight").copy()
+    x, y = modules.make_batch(context.rank)
+    outputs, backward = model.forward(x, train=True)
+    backward(outputs - y, optimizer.on_gradients_ready)
+    optimizer.step(0.1, count=len(x))
+    np.testing.assert_array_equal(model.parameters.value("torch1.never.weight"), before)
+    assert optimizer.optimizer.missed.keys() == {"torch1.never.weight", "torch1.never.bias"}
