@@ -54,6 +54,10 @@ class ParameterUsage:
     discarded: list[str] = field(default_factory=list)
     extra: dict[str, Array] = field(default_factory=dict)
 
+    def __bool__(self) -> bool:
+        """Return whether anything is recorded."""
+        return bool(self.unused or self.changed or self.uneven or self.discarded or self.extra)
+
 
 class ParameterChange(NamedTuple):
     """A parameter on one rank after the passes of a step, as flat host arrays.
@@ -81,8 +85,8 @@ class Binding(Protocol):
     def track(self, tracking: Tracking) -> None:
         """Start recording for a training step with these capabilities."""
 
-    def usage(self) -> ParameterUsage:
-        """Return the records since the last `end_step`."""
+    def add_usage(self, usage: ParameterUsage) -> None:
+        """Add the records since the last `end_step` to `usage`."""
 
     def inspect(self, name: str) -> ParameterChange:
         """Return how this rank has changed and used a trainable parameter in this step."""

@@ -48,6 +48,7 @@ class ChangeTracker:
         watched: Indices of the parameters that are known to be changed in place.
 
     Attributes:
+        audit: During the first forward pass, host copies of all parameters.
         originals: Values at the start of the step by index; None if a change was noticed too late.
         temporary: Values at the start of a pass whose changes are to be undone.
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
@@ -60,8 +61,8 @@ class ChangeTracker:
         self._indices = {id(tensor): index for index, tensor in enumerate(tensors)}
         self._watched = set(watched)
         self._versions = [tensor._version for tensor in tensors]
-        self._audited: set[str] = set()  # kinds of passes
-        self._audit: list[Any] = []
+        self._has_trained = self._has_run = False
+        self.audit: list[Any] = []
         self.originals: dict[int, Any] = {}
         self.temporary: dict[int, Any] = {}
         self.relied_on: dict[int, Any] = {}
@@ -75,10 +76,9 @@ class ChangeTracker:
     def begin_pass(self, *, temporary: bool) -> None:
         """Copy the parameters that are expected to change, and start intercepting."""
         self._saved = self.temporary if temporary else self.originals
-        kind = "temporary" if temporary else "training"
-        if not self._audited & {kind, "training"}:
-            self._audited.add(kind)
-            self._audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
+        if not self._has_trained and not (temporary and self._has_run):
+            self._has_trained, self._has_run = not temporary, True
+            self.audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
         if self._is_between and not temporary:
             self._inherit()
         for index in self._watched:
@@ -102,18 +102,19 @@ class ChangeTracker:
             self._touched.add(index)
             self._save(index)
 
-    def scan(self, moved: Iterable[int]) -> None:
+    def scan(self, moved: Sequence[int]) -> None:
         """Record the changes that have happened without notice; these parameters are then watched.
 
         Args:
             moved: Indices of the parameters that were assigned other memory.
         """
-        changed = set(moved)
         versions = [tensor._version for tensor in self._tensors]
-        if versions != self._versions:
-            changed.update(i for i, version in enumerate(versions) if version != self._versions[i])
-            self._versions = versions
-        audit, self._audit = self._audit, []
+        if versions == self._versions and not moved and not self.audit:
+            return
+        changed = set(moved)
+        changed.update(i for i, version in enumerate(versions) if version != self._versions[i])
+        self._versions = versions
+        audit, self.audit = self.audit, []
         for index, original in enumerate(audit):
             tensor = self._tensors[index].detach()
             if index in changed or not torch.equal(original, tensor.cpu()):
@@ -158,8 +159,9 @@ class ChangeTracker:
 
     def reset(self) -> None:
         """Forget the records of a step."""
-        for record in (self.originals, self.relied_on, self.uneven, self._inherited):
-            record.clear()
+        if self.originals or self._inherited:
+            for record in (self.originals, self.relied_on, self.uneven, self._inherited):
+                record.clear()
         self._is_between = False
 
     def changed(self) -> list[int]:

@@ -153,10 +153,11 @@ class Gradients:
         if view.shape != gradient.shape:
             raise shape_error(self._names[index], view.shape, tensor.shape)
         if gradient.is_sparse:
-            view.zero_().add_(gradient)
+            view.zero_().add_(gradient.to(view.dtype))
         else:
             view.copy_(gradient)
-        tensor.grad = view  # frees the copy; further parts are accumulated in place
+        if view.dtype == gradient.dtype:
+            tensor.grad = view  # frees the copy; further parts are accumulated in place
         self._waiting.discard(index)
         if self.early and index == self._next and self._ready is not None:
             self._report_early()

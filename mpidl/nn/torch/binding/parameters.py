@@ -46,9 +46,26 @@ class ParameterBinding:
     def __init__(
         self, module: Any, prefix: str, parameters: FlatParameters, device: TorchDevice
     ) -> None:
-        self._module = module
+        self._prefix = prefix
         self._parameters = parameters
         self._device = device
+        self._tracking = Tracking()
+        self._changes: ChangeTracker | None = None
+        self._restored: Sequence[bool] | None = None  # flags from a checkpoint, until a pass
+        self._adopt(module)
+        self.before_forward()
+        parameters.bindings[prefix] = self
+
+    def rebind(self, module: Any) -> None:
+        """Bind another instance of the module instead, from its next `before_forward` on."""
+        self._adopt(module)
+        self.track(self._tracking)
+        if self._restored is not None:
+            self.set_requires_grad(self._restored)
+
+    def _adopt(self, module: Any) -> None:
+        prefix, parameters, device = self._prefix, self._parameters, self._device
+        self._module = module
         named = {f"{prefix}.{name}": tensor for name, tensor in module.named_parameters()}
         self._frozen = {name: named[name] for name in parameters.state_slots if name in named}
         for tensor in self._frozen.values():  # includes those of `model.frozen`
@@ -59,29 +76,22 @@ class ParameterBinding:
         self._tensors = list(bound.values())
         self._gradients = Gradients(bound, parameters, device, self._observe)
         self._structure = Structure(module, prefix)
-        self._tracking = Tracking()
-        self._changes: ChangeTracker | None = None
+        self._dtype = getattr(torch, parameters.dtype.name)
+        # float32 parameters in a float64 buffer are copies, which every pass renews
+        self._has_copies = any(tensor.dtype.to_real() != self._dtype for tensor in self._tensors)
         self._storage: Storage | None = None
         self._views: list[Any] = [None] * len(bound)
         self._addresses = [0] * len(bound)
         self._absent = False
         self._all = [*self._tensors, *self._frozen.values()]
         self._flags = [tensor.requires_grad for tensor in self._all]
-        self.before_forward()
-        self._restored: Sequence[bool] | None = None  # flags from a checkpoint, until a pass
-        previous = parameters.bindings.get(prefix)
-        parameters.bindings[prefix] = self
-        if isinstance(previous, ParameterBinding):  # the layer has constructed its module again
-            self.track(previous._tracking)
-            if previous._restored is not None:
-                self.set_requires_grad(previous._restored)
 
     # --- passes ---
     def before_forward(self) -> None:
         """Point each parameter at its current location in the flat buffer."""
         storage = self._parameters.storage
         transient = storage.gathers_in_passes  # freed before the backward pass reads them
-        if storage is self._storage and not transient:
+        if storage is self._storage and not (transient or self._has_copies):
             return
         self._storage = storage
         changed = self._changes.originals if self._changes else {}
@@ -90,7 +100,7 @@ class ParameterBinding:
                 array = self._parameters.value(self.names[index])
                 view = self._device.tensor(array.copy() if transient else array)
                 view = torch.view_as_complex(view) if tensor.is_complex() else view
-                tensor.data = self._views[index] = view
+                tensor.data = self._views[index] = view = view.to(tensor.dtype)
                 self._addresses[index] = view.data_ptr()
 
     def begin_pass(self, *, train: bool, absent: bool) -> None:
@@ -116,7 +126,9 @@ class ParameterBinding:
             return
         if self._changes is not None:
             self._changes.pause()
-            self._changes.scan(self._find_moved())
+            # Other changes are found after the backward pass.
+            if self._changes.audit or self._parameters.gathers_in_passes:
+                self._changes.scan(self._find_moved())
         self._structure.check()
 
     def before_backward(self, ready: Ready | None) -> None:
@@ -173,8 +185,10 @@ class ParameterBinding:
         moved = []
         if addresses != self._addresses:
             moved = [i for i, address in enumerate(addresses) if address != self._addresses[i]]
-        if self._changes is not None:  # `w.data = w.data.t()` keeps the address
-            accessed = {*self._changes.originals, *self._changes.temporary}.difference(moved)
+        changes = self._changes
+        if changes is not None and (changes.originals or changes.temporary):
+            # `w.data = w.data.t()` keeps the address
+            accessed = {*changes.originals, *changes.temporary}.difference(moved)
             moved += [i for i in accessed if not self._tensors[i].is_set_to(self._views[i])]
         return moved
 
@@ -226,20 +240,32 @@ class ParameterBinding:
         watched = [index for index, tensor in enumerate(self._tensors) if id(tensor) in tables]
         self._changes = ChangeTracker(self._tensors, watched) if tracking.changes else None
 
-    def usage(self) -> ParameterUsage:
+    def add_usage(self, usage: ParameterUsage) -> None:
         gradients, changes, names = self._gradients, self._changes, self.names
-        usage = ParameterUsage([names[index] for index in gradients.unused])
-        usage.discarded += gradients.discarded
+        if gradients.unused or gradients.discarded:
+            usage.unused += [names[index] for index in gradients.unused]
+            usage.discarded += gradients.discarded
         if gradients.extra or (changes is not None and changes.originals):
             with self._device.working():
                 if changes is not None:
-                    usage.changed += [names[index] for index in changes.changed()]
+                    changed = changes.changed()
+                    self._store_copies(changed, changes.originals)
+                    usage.changed += [names[index] for index in changed]
                     usage.uneven += [names[index] for index in changes.uneven]
-                dtype = getattr(torch, self._parameters.dtype.name)
                 for name, gradient in gradients.extra.items():
-                    flat = gradient.to(dtype).contiguous().view(-1)
+                    flat = gradient.to(self._dtype).contiguous().view(-1)
                     usage.extra[name] = self._device.array(flat)
-        return usage
+
+    def _store_copies(self, indices: list[int], originals: dict[int, Any]) -> None:
+        """Write the changed elements of parameters that are copies to the flat buffer."""
+        if not self._has_copies or self._parameters.gathers_in_passes:
+            return
+        for index in indices:
+            values, original = as_real(self._tensors[index]), originals[index]
+            stored = self._device.tensor(self._parameters.value(self.names[index]))
+            if original is not None:
+                values = torch.where(values != as_real(original), values, stored)
+            stored.copy_(values)
 
     def inspect(self, name: str) -> ParameterChange:
         assert self._changes is not None

@@ -56,7 +56,7 @@ class DynamicParameters:
         self._optimizer = optimizer
         self._private = private
         self._parameters = parameters = strategy.parameters
-        self._bindings = parameters.bindings  # a layer may replace its entry
+        self._bindings = parameters.bindings
         self._owners = {
             name: layer for layer, each in self._bindings.items() for name in each.names
         }
@@ -64,7 +64,8 @@ class DynamicParameters:
         self._columns = {name: column for column, name in enumerate(self._names)}
         self._regular = np.zeros((_ROWS, len(self._names)), np.int32)
         self._regular[_USED] = 1
-        self._groups: Sequence[Group] = [strategy.group]
+        self._groups = [strategy.group] if strategy.group.size > 1 else []
+        self._is_prepared = False
         self._rank = strategy.group.rank
         self._warnings = Warnings()
         self._skipped: frozenset[str] = frozenset()
@@ -81,7 +82,8 @@ class DynamicParameters:
             groups: Further axes of the mesh over which gradients are summed.
             rank: Rank of this process in the whole job.
         """
-        self._groups, self._rank = [self._strategy.group, *groups], rank
+        self._groups += [group for group in groups if group.size > 1]
+        self._rank = rank
         self._track(extra=False)
 
     def _track(self, *, extra: bool) -> None:
@@ -105,32 +107,45 @@ class DynamicParameters:
         Args:
             loss_scale: Factor that has been removed from the flat gradients already.
         """
-        usage = self._collect()
+        usage = ParameterUsage()
+        for binding in self._bindings.values():
+            binding.add_usage(usage)
+        if self._strategy.updates_in_step and self._strategy.reduces_gradients:
+            extra = self._agree(usage)
+            if usage.changed:
+                self._merge(usage.changed)
+            if extra:
+                self._reduce_extra(extra, usage.extra, loss_scale)
+        for binding in self._bindings.values():
+            binding.end_step(keep_changes=True)
+        self._is_prepared = True
+        if usage:
+            self._skip(usage)
+
+    def _skip(self, usage: ParameterUsage) -> None:
+        """Select the parameters to skip, and warn about what cannot be exact."""
+        self._warn(Inexact.UNEVEN, usage.uneven)
+        self._warn(Inexact.DISCARDED, usage.discarded)
         if not self._strategy.updates_in_step:
             self._warn(Inexact.STRATEGY_UNUSED, usage.unused)
             self._warn(Inexact.STRATEGY_CHANGED, usage.changed)
-            usage.unused = []
-        elif self._strategy.reduces_gradients:
-            extra = self._agree(usage)
-            self._merge(usage.changed)
-            self._reduce_extra(extra, usage.extra, loss_scale)
-        for binding in self._bindings.values():
-            binding.end_step(keep_changes=True)
-        self._warn(Inexact.UNEVEN, usage.uneven)
-        self._warn(Inexact.DISCARDED, usage.discarded)
+            return
         if self._private:
             self._warn(Inexact.PRIVATE_UNUSED, usage.unused)
             self._warn(Inexact.PRIVATE_CHANGED, usage.changed)
-            usage.unused = []
+            return
         self._skipped = frozenset(usage.unused)
         shard = self._strategy.shard
-        if usage.unused and not self._strategy.sums_gradients(self._strategy.options):
+        if not self._strategy.sums_gradients(self._strategy.options):
             for name in usage.unused:  # a compressor may have filled them, which clipping would see
                 shard.gradients[shard.slots[name].start : shard.slots[name].stop] = 0
 
     def step(self, lr: float) -> None:
         """Update the parameters that got a gradient."""
         optimizer = self._optimizer
+        if self.is_regular:
+            optimizer.step(lr)
+            return
         if not optimizer.uses_spans:
             self._warn(Inexact.SHARED_COUNT, optimizer.missed.keys() - self._skipped)
         optimizer.step_without(self._skipped, lr)
@@ -138,19 +153,11 @@ class DynamicParameters:
 
     def end_step(self) -> None:
         """End a step: if `prepare` was not reached, undo what its passes did to the parameters."""
+        if not self._is_prepared:
+            for binding in self._bindings.values():
+                binding.end_step(keep_changes=not self._strategy.updates_in_step)
+        self._is_prepared, self._skipped = False, frozenset()
         self.gradients, self._unfrozen_gradients = None, {}
-        for binding in self._bindings.values():
-            binding.end_step(keep_changes=not self._strategy.updates_in_step)
-
-    def _collect(self) -> ParameterUsage:
-        usage, *others = (binding.usage() for binding in self._bindings.values())
-        for other in others:
-            usage.unused += other.unused
-            usage.changed += other.changed
-            usage.uneven += other.uneven
-            usage.discarded += other.discarded
-            usage.extra |= other.extra
-        return usage
 
     def _agree(self, usage: ParameterUsage) -> list[str]:
         """Replace the lists in `usage` with those of all ranks together. Collective.
@@ -158,11 +165,12 @@ class DynamicParameters:
         Returns:
             The parameters for which any rank has an extra gradient.
         """
+        if not (self._groups or usage):
+            return []
         table = self._regular.copy()
         rows = usage.unused, usage.changed, usage.uneven, usage.discarded, usage.extra
-        for row, names in enumerate(rows):
-            if names:
-                table[row, [self._columns[name] for name in names]] = row != _USED
+        for row, names in enumerate(rows if usage else ()):
+            table[row, [self._columns[name] for name in names]] = row != _USED
         self._reduce(table.reshape(-1), "max")
         if table.tobytes() == self._regular.tobytes():
             usage.unused = []
@@ -175,13 +183,10 @@ class DynamicParameters:
 
     def _reduce(self, array: NDArray[Any], op: str) -> None:
         for group in self._groups:
-            if group.size > 1:
-                all_reduce(array, comm=group, op=op, name="use of parameters")
+            all_reduce(array, comm=group, op=op, name="use of parameters")
 
     def _merge(self, names: Sequence[str]) -> None:
         """Give the changed parameters the same values on all ranks and in all shards."""
-        if not names:
-            return
         ops, values = self._parameters.ops, self._strategy.values()
         conflicts = []
         for name in names:
@@ -196,8 +201,6 @@ class DynamicParameters:
 
     def _reduce_extra(self, names: list[str], local: dict[str, Array], loss_scale: float) -> None:
         """Sum over the ranks the gradients that were not in the flat buffer."""
-        if not names:
-            return
         parameters, group = self._parameters, self._strategy.group
         names.sort(key=lambda name: name in parameters.slots)  # unfrozen parameters first
         slots = [parameters.slots.get(name) or parameters.state_slots[name] for name in names]
