@@ -199,7 +199,8 @@ def test_a_loaded_model_computes_nearly_the_same(
     if not exact:
         assert error > 1e-5  # it did compute with other numbers
     if mode == "dynamic":  # no sample's result depends on those beside it
-        np.testing.assert_array_equal(other.forward(x[2:3])[0], got[2:3])
+        rounding = 1e-6 if other.ops.level == "none" else 0  # BLAS, without the C kernels
+        np.testing.assert_allclose(other.forward(x[2:3])[0], got[2:3], rtol=0, atol=rounding)
 
 
 def test_what_does_not_fit_is_refused() -> None:

@@ -297,13 +297,11 @@ def test_composites_that_do_not_fit_say_where() -> None:
         Model([GroupNorm(4)], (3, 6), NumpyOps())
 
 
-def test_a_steady_step_allocates_next_to_nothing(rng: np.random.Generator) -> None:
+@pytest.mark.parametrize("ops", ["c"], indirect=True)
+def test_a_steady_step_allocates_next_to_nothing(ops: Any, rng: np.random.Generator) -> None:
     """Less than 1 % of the bytes that a step works on."""
     import tracemalloc
 
-    from mpidl.backend.numpy_ops import NumpyOps
-
-    ops = NumpyOps()
     model = make_model(
         [
             Conv2D(16, relu=True),

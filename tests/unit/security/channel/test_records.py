@@ -65,7 +65,7 @@ def test_vectors(suite: str, maker: Any) -> None:
 
 
 def test_the_compiled_cipher_is_available_if_it_was_built() -> None:
-    built = importlib.util.find_spec("mpidl._kernels.seal") is not None
+    built = all(map(importlib.util.find_spec, ("mpidl._kernels", "mpidl._kernels.seal")))
     assert len(aead.available()) == 1 + built
 
 
