@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import combinations
 from typing import TYPE_CHECKING
@@ -11,16 +10,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from mpidl.check.causes import Cause, Experiment, Randomness, list_experiments
-from mpidl.check.compare import ROUNDING, Comparison, Reference, Rounding, compare_with_reference
+from mpidl.check.compare import ROUNDING, Comparison, Rounding, compare_with_reference
+from mpidl.check.facts import JobFacts
 from mpidl.check.findings import Finding
 from mpidl.check.one_rank import OneRank, open_on_one_rank
-from mpidl.check.steps import find_module_layer
 from mpidl.check.trials import Settings, Trials, is_asynchronous, with_settings
 from mpidl.errors import MpidlError
-from mpidl.nn import Dropout
 from mpidl.own.code import is_code
-from mpidl.task import AUTO
-from mpidl.train.assemble import Parts
 
 if TYPE_CHECKING:
     from mpidl.check.pytorch.reference import PlainPyTorch
@@ -31,47 +27,6 @@ ASYNCHRONOUS = Finding(
     "the ranks of an asynchronous strategy take their steps in an order that depends on timing",
     remedy="check the model with --set sync.strategy=allreduce",
 )
-
-
-@dataclass(frozen=True)
-class JobFacts:
-    """What the first trial has shown about a job; the same on all ranks.
-
-    Attributes:
-        is_module: PyTorch computes the model.
-        has_batch_norm: The model has layers with batch statistics.
-        has_dropout: The model has built-in dropout layers.
-        data_ranks: Number of ranks that split a batch.
-        loss: `loss.name`, with "auto" resolved.
-        is_plain: A step is `loss(model(x), y)`.
-    """
-
-    is_module: bool
-    has_batch_norm: bool
-    has_dropout: bool
-    data_ranks: int
-    loss: str
-    is_plain: bool
-
-    @classmethod
-    def of(cls, parts: Parts, trials: Trials) -> JobFacts:
-        """Return the facts of a job. Collective."""
-        model, loss = parts.model, trials.config.loss.name
-        local = (
-            find_module_layer(model) is not None,
-            any(layer.has_batch_statistics for layer in model.walk()),
-            any(isinstance(layer, Dropout) for layer in model.walk()),
-        )
-        ranks = trials.context.allgather_object(local, tuple[bool, bool, bool])
-        is_module, has_batch_norm, has_dropout = map(any, zip(*ranks, strict=True))
-        return cls(
-            is_module=is_module,
-            has_batch_norm=has_batch_norm,
-            has_dropout=has_dropout,
-            data_ranks=parts.feed.sampler.size,
-            loss=parts.task.losses[0] if loss == AUTO else loss,
-            is_plain=parts.teacher is None and parts.task.through_steps(model) is model,
-        )
 
 
 Compare = Callable[[Settings], tuple[Comparison, str]]  # also returns how randomness was treated
@@ -97,9 +52,6 @@ class Equivalence:
         config, facts = self._config, self._facts
         if is_asynchronous(config):
             return ASYNCHRONOUS
-        if not facts.is_module:
-            reason = "model.kernels converts the module to mpidl's layers"
-            return Finding("not checked", reason, remedy="add --set model.kernels=pytorch")
         if not facts.is_plain or config.privacy.is_on:
             reason = "rollouts, distillation and differential privacy have no PyTorch reference"
             return Finding("not checked", reason)
@@ -121,10 +73,21 @@ class Equivalence:
         return self._judge(self._compare_with_one_rank)
 
     def _compare_with_pytorch(self, settings: Settings) -> tuple[Comparison, str]:
+        from mpidl.check.pytorch.converted import SelectedBuffers, to_module_layout
+
         randomness = self._randomness
         _require_replaceable(randomness, "")
         constant = randomness.replaceable
-        comparison = self._compare(settings, lambda: self._pytorch, constant=constant)
+        steps = self._trials.record(settings, constant=constant)
+
+        def compare() -> Comparison:
+            if (origins := self._facts.origins) is None:
+                return compare_with_reference(steps, self._pytorch, self._rounding)
+            converted = [to_module_layout(step, origins) for step in steps]
+            reference = SelectedBuffers(self._pytorch, list(converted[0].buffers))
+            return compare_with_reference(converted, reference, self._rounding)
+
+        comparison = self._trials.on_root(compare, "training in plain PyTorch", Comparison)
         return comparison, "random numbers disabled" if constant else ""
 
     def _compare_with_one_rank(self, settings: Settings) -> tuple[Comparison, str]:
@@ -143,22 +106,16 @@ class Equivalence:
         if disabled and not constant:
             settings = {**settings, "model.dropout": 0.0}
 
-        def reference() -> Reference:
-            return OneRank(with_settings(self._config, settings), context, constant=constant)
-
-        treatment = f"random numbers {'disabled' if disabled else 'replayed'}"
-        is_random = randomness.replaceable or randomness.others
-        return self._compare(settings, reference, constant=constant), treatment if is_random else ""
-
-    def _compare(
-        self, settings: Settings, reference: Callable[[], Reference], *, constant: bool
-    ) -> Comparison:
         steps = self._trials.record(settings, constant=constant)
-        return self._trials.on_root(
-            lambda: compare_with_reference(steps, reference(), self._rounding),
-            "computing the reference in one process",
-            Comparison,
-        )
+
+        def compare() -> Comparison:
+            reference = OneRank(with_settings(self._config, settings), context, constant=constant)
+            return compare_with_reference(steps, reference, self._rounding)
+
+        comparison = self._trials.on_root(compare, "training on one rank", Comparison)
+        if not (randomness.replaceable or randomness.others):
+            return comparison, ""
+        return comparison, f"random numbers {'disabled' if disabled else 'replayed'}"
 
     def _judge(self, compare: Compare) -> Finding:
         try:
@@ -211,7 +168,7 @@ class Equivalence:
 
     @cached_property
     def _split_dependence(self) -> Cause | None:
-        if not (self._facts.is_module and self._facts.is_plain):
+        if not (self._facts.is_pytorch and self._facts.is_plain):
             return None
         from mpidl.check.pytorch.probes import find_split_dependence
 
@@ -228,7 +185,7 @@ class Equivalence:
 
     @cached_property
     def _randomness(self) -> Randomness:
-        if not self._facts.is_module:
+        if not self._facts.is_pytorch:
             if not is_code(self._config.model.name):
                 return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
             return Randomness(others=("dropout layers",) if self._facts.has_dropout else ())
@@ -236,28 +193,26 @@ class Equivalence:
 
         find = partial(find_randomness, with_loss=self._facts.is_plain)
         activity = "running the module on a whole batch"
-        return self._trials.on_root(lambda: find(self._pytorch), activity, Randomness)
+        randomness = self._trials.on_root(lambda: find(self._pytorch), activity, Randomness)
+        if randomness.replaceable and not self._facts.is_module:
+            return Randomness(others=("the dropout layers that model.kernels has made",))
+        return randomness
 
     @cached_property
     def _pytorch(self) -> PlainPyTorch:
         """The PyTorch reference, on rank 0. No experiment changes what it computes."""
         from mpidl.check.pytorch.reference import PlainPyTorch
 
-        with open_on_one_rank(self._config, self._trials.context) as parts:
-            return PlainPyTorch(self._config, parts, self._trials.steps)
+        unconverted = {} if self._facts.is_module else {"model.kernels": "pytorch"}
+        config = with_settings(self._config, unconverted)
+        with open_on_one_rank(config, self._trials.context) as parts:
+            return PlainPyTorch(config, parts, self._trials.steps)
 
     @property
     def _rounding(self) -> Rounding:
         precision = self._config.train.precision
         is_tf32 = precision == "float32" and self._config.backend.tf32
         return ROUNDING["float16" if is_tf32 else precision]  # TF32 has the mantissa of float16
-
-
-def is_pytorch_model(trials: Trials, facts: JobFacts) -> bool:
-    """Check whether the user wrote the model in PyTorch, even if mpidl converts it."""
-    model = trials.config.model
-    converts = getattr(model.options, "kernels", None) in ("auto", "mpidl")
-    return facts.is_module or (is_code(model.name) and converts)
 
 
 def _require_replaceable(randomness: Randomness, remedy: str) -> None:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from mpidl.check.causes import Cause
 from mpidl.check.checkpoints import check_reload, check_resume
-from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence, JobFacts, is_pytorch_model
+from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence
 from mpidl.check.evaluation import check_evaluation
+from mpidl.check.facts import JobFacts
 from mpidl.check.findings import Finding, Row
 from mpidl.check.scratch import scratch_directory
 from mpidl.check.trials import Trials, is_asynchronous
@@ -56,7 +57,7 @@ def check_job(
         is_repeatable = resume.cause != Cause.of("unseeded").text
         equivalence = Equivalence(trials, facts, is_repeatable=is_repeatable)
         rows = []
-        if is_pytorch_model(trials, facts):
+        if facts.is_pytorch:
             rows.append(Row("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
         ranks = context.size if context.size > 1 else "N"
         rows += [

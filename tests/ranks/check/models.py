@@ -29,7 +29,7 @@ class Net(nn.Module):
         if self.fault == "mixing":
             x = x - 0.01 * x.mean(0)
         if self.fault == "numpy":
-            x = x * float(np.random.rand())
+            x = x * float(np.random.rand())  # noqa: NPY002
         if not self.training and self.fault == "evaluation":
             x = x * float("nan")
         return self.out(x * self.scale.clone() * 0.9 ** self.calls[0])
@@ -42,6 +42,11 @@ class Deep(nn.Sequential):
         blocks = [(nn.Linear(16, 16), nn.BatchNorm1d(16), nn.ReLU()) for _ in range(12)]
         layers = [layer for block in blocks for layer in block]
         super().__init__(nn.Flatten(), nn.Linear(100, 16), *layers, nn.Linear(16, outputs))
+
+
+def plain(outputs):
+    features = nn.Conv2d(1, 4, 3, stride=2), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten()
+    return nn.Sequential(*features, nn.Linear(64, outputs))
 
 
 def root_entropy(outputs, targets):

@@ -95,6 +95,11 @@ def test_rounding_in_a_deep_batch_norm_network_is_no_difference(check):
     assert statuses(findings) == EXACT | {"pytorch": "passed"}
 
 
+def test_converted_module_is_compared_with_the_original(check):
+    findings = check(f"model.name={MODELS}:plain", "model.kernels=mpidl", ONE_PASS)
+    assert statuses(findings) == EXACT | {"pytorch": "passed"}
+
+
 def test_state_that_advances_per_micro_batch(check):
     findings = check("model.fault=state")
     for finding in (findings["pytorch"], findings["ranks"]):
@@ -118,7 +123,7 @@ def test_output_that_depends_on_other_samples(check):
 def test_unsynchronized_batch_norm(check):
     findings = check("model.norm=true", "model.synchronized=false", ONE_PASS)
     for finding in (findings["pytorch"], findings["ranks"]):
-        assert finding.difference.tensor == "norm.running_mean" or "var" in finding.detail
+        assert finding.difference.tensor == "norm.running_mean"
         assert finding.settings == ("model.synchronized = true",)
 
 

@@ -1,0 +1,41 @@
+"""Compares a module that `model.kernels` has converted with the original module."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from mpidl.check.compare import Reference
+from mpidl.check.steps import Step, StepInput, Tensors
+from mpidl.nn.torch.convert.weights import WeightOrigin
+
+
+def to_module_layout(step: Step, origins: Mapping[str, WeightOrigin]) -> Step:
+    """Return a step of the converted model with the tensor names and shapes of the module."""
+
+    def convert(tensors: Tensors) -> Tensors:
+        return {
+            module_name: part
+            for name, values in tensors.items()
+            if name in origins
+            for module_name, part in origins[name].give(values).items()
+        }
+
+    start = replace(step.input, parameters=convert(step.input.parameters))
+    tensors = map(convert, (step.gradients, step.parameters, step.buffers))
+    return Step(start, step.loss, *tensors)
+
+
+class SelectedBuffers:
+    """A `Reference` without the buffers that converted layers lack, such as batch counters."""
+
+    def __init__(self, reference: Reference, names: Sequence[str]) -> None:
+        self._reference = reference
+        self._names = names
+
+    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+        """Take the job's first steps; see `Reference`."""
+        return [
+            replace(step, buffers={n: v for n, v in step.buffers.items() if n in self._names})
+            for step in self._reference.replay(inputs)
+        ]

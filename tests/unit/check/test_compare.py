@@ -1,0 +1,69 @@
+"""The comparison with a reference accepts measured rounding errors, and nothing more."""
+
+import numpy as np
+import pytest
+
+from mpidl.check.compare import ROUNDING, compare_tensors, compare_with_reference
+from mpidl.check.steps import Step, StepInput
+
+WEIGHTS = np.linspace(1, 2, 64, dtype=np.float32)
+
+
+class Amplifying:
+    """A reference whose gradient amplifies changes of the weights by `gain`."""
+
+    def __init__(self, gain):
+        self.gain = gain
+
+    def replay(self, inputs):
+        return [step(start, 1 + self.gain * (start.parameters["w"] - WEIGHTS)) for start in inputs]
+
+
+def step(start, gradient):
+    return Step(start, 1.0, {"w": gradient}, {"w": start.parameters["w"] - 0.1 * gradient}, {})
+
+
+@pytest.mark.parametrize(
+    ("gain", "error", "differs"),
+    [(1, 5e-6, False), (1, 1e-4, True), (1e3, 1e-3, False), (1e3, 2e-2, True), (1, np.nan, True)],
+)
+def test_tolerance_follows_the_sensitivity_of_the_reference(gain, error, differs):
+    run = step(StepInput({"w": WEIGHTS}, 0.1, None, 1.0), np.full(64, 1 + error, np.float32))
+    comparison = compare_with_reference([run], Amplifying(gain), ROUNDING["float32"])
+    assert (comparison.difference is not None) == differs
+
+
+def test_infinities_and_large_integers_are_compared_exactly():
+    tensors = {"mask": np.array([-np.inf, np.nan, 1.0]), "count": np.array([2**60])}
+    assert compare_tensors(1, "buffer", tensors, tensors, 1e-5) is None
+    for name, changed in {"mask": [np.inf, np.nan, 1.0], "count": [2**60 + 1]}.items():
+        other = tensors | {name: np.array(changed)}
+        assert compare_tensors(1, "buffer", other, tensors, 1e-5).tensor == name
+
+
+@pytest.mark.full
+def test_disabled_random_operations_do_not_depend_on_the_generator():
+    torch = pytest.importorskip("torch")
+    from mpidl.check.pytorch.randomness import ConstantRandomness
+
+    x, functional = torch.rand(2, 3, 4, 4), torch.nn.functional
+    lstm = torch.nn.LSTM(4, 4, 2, dropout=0.5)
+
+    def draw():
+        return [
+            functional.dropout(x, 0.5),
+            functional.dropout2d(x, 0.5),
+            torch.native_dropout(x, 0.5, True)[0],
+            functional.scaled_dot_product_attention(x, x, x, dropout_p=0.5),
+            functional.scaled_dot_product_attention(x, x, x),
+            functional.gumbel_softmax(x),
+            lstm(x[0])[0],
+            torch.normal(x, 2.0),
+            torch.randn_like(x) + torch.rand(4) + torch.randint(9, (4,)) + torch.randperm(4),
+            torch.empty(4).uniform_(-1, 2),
+        ]
+
+    with ConstantRandomness() as mode:
+        assert all(map(torch.equal, draw(), draw())) and not mode.unsupported
+        torch.multinomial(x[0, 0], 1)
+    assert mode.unsupported == {"multinomial"}
