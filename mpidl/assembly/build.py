@@ -11,8 +11,10 @@ from typing import Protocol
 import ml_dtypes
 import numpy as np
 from msgspec.structs import asdict
+from numpy.typing import DTypeLike
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import align_construction, load_python_state
 from mpidl.backend import Ops
 from mpidl.comm.context import Context
 from mpidl.config import LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
@@ -100,11 +102,13 @@ def build_model(
         if part is not None:
             layers, own = part(layers, shape, config.chosen.split, ops)
         casts = any(one.autocasts for layer in layers for one in layer.walk())
-        compute_dtype = "float32" if casts else getattr(ml_dtypes, precision, precision)
+        dtype = _parameter_dtype(layers, shape)
+        compute_dtype = dtype if casts else getattr(ml_dtypes, precision, precision)
         model = Model(
             layers,
             shape,
             ops,
+            dtype=dtype,
             compute_dtype=compute_dtype,
             input_gradient=input_gradient,
             frozen=config.frozen,
@@ -118,6 +122,12 @@ def build_model(
     except (ValueError, OverflowError, MemoryError) as error:
         what = f"cannot build {config.name!r}: {error}"
         raise ConfigError(what, setting="model.name", remedy="check the options") from error
+
+
+def _parameter_dtype(layers: Sequence[Layer], shape: Shape) -> DTypeLike:
+    """Return float32, or the dtype that a PyTorch module needs if it is the model."""
+    choose = getattr(layers[0], "parameter_dtype", None) if len(layers) == 1 else None
+    return np.float32 if choose is None else choose(tuple(shape))
 
 
 def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) -> None:
@@ -173,27 +183,33 @@ def _parts_refused(name: str, shape: Shape, why: str) -> ConfigError:
 
 def build_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
     """The loss; "auto" is the first that the task can be trained with."""
+    return task.loss_of_sample(build_chosen_loss(config, task, ops))
+
+
+def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
+    """Return the loss that the settings name, before the task adapts it."""
     if config.name == AUTO:
-        return task.loss_of_sample(LOSSES[task.losses[0]](ops))
+        return LOSSES[task.losses[0]](ops)
     loss: Loss = config.chosen(ops, **asdict(config.options))
-    return task.loss_of_sample(loss)
+    return loss
 
 
 def try_loss(loss: Loss, task: Task, output_shape: Shape, fields: Mapping[str, Field]) -> None:
-    """Call a loss of somebody's own on a small batch, so that its mistakes show before a run.
+    """Call a user's loss on a small batch, so that its mistakes show before a run.
 
     Args:
-        loss: The loss; others are known to work.
+        loss: The result of `build_chosen_loss`; built-in ones are not tried.
         fields: The fields of the data set, by name.
 
     Raises:
-        ConfigError: It fails, or returns no number.
+        ConfigError: It fails, returns no number, or has trainable parameters.
     """
     if not loss.is_own:
         return
     arrays = {name: np.zeros((2, *one.shape), one.dtype) for name, one in fields.items()}
-    outputs = np.random.default_rng(0).random((2, *output_shape), np.float32)
-    loss(loss.ops.to_device(outputs), loss.ops.to_device(task.targets(arrays)), 2)
+    outputs = np.random.default_rng(0).random((2, *output_shape)).astype(task.dtype)
+    pair = loss.ops.to_device(outputs), loss.ops.to_device(task.targets(arrays))
+    loss.try_on(lambda trial: task.loss_of_sample(trial)(*pair, 2))
 
 
 def check_same_model(model: Model, context: Context) -> None:
@@ -290,19 +306,22 @@ def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
 def fill_model(
     model: Model, weights: str | None, gate: Admission, context: Context, say: Callable[[str], None]
 ) -> None:
-    """Fill a model from safetensors or a checkpoint, if a file is named. Collective.
+    """Complete an initialized model, from safetensors or a checkpoint if one is named. Collective.
 
     Args:
         model: With other outputs than the file, if need be, which keep their values.
         weights: The path, if there is one.
         say: Told what the file does not fill.
     """
+    # A file of weights does not name the seed of its module's constants.
+    align_construction(model, 0 if weights else model.runtime.seed, context)
     if not weights:
         return
     with context.fail_together("loading weights"), gate.file(Path(weights)):
         if Path(weights).suffix == ckpt.SUFFIX:
             saved = ckpt.read_checkpoint(Path(weights))
             left = load_tensors(model, _tensors(saved, model), weights, new_outputs=True)
+            load_python_state(model, saved.state)
         else:
             left = load_weights(model, weights, new_outputs=True)
     if left:

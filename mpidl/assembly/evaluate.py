@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
@@ -18,9 +19,12 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
+from mpidl.nn.layer import Runtime
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.optim import RunState
 from mpidl.task import Evaluation, Task
+
+EVALUATION = -1  # in place of the step, in the key of random numbers
 
 
 class CheckedSamples(Protocol):
@@ -111,6 +115,16 @@ def pass_size(model: Model, through: Forward) -> int:
     return min(most, size * through.pieces) if isinstance(through, DividedForward) else size
 
 
+@contextmanager
+def _own_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
+    """Let the evaluation key the random numbers of a user's code, whatever step came before."""
+    key, loss.runtime = runtime.key, runtime
+    try:
+        yield
+    finally:
+        runtime.key = key
+
+
 def evaluate(
     model: Model,
     loss: Loss,
@@ -141,9 +155,10 @@ def evaluate(
         if isinstance(data, Reader)
         else data
     )
-    with context.fail_together("evaluating"):
+    with context.fail_together("evaluating"), _own_key(model.runtime, loss):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         for piece in pieces:
+            model.runtime.key = 0, EVALUATION, piece[0]
             arrays = samples.read(*piece)
             outputs, _ = through.forward(inputs.features(arrays))
             result = loss(outputs, inputs.targets(arrays), 1)

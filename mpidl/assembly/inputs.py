@@ -190,6 +190,7 @@ class Inputs:
         self.rows = rows
         self.spec = task.spec
         self.ops = model.ops
+        task.dtype = model.parameters.dtype
         self.ids = model.ends.takes_ids
         self.dtype = np.dtype(np.int64 if self.ids else model.parameters.compute_dtype)
         self._shape = task.input_shape
@@ -228,7 +229,7 @@ class Inputs:
         return x
 
     def targets(self, arrays: Arrays) -> Array:
-        """What the loss compares with, on the device: classes as int64, values as float32.
+        """What the loss compares with, on the device: int64 classes, or values in `task.dtype`.
 
         Args:
             arrays: The fields of a batch, (n, *field shape).
@@ -252,6 +253,7 @@ class Scale:
         scale, shift = 1.0 / np.array(std), -np.array(mean) / np.array(std)
         self.scale, self.shift = float(scale[0]), float(shift[0])
         self.scales: Array | None = None
+        self._exact = np.array(mean, np.float64), np.array(std, np.float64)
         if len(scale) > 1:
             self.scales = ops.to_device(scale.astype(np.float32))
             kinds = map(np.dtype, ("float32", "float64"))
@@ -259,7 +261,11 @@ class Scale:
 
     def apply(self, raw: Array, out: Array) -> None:
         """out = (raw - mean) / std, of the same shape."""
-        if self.scales is not None:
+        if out.dtype == np.float64:
+            mean, std = map(self.ops.to_device, self._exact)
+            self.ops.xp.subtract(raw, mean, out=out, casting="unsafe")
+            out /= std
+        elif self.scales is not None:
             # the mean first: data far from 0 keep their digits
             mean = self.means[np.result_type(raw.dtype, np.float32)]
             held = out if out.dtype.itemsize > 2 else None  # raw may be beyond float16

@@ -105,6 +105,7 @@ class Task(ABC):
     def __init__(self, options: Any, spec: InputSpec) -> None:
         self.options = options
         self.spec = spec
+        self.dtype: np.dtype[Any] = np.dtype(np.float32)  # of the model, once it has inputs
         self.metrics = self.make_metrics()
 
     # --- the data ---
@@ -259,7 +260,7 @@ class Task(ABC):
 
     @abstractmethod
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        """What the loss compares with: (n, ...) int64 classes or normalized float32."""
+        """What the loss compares with: (n, ...) int64 classes or normalized values in `dtype`."""
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:

@@ -93,7 +93,7 @@ class Multilabel(Task):
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         parts = [arrays[field.name] for field in self.spec.target.fields]
-        rows = [part.reshape(len(part), -1).astype(np.float32) for part in parts]
+        rows = [part.reshape(len(part), -1).astype(self.dtype) for part in parts]
         return rows[0] if len(rows) == 1 else np.concatenate(rows, axis=1)
 
     def make_metrics(self) -> list[Metric]:

@@ -175,12 +175,12 @@ class Regression(Task):
         return np.concatenate([part.reshape(len(part), *axes, -1) for part in parts], axis=-1)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        stored = self._stored(arrays, np.float64 if self.options.normalize else np.float32)
+        stored = self._stored(arrays, np.float64 if self.options.normalize else self.dtype)
         if not self.options.normalize:
             return stored
         mean, std = self.scales
         scaled = (stored - mean) / std if self.shape else (stored - mean[0]) / std[0]
-        return scaled.astype(np.float32)
+        return scaled.astype(self.dtype)
 
     def _restored(self, outputs: NDArray[Any]) -> NDArray[np.float64]:
         """Outputs in the units of the data, (n, *shape)."""
@@ -200,4 +200,4 @@ class Regression(Task):
         return Scored(self._restored(outputs), self._stored(arrays, np.float64), result, arrays)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        return {"value": self._restored(outputs).astype(np.float32)}
+        return {"value": self._restored(outputs).astype(self.dtype)}

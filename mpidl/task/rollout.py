@@ -227,7 +227,7 @@ class Rollout(Task):
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         mean, std = self.scales
-        return ((self._following(arrays) - mean) / std).astype(np.float32)
+        return ((self._following(arrays) - mean) / std).astype(self.dtype)
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
@@ -243,7 +243,7 @@ class Rollout(Task):
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         stored = self.spec.features[0].shape[1:]
-        frames = self._restored(outputs).astype(np.float32)
+        frames = self._restored(outputs).astype(self.dtype)
         return {"value": frames.reshape(*frames.shape[:2], *stored)}
 
 

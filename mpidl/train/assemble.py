@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
 from mpidl.assembly.build import (
+    build_chosen_loss,
     build_for_data,
-    build_loss,
     build_optimizer,
     build_strategy,
     check_same_activations,
@@ -21,10 +21,11 @@ from mpidl.assembly.own_rows import find_own_rows
 from mpidl.assembly.rank_samples import RankSamples
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
-from mpidl.config import Config, ModelConfig, TrainConfig
+from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
 from mpidl.data.order.training import Draw, build_sampler
+from mpidl.data.schema.field import Field
 from mpidl.data.schema.meaning import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.models.summary import say_remarks
@@ -116,10 +117,9 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
     say_small_statistics(config.train, model, feed.own_micro_batches, context, say)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context, say)
-    loss = build_loss(config.loss, task, model.ops)
     through = task.through_steps(model)
-    with context.fail_together("trying the loss"):
-        try_loss(loss, task, through.output_shape, data.train.fields)
+    chosen = _build_loss(config.loss, task, model, through, data.train, context)
+    loss = task.loss_of_sample(chosen)
     evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
     if teacher is not None:
         through, loss = teacher.teach(through, loss, task, config.task.distill)
@@ -129,8 +129,36 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
         observers = (*observers, shares.speedometer)
     optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
     step = _build_step(model, loss, strategy, optimizer, division or context, options, observers)
+    _track_python_state(step, chosen, evaluator, feed.own_micro_batches)
     rate = Rates(config.optim, config.train, feed.loader.steps, optimizer, task)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private)
+
+
+def _build_loss(
+    config: LossConfig,
+    task: Task,
+    model: Model,
+    through: Forward,
+    reader: Reader | Mixture,
+    context: Context,
+) -> Loss:
+    """Build and try the loss that the settings name. Collective."""
+    with context.fail_together("trying the loss"):
+        loss = build_chosen_loss(config, task, model.ops)
+        try_loss(loss, task, through.output_shape, reader.fields)
+    loss.runtime = model.runtime
+    return loss
+
+
+def _track_python_state(
+    step: TrainingStep, loss: Loss, evaluator: Evaluator | None, micro_batches: int
+) -> None:
+    """Include a user's loss in the state of the run, and warn of state that is not exact."""
+    replicas = step.shared.python
+    replicas.add_loss(loss)
+    replicas.warn_at_start(micro_batches)
+    if evaluator is not None:
+        evaluator.afterwards = replicas.synchronize
 
 
 def _open_gate(security: SecurityConfig, context: Context) -> Admission:
@@ -160,6 +188,7 @@ def _build_model(
         part = None if division is None else division.divide
         model = build_for_data(config.model, task, ops, config.train.precision, part)
         say_remarks(model, say)
+        _note_rounded_fields(model, task, reader.fields, say)
         if division is not None:
             division.connect(model)
             for note in division.notes():
@@ -176,6 +205,13 @@ def _build_model(
     if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
         rows.select(reader)
     return task, Inputs(task, model, rows), run
+
+
+def _note_rounded_fields(model: Model, task: Task, fields: Mapping[str, Field], say: Say) -> None:
+    """Name the fields that have fewer digits than a float64 model computes with."""
+    names = [name for name in task.spec.field_names if fields[name].dtype in ("float16", "float32")]
+    if names and model.parameters.dtype == "float64":
+        say(f"note: the model computes in float64, but {', '.join(names)} are stored in float32")
 
 
 def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | None) -> RunInfo:

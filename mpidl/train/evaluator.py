@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cached_property
 
 from msgspec.structs import asdict
@@ -32,6 +33,7 @@ class Evaluator:
 
     Attributes:
         final_test: The evaluator of the test set, if this one is that of a validation set.
+        afterwards: Called after each evaluation, whose passes may have changed a module's state.
     """
 
     def __init__(
@@ -40,6 +42,7 @@ class Evaluator:
         self.inputs = inputs
         self.reader = reader
         self.final_test: Evaluator | None = None
+        self.afterwards: Callable[[], None] = lambda: None
         self._loss = loss
         self._ranks = ranks
         self._division = division
@@ -55,7 +58,9 @@ class Evaluator:
     def run(self) -> Evaluation:
         """Evaluate the model as it is now. Collective."""
         model, inputs = self.inputs.model, self.inputs
-        return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+        result = evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+        self.afterwards()
+        return result
 
 
 def open_evaluator(

@@ -67,4 +67,4 @@ def _find_best(last: Path, last_step: int) -> tuple[Path, int]:
 
 
 def _load(path: Path, saver: Saver) -> None:
-    saver.arrays.fill([load_snapshot(path, saver.context, saver.restorer.gate.file)])
+    saver.load_weights([load_snapshot(path, saver.context, saver.restorer.gate.file)])

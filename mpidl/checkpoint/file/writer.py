@@ -237,18 +237,20 @@ def save_file(
     context: Context,
     *,
     seal_for: Sequence[str] = (),
+    state: RunState | None = None,
 ) -> None:
-    """Write buffers under a name of their own, without a run state. Collective.
+    """Write buffers under a name of their own. Collective.
 
     Args:
         path: The checkpoint file, which is replaced if it exists.
         meta: Without parts and ranks, which are filled in.
         buffers: Name -> (n,) host arrays, equal on all ranks.
         seal_for: Recipients of the sealed file; none: it is not sealed.
+        state: The Python state of a module, if the model has any.
 
     Raises:
         CheckpointError: It could not be written; a former file is as it was.
     """
     begin_writing(
-        path, select(meta, buffers, RunState(), context), context, seal_for=seal_for
+        path, select(meta, buffers, state or RunState(), context), context, seal_for=seal_for
     ).finish()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
@@ -13,6 +14,7 @@ from numpy.typing import DTypeLike
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.former import with_former_names
+from mpidl.nn.layer import Runtime
 from mpidl.options import NotNegativeNumber, Place, Section
 
 Shape = tuple[int, ...]
@@ -97,6 +99,7 @@ class Loss(ABC):
         capturable: Whether a CUDA graph can replay it.
         recordable: Whether `Ops.record` can repeat it on a CPU: it does nothing but what operations
             of the backend do.
+        runtime: Gives the key of random numbers in a user's code; None: a constant key.
         is_own: Whether it is somebody's own code, which is tried before a run begins.
 
     Raises:
@@ -110,6 +113,7 @@ class Loss(ABC):
     capturable: ClassVar[bool] = True
     is_own: ClassVar[bool] = False
     recordable = False
+    runtime: Runtime | None = None
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         where = f"{type(self).__name__}(...)"
@@ -153,6 +157,10 @@ class Loss(ABC):
         Raises:
             ShapeError: They cannot.
         """
+
+    def try_on(self, call: Callable[[Loss], object]) -> None:
+        """Let `call` compute a trial loss, which should leave no trace on this object."""
+        call(self)
 
     def check_outputs(self, output_shape: Shape) -> None:
         """Check that the options fit a model, before the first step.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -12,7 +13,7 @@ from mpidl.backend import Ops
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.extras import load_extra
 from mpidl.nn.losses.base import Loss
-from mpidl.own.code import Code, explain
+from mpidl.own.code import Code
 from mpidl.own.signature import make_options, parameters_of
 
 TAKEN = {"name": "a setting of every loss", "code": "a setting of every loss"}
@@ -55,22 +56,26 @@ class OwnLoss:
         from mpidl.nn.torch.loss import TorchLoss
 
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
-
-        def run(function: Callable[..., Any], *args: Any, **named: Any) -> Any:
-            try:
-                return function(*args, **named)
-            except MpidlError:
-                raise
-            except Exception as error:
-                raise ConfigError(
-                    f"fails: {explain(error, self.code.path)}",
-                    where=self.code.name,
-                    setting="loss.name",
-                    remedy="it gets outputs and targets as tensors, (samples, ...), images with "
-                    "their channels second, and returns the mean over the samples",
-                ) from error
-
         if self._is_class:
-            made = run(self.function, **given)
-            return TorchLoss(ops, lambda *pair: run(made, *pair), self.code.name)
-        return TorchLoss(ops, lambda *pair: run(self.function, *pair, **given), self.code.name)
+            construct = partial(self._construct, given)
+            return TorchLoss(ops, construct(), self.code.name, construct)
+        function = partial(self.function, **given) if given else self.function
+        return TorchLoss(ops, function, self.code.name)
+
+    def _construct(self, options: dict[str, Any]) -> Any:
+        """Return an object of the class, with the same random constants on every rank."""
+        from mpidl.nn.torch.device import PROCESSORS
+        from mpidl.nn.torch.tracking.failures import describe_failure
+
+        try:
+            with PROCESSORS.seeded(0, -1, exact=True):
+                return self.function(**options)
+        except MpidlError:
+            raise
+        except Exception as error:
+            raise ConfigError(
+                f"cannot be constructed: {describe_failure(error)}",
+                where=self.code.name,
+                setting="loss.name",
+                remedy="check its options in [loss], and its code",
+            ) from error

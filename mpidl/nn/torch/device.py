@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+import random
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -40,20 +41,63 @@ class TorchDevice:
         found: Array = tensor.numpy()
         return found
 
-    @contextmanager
-    def seeded(self, *key: int) -> Iterator[None]:
-        """Random numbers that follow from a key; those of the program go on behind it."""
-        before = [generator.get_state() for generator in self.generators]
-        (seed,) = np.random.SeedSequence([number & (2**64 - 1) for number in key]).generate_state(
-            1, np.uint64
-        )
-        for generator in self.generators:
-            generator.manual_seed(int(seed) >> 1)
-        try:
-            yield
-        finally:
-            for generator, state in zip(self.generators, before, strict=True):
-                generator.set_state(state)
+    def seeded(self, *key: int, exact: bool = False) -> Seeding:
+        """Return a block in which the global generators are seeded from a key; see `Seeding`."""
+        return Seeding(self.generators, seed_of(key), exact=exact)
+
+
+def seed_of(key: Sequence[int]) -> int:
+    """Hash a key of integers to a 63-bit seed."""
+    words = []  # NumPy splits a list of integers into the same words, but far more slowly
+    for number in key:
+        high, low = divmod(number & (2**64 - 1), 2**32)
+        words += [low, high] if high else [low]
+    low, high = np.random.SeedSequence(np.array(words, np.uint32)).generate_state(2).tolist()
+    return int(high << 32 | low) >> 1
+
+
+class Seeding:
+    """A block with seeded global generators of PyTorch, NumPy and `random`.
+
+    The program's generators continue after the block as if it had not run.
+
+    Args:
+        generators: The global generators of PyTorch.
+        exact: Also keep the spare normal deviate that NumPy caches. Reading NumPy's state takes
+            as long as a small forward pass, so passes only exchange its bit generator.
+    """
+
+    _unused: ClassVar[list[Any]] = []  # bit generators, which are slow to construct
+
+    def __init__(self, generators: Sequence[Any], seed: int, *, exact: bool = False) -> None:
+        self._generators = generators
+        self.seed = seed
+        self._exact = exact
+
+    def following(self) -> Seeding:
+        """Return a block with another seed, such as for the backward pass."""
+        return Seeding(self._generators, self.seed ^ 0x5DEECE66D)
+
+    def __enter__(self) -> None:
+        self._torch = [generator.get_state() for generator in self._generators]
+        self._python = random.getstate()
+        self._legacy = np.random.get_state(legacy=False) if self._exact else None  # noqa: NPY002
+        self._numpy = np.random.get_bit_generator()
+        self._own = self._unused.pop() if self._unused else np.random.MT19937(0)
+        for generator in self._generators:
+            generator.manual_seed(self.seed)
+        random.seed(self.seed)
+        np.random.set_bit_generator(self._own)
+        np.random.seed(self.seed >> 31)  # noqa: NPY002  (other bits than PyTorch's MT19937 uses)
+
+    def __exit__(self, *error: object) -> None:
+        for generator, state in zip(self._generators, self._torch, strict=True):
+            generator.set_state(state)
+        random.setstate(self._python)
+        np.random.set_bit_generator(self._numpy)
+        if self._legacy is not None:
+            np.random.set_state(self._legacy)  # noqa: NPY002
+        self._unused.append(self._own)
 
 
 PROCESSORS = TorchDevice()

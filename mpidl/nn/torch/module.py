@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import os
 import shutil
+import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -18,24 +20,45 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
-from mpidl.nn.torch.device import PROCESSORS, device_of
+from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.memory import keep_memory
-from mpidl.nn.torch.norm import NormReduction, batch_norms, share_statistics
-from mpidl.nn.torch.state import Buffer, BufferState, stored
+from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
+from mpidl.nn.torch.state import BufferState, stored
 from mpidl.nn.torch.tensors import to_array, to_tensor
-from mpidl.nn.torch.trial import ModuleTrial, shape_lazy_parameters, try_module
+from mpidl.nn.torch.tracking import failures
+from mpidl.nn.torch.tracking.attributes import Attributes
+from mpidl.nn.torch.tracking.blueprint import Blueprint
+from mpidl.nn.torch.tracking.factory import WIDE, named_tensors
+from mpidl.nn.torch.tracking.saved import decode_state, export_state
+from mpidl.nn.torch.trial import ModuleTrial
+from mpidl.own.python_state import Export, PythonState, list_names
 
 PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
 COMPANY = 2  # samples of a pass for which this rank has none: batch norm needs more than one
 
 
-class TorchModule(Layer):
+@dataclass(eq=False)
+class _Pass:
+    """A forward pass whose backward pass may follow.
+
+    Attributes:
+        absent: This rank has no samples, and runs made-up ones for the collectives of the others.
+    """
+
+    seeding: Seeding
+    absent: bool
+    inputs: Any
+    outputs: Any = None
+
+
+class TorchModule(Layer, PythonState):
     """A PyTorch module.
 
     Args:
@@ -45,7 +68,6 @@ class TorchModule(Layer):
         compile: Compile it (torch.compile).
 
     Attributes:
-        arguments: How it takes a batch.
         unused: Its parameters that have no part in its outputs.
     """
 
@@ -65,25 +87,31 @@ class TorchModule(Layer):
         super().__init__()
         _follow_threads()
         keep_memory()
-        self._make = make
-        self._title = title
-        self.arguments = arguments or Arguments()
-        self._found: dict[Shape, ModuleTrial] = {}
-        self._initial: dict[str, NDArray[Any]] = {}  # what nobody has asked for yet
-        self._seed = 0  # that it follows from
+        self.title = title
+        self._blueprint = Blueprint(make, title, arguments or Arguments())
+        self._initial: dict[str, NDArray[Any]] = {}  # drawn, but not asked for yet
+        self._initial_seed = 0
         self._reduction = NormReduction()
         self._compile = compile
-        self.module = self._create(0)
+        self._synchronized = synchronized
+        self._is_bound = False
         self.unused: tuple[str, ...] = ()
         self.has_batch_statistics = any(True for _ in batch_norms(self.module))
         self.needs_collective = synchronized and self.has_batch_statistics
 
-    def _create(self, seed: int) -> Any:
-        with PROCESSORS.seeded(seed):
-            module = self._make().float()
-            for shape, found in list(self._found.items())[:1]:
-                shape_lazy_parameters(module, shape, found)
-        return module
+    @property
+    def module(self) -> Any:
+        """The module. Initializing or loading the model may replace it with a new instance."""
+        return self._blueprint.module
+
+    @property
+    def arguments(self) -> Arguments:
+        """How the module takes a batch."""
+        return self._blueprint.arguments
+
+    def new_module(self) -> Any:
+        """Return a new, unbound instance with the same constants as `module`."""
+        return self._blueprint.factory.create(self._blueprint.seed)
 
     # --- what it is ---
     def output_shape(self, shape: Shape) -> Shape:
@@ -95,86 +123,127 @@ class TorchModule(Layer):
     def flops(self, shape: Shape) -> float:
         return self._try(shape).flops
 
-    def _try(self, shape: Shape) -> ModuleTrial:
-        """What the module does with samples of this shape."""
-        if shape not in self._found:
-            module = self._create(0) if self._found else self.module
-            with PROCESSORS.seeded(0):
-                found = self._found[shape] = try_module(module, shape, self.arguments, self._title)
-            self.takes_ids, self.unused = found.takes_ids, found.unused
-            self.arguments = found.arguments
-            self.state_differs = bool(found.changed - self._shared_buffers())
-        return self._found[shape]
+    def parameter_dtype(self, shape: Shape) -> np.dtype[Any]:
+        """Return the dtype of flat buffers that hold all parameters of the module exactly."""
+        self._try(shape)
+        is_wide = any(parameter.dtype in WIDE for parameter in self.module.parameters())
+        return np.dtype(np.float64 if is_wide else np.float32)
 
-    def _shared_buffers(self) -> set[str]:
-        """Buffers that all ranks change in the same way."""
-        norms = {id(b) for norm in batch_norms(self.module) for b in norm.buffers()}
-        named = self.module.named_buffers() if self.needs_collective else ()
-        return {name for name, buffer in named if id(buffer) in norms}
+    def _try(self, shape: Shape) -> ModuleTrial:
+        is_first = not self._blueprint.trials
+        trial = self._blueprint.trial(shape)
+        if is_first:
+            self._trial = trial
+            self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
+            self._input_dtype = getattr(torch, trial.input.dtype)
+            self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
+            self.is_reproducible = not self._blueprint.unstable
+            self.has_batch_statistics |= trial.has_batch_statistics
+            self.needs_collective = self._synchronized and self.has_batch_statistics
+        return trial
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        tensors = _tensors(self.module)
+        tensors = _flat_tensors(self.module)
         self._sizes = {name: stored(tensor).shape for name, tensor in tensors.items()}
+        aliases: dict[int, list[str]] = {}
+        for name, parameter in self.module.named_parameters(remove_duplicate=False):
+            aliases.setdefault(id(parameter), []).append(name)
         return [
-            ParameterSpec(
+            ModuleParameter(
                 name,
                 self._sizes[name],
                 trainable=is_trainable(tensor),
                 draw=partial(self._draw, name),
+                module_names=(tuple(aliases.get(id(tensor), [name])),),
             )
             for name, tensor in tensors.items()
         ]
 
     def _draw(self, name: str, seed: int) -> NDArray[Any]:
-        """What a parameter or buffer is at the beginning of a run with this seed."""
-        if name not in self._initial or seed != self._seed:
-            tensors = _tensors(self._create(seed))
-            self._initial = {name: stored(tensor) for name, tensor in tensors.items()}
-            self._seed = seed
-        found = self._initial.pop(name, None)
-        wanted = self._sizes[name]
-        if found is None or found.shape != wanted:
-            raise ConfigError(
-                f"the parameter {name} had the shape {wanted}, and when the module was made again "
-                f"{'was gone' if found is None else found.shape}",
-                where=self._title,
-                remedy="let __init__ make the same parameters each time: no random sizes",
-            )
-        return found
+        """Return the initial value of a parameter or buffer in a run with this seed."""
+        if name not in self._initial or seed != self._initial_seed:
+            module = self._construct(seed)
+            self._initial = {key: stored(tensor) for key, tensor in _flat_tensors(module).items()}
+            self._initial_seed = seed
+            # Constants outside the flat buffers may be derived from those inside.
+            if self._is_bound and (seed != self._blueprint.seed or not self.is_reproducible):
+                self._attach(module, seed)
+        return self._initial.pop(name)
+
+    def _construct(self, seed: int) -> Any:
+        """Return a new module that has the declared tensors."""
+        module = self._blueprint.factory.create(seed)
+        sizes = {name: stored(tensor).shape for name, tensor in _flat_tensors(module).items()}
+        for name in {**self._sizes, **sizes}:
+            if self._sizes.get(name) != sizes.get(name):
+                raise ConfigError(
+                    f"the parameter {name} must have the same shape whenever the module is "
+                    f"constructed, but had {self._sizes.get(name)} and then {sizes.get(name)}",
+                    where=self.title,
+                    setting="model.name",
+                    remedy="let __init__ make the same parameters each time: no random sizes",
+                )
+        return module
 
     def adopt(self, tensors: Mapping[str, NDArray[Any]]) -> Mapping[str, NDArray[Any]]:
-        """Weights under the names of the module, as those of the model; others as they are."""
+        """Rename the tensors of a `state_dict` to those of the model; return others unchanged."""
         if not tensors.keys() <= self.module.state_dict().keys():
             return tensors
-        own = _tensors(self.module)
-        return {
-            f"{self.name}.{name}": stored(torch.from_numpy(np.array(tensor)))
-            for name, tensor in tensors.items()
-            if name in own
-        }
+        flat = _flat_tensors(self.module)
+        adopted = {}
+        for name in [name for name in tensors if name in flat]:
+            tensor = torch.from_numpy(np.array(tensors[name]))
+            adopted[f"{self.name}.{name}"] = stored(tensor)
+            buffer = self._state.buffers.get(f"{self.name}.{name}")
+            if buffer is not None and buffer.is_rounded and tensor.shape == flat[name].shape:
+                flat[name].copy_(tensor)  # with the digits that the flat state lacks
+        return adopted
 
-    # --- where it lies ---
+    # --- binding ---
     def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
         super().bind(ops, parameters, runtime)
         self._device = device_of(ops)
+        self._dtype = getattr(torch, parameters.dtype.name)
+        module = self.module
+        if parameters.dtype != self.parameter_dtype(self._trial.input.shape):
+            self._blueprint.factory.cast = self._dtype  # as the model's author has asked for
+            self._input_dtype = self._input_dtype if self.takes_ids else self._dtype
+            module = self._construct(0)
+        self._attach(module, 0)
+        self._is_bound = True
         with self._device.working():
-            self._attach(parameters)
+            self._bind_parameters()
 
-    def _attach(self, parameters: FlatParameters) -> None:
-        """Let the module compute with what the flat buffers hold."""
-        self.module.to(self._device.kind)
-        if parameters.dtype == np.float64:
-            self.module.double()
-        if self.needs_collective:
-            share_statistics(self.module, self._reduction)
-        self._binding = ParameterBinding(self.module, self.name, parameters, self._device)
-        buffers = [
-            Buffer.find(self.module, name, f"{self.name}.{name}")
-            for name in _tensors(self.module)
-            if name not in self._binding.trained
-        ]
-        self._state = BufferState(buffers, parameters, self._device)
-        self._run = self._compiled() if self._compile else self.module
+    def _attach(self, module: Any, seed: int) -> None:
+        """Compute with a newly constructed module from now on."""
+        self._blueprint.module, self._blueprint.seed = module, seed
+        names = {path: f"{self.name}.{path}" for path in _flat_tensors(module)}
+        state = {path: name for path, name in names.items() if name in self.parameters.state_slots}
+        with self._device.working():
+            for tensor in named_tensors(module).values():  # `to` would separate shared buffers
+                tensor.data = tensor.data.to(self._device.kind)
+            module.to(self._device.kind)
+            resized = self._trial.effects.resized
+            self._state = BufferState(module, state, self.parameters, self._device, resized)
+            self._attributes = Attributes(module, self._stored_ids(), self._device.kind)
+        self._attributes.unstable = self._blueprint.unstable
+        self._run = self._compiled() if self._compile else module
+        self._binding: ParameterBinding | None = None
+        self._pending: weakref.WeakSet[_Pass] = weakref.WeakSet()
+        self._is_dirty = False  # the module's buffers may be newer than the flat state
+        self._is_registered = False
+        self._mode: bool | None = None
+
+    def _bind_parameters(self) -> ParameterBinding:
+        # Not in `_attach`: ZeRO stage 3 has the values of parameters only during a pass.
+        if self._binding is None:
+            self._binding = ParameterBinding(self.module, self.name, self.parameters, self._device)
+        return self._binding
+
+    def _stored_ids(self) -> set[int]:
+        """Return the ids of the tensors that the flat buffers hold."""
+        named, slots = self.module.named_parameters(), self.parameters.slots
+        return self._state.stored_ids() | {id(p) for n, p in named if f"{self.name}.{n}" in slots}
 
     def _compiled(self) -> Any:
         """The module, which PyTorch compiles in its first passes.
@@ -187,38 +256,127 @@ class TorchModule(Layer):
             raise ConfigError(
                 "model.compile needs a C++ compiler, and there is none",
                 setting="model.compile",
-                where=self._title,
+                where=self.title,
                 remedy="load one (such as 'module load gcc'), name it in CXX, or leave out "
                 "model.compile",
             )
-        self._reduction.apply = torch.compiler.disable(self._reduction.apply)
         return torch.compile(self.module)
 
     def refresh(self) -> None:
         """Give the module the values that the model has now."""
-        self._binding.before_forward()
-        self._state.take()
+        self._bind_parameters().before_forward()
+        if self._is_dirty:
+            self._commit()
+        else:
+            self._state.take()
+
+    def _commit(self) -> None:
+        """Write the module's buffers to the flat state, unless a backward pass is pending."""
+        if not self._pending:
+            self._state.give()
+            self._is_dirty = False
+
+    # --- state outside the flat buffers ---
+    def select_seed(self, seed: int) -> None:
+        if seed != self._blueprint.seed:
+            self._attach(self._construct(seed), seed)
+
+    def export_state(self, source: Any = None) -> Export:
+        """Return the state of the module, or of `source`, another instance of it."""
+        with self._device.working():
+            if source is None:
+                changes = self._attributes.changes(self._stored_ids())
+            else:
+                flat, rounded = _flat_tensors(source), self._state.rounded_names()
+                exact = {id(t) for name, t in flat.items() if f"{self.name}.{name}" not in rounded}
+                changes = self._attributes.changes(exact, source)
+        return export_state(self._attributes, changes, self._blueprint.seed)
+
+    def import_state(self, data: bytes) -> None:
+        saved = decode_state(data, self.title)
+        self.select_seed(saved.seed)
+        with self._device.working():
+            self._state.reclaim()
+            self._attributes.restore(saved.changes, self._stored_ids())
+        self._is_dirty = False
+
+    def is_averaged(self, name: str) -> bool:
+        buffer = self._state.buffers[name]
+        return not buffer.is_integer and not buffer.is_rounded
+
+    def warnings(self, ranks: int) -> Iterator[str]:
+        yield from self._blueprint.warnings()
+        if ranks > 1 and (generators := self._trial.effects.generators):
+            yield (
+                f"every rank draws the same numbers from {list_names(generators)}; the "
+                "global generators of torch, NumPy and random differ in each micro-batch"
+            )
+        if self._dtype == torch.float64 and self.runtime.precision in PRECISIONS:
+            yield "train.precision has no effect on float64 tensors"
 
     # --- passes ---
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        absent = self._reduction.absent = len(x) == 0
+        absent = len(x) == 0
         x = self._company(x) if absent else x
         with self._device.working():
             self.refresh()
-            self._binding.begin_pass(train=train, absent=absent)
-            if self.module.training != train:
-                self.module.train(train)
-            self._reduction.reduce = self._sum if self.runtime.reduce else None
+            self._bind_parameters().begin_pass(train=train, absent=absent)
+            self._prepare(train)
             inputs = to_tensor(x, self._device)
+            # A module that keeps its input would see the next batch in the same memory.
+            if inputs.dtype != self._input_dtype or self._trial.effects.has_changes:
+                inputs = inputs.to(self._input_dtype, copy=True)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
-            with self._computing(train):
-                outputs = self.arguments.call(self._run, inputs)
-            self._binding.after_forward(train=train)
-            if train:
-                self._state.give()
-            y = to_array(outputs, self._device)
-        return y[:0] if absent else y, partial(self._backward, inputs, outputs, absent)
+            this = _Pass(self._device.seeded(*self.runtime.key, self.number), absent, inputs)
+            self._is_dirty = True
+            this.outputs = self._guarded(this, this.seeding, partial(self._call, inputs, train))
+            self._bind_parameters().after_forward(train=train)
+            if train and this.outputs.requires_grad:
+                self._pending.add(this)
+            self._commit()
+            y = self._to_array(this.outputs)
+        return y[:0] if absent else y, partial(self._backward, this)
+
+    def _prepare(self, train: bool) -> None:
+        """Set the mode of the module, and let its batch norms use the other ranks in training."""
+        if self._mode != train or self.module.training != train:
+            self.module.train(train)
+            self._mode = train
+        self.has_trained |= train
+        is_shared = train and self.needs_collective and self.runtime.reduce is not None
+        if is_shared and not self._is_registered:  # not earlier: it splits compiled graphs
+            synchronize_batch_norm(self.module, self._reduction)
+            self._is_registered = True
+        self._reduction.reduce = self._sum if is_shared else None
+
+    def _call(self, inputs: Any, train: bool) -> Any:
+        precision = PRECISIONS.get(self.runtime.precision)
+        cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
+        with torch.set_grad_enabled(train or self._trial.needs_autograd), cast:
+            return self.arguments.call(self._run, inputs)
+
+    def _guarded(self, this: _Pass, seeding: Seeding, work: Callable[[], Any]) -> Any:
+        """Run the user's code with seeded generators, and report its errors with their layer."""
+        self._reduction.absent, self._reduction.lockstep = this.absent, True
+        try:
+            with seeding:
+                return work()
+        except Exception as error:
+            if not failures.is_user_error(error):
+                raise
+            phase = "forward" if this.outputs is None else "backward"
+            raise MpidlError(
+                f"the {phase} pass fails: {failures.describe_failure(error, self.module)}",
+                where=self.title,
+                setting="model.name",
+                remedy="correct the module, or the samples that it cannot process",
+            ) from error
+        finally:
+            self._reduction.lockstep = False
+
+    def _to_array(self, tensor: Any) -> Array:
+        return to_array(tensor.detach().to(self._dtype), self._device)
 
     def _sum(self, statistics: Any) -> None:
         """Sum a tensor over the ranks."""
@@ -232,30 +390,21 @@ class TorchModule(Layer):
             return self.ops.to_device(np.zeros(shape, x.dtype))
         return self.ops.to_device(np.random.default_rng(0).random(shape).astype(x.dtype))
 
-    @contextmanager
-    def _computing(self, train: bool) -> Iterator[None]:
-        """A pass, whose random numbers follow from the run, its step and micro-batch."""
-        precision = PRECISIONS.get(self.runtime.precision)
-        cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
-        key = *self.runtime.key, self.number
-        with self._device.seeded(*key), torch.set_grad_enabled(train), cast:
-            yield
-
-    def _backward(self, inputs: Any, outputs: Any, absent: bool, dy: Array) -> Array | None:
-        self._reduction.absent = absent
+    def _backward(self, this: _Pass, dy: Array) -> Array | None:
+        inputs, outputs, binding = this.inputs, this.outputs, self._bind_parameters()
         with self._device.working():
-            self._binding.before_backward(self.runtime.ready)
-            slope = torch.zeros_like(outputs)
-            if not absent:
-                slope = to_tensor(dy, self._device).to(outputs.dtype)
+            binding.before_backward(self.runtime.ready)
             if outputs.requires_grad:
-                torch.autograd.backward(outputs, slope)
-            self._binding.after_backward()
+                slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)
+                work = partial(torch.autograd.backward, outputs, slope.to(outputs.dtype))
+                self._guarded(this, this.seeding.following(), work)
+            binding.after_backward()
+            self._pending.discard(this)
+            self._commit()
             if not self.needs_input_gradient:
                 return None
-            slope = torch.zeros_like(inputs) if inputs.grad is None else inputs.grad
-            dx = to_array(slope, self._device)
-        return dx[:0] if absent else dx
+            dx = self._to_array(torch.zeros_like(inputs) if inputs.grad is None else inputs.grad)
+        return dx[:0] if this.absent else dx
 
 
 def _follow_threads() -> None:
@@ -267,8 +416,11 @@ def _follow_threads() -> None:
         torch.set_num_threads(pools[0]["num_threads"])
 
 
-def _tensors(module: Any) -> dict[str, Any]:
-    """Parameters and lasting buffers by name, each once."""
-    lasting = module.state_dict(keep_vars=True)
-    named = [*module.named_parameters(), *module.named_buffers()]
-    return {name: tensor for name, tensor in named if name in lasting}
+def _flat_tensors(module: Any) -> dict[str, Any]:
+    """Return the tensors for the flat buffers: trainable ones, and dense ones of `state_dict`."""
+    persistent = module.state_dict(keep_vars=True)
+    return {
+        name: tensor
+        for name, tensor in named_tensors(module).items()
+        if is_trainable(tensor) or (name in persistent and tensor.layout == torch.strided)
+    }

@@ -1,13 +1,14 @@
-"""Buffers of a module, such as running statistics, in the state of the model.
+"""Keep the persistent buffers and frozen parameters of a module in the flat state of the model.
 
-Those of real numbers are views of it. Whole numbers, which a float32 array does not hold exactly,
-are read from it before each pass and written after it, in parts of 22 bits.
+Floating-point tensors of the model's dtype are views of the flat state. Integers, which a float32
+array does not hold exactly, are read from it before each pass and written after it, in parts of 22
+bits. Tensors of other dtypes are copied in the same way.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, Self
+from collections.abc import Collection, Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -17,41 +18,6 @@ from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.torch.device import TorchDevice
 
 BITS = 22  # of a part: float32 holds whole numbers up to 2^24, also sums over a few ranks
-
-
-@dataclass(frozen=True)
-class Buffer:
-    """A buffer of a module, or a parameter that is not trained.
-
-    Attributes:
-        owner: What the module has it in: by name.
-        name: Its name in the state of the model.
-    """
-
-    owner: dict[str, Any]
-    key: str
-    name: str
-
-    @classmethod
-    def find(cls, module: Any, path: str, name: str) -> Self:
-        """The buffer or parameter `path` of a module."""
-        inner, _, key = path.rpartition(".")
-        holder = module.get_submodule(inner)
-        owner = holder._buffers if key in holder._buffers else holder._parameters
-        return cls(owner, key, name)
-
-    @property
-    def tensor(self) -> Any:
-        """What the module has now: its code may put another tensor there."""
-        return self.owner[self.key]
-
-    def view(self, stored: Any) -> None:
-        """Let it lie in the memory of another tensor."""
-        tensor = self.tensor
-        if isinstance(tensor, torch.nn.Parameter):
-            tensor.data = stored
-        else:
-            self.owner[self.key] = stored
 
 
 def parts_of(tensor: Any) -> Any:
@@ -71,86 +37,207 @@ def joined(parts: Any) -> Any:
     return found
 
 
-def stored(tensor: Any) -> NDArray[Any]:
-    """What a flat buffer holds of a tensor: real numbers, in parts if need be."""
+def as_real(tensor: Any) -> Any:
+    """Return a tensor in the layout of a flat buffer: complex pairs, or parts of integers."""
     tensor = tensor.detach()
     if tensor.is_complex():
-        tensor = torch.view_as_real(tensor)
-    elif not tensor.is_floating_point():
-        tensor = parts_of(tensor)
-    return np.asarray(tensor.cpu().numpy())
+        return torch.view_as_real(tensor.resolve_conj())
+    return tensor if tensor.is_floating_point() else parts_of(tensor)
 
 
-class _Whole:
-    """Buffers of whole numbers of one kind: their numbers lie side by side.
+def stored(tensor: Any) -> NDArray[Any]:
+    """Return `as_real` of a tensor as a host array."""
+    real = as_real(tensor).cpu()
+    # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
+    return np.from_dlpack(real.float() if real.element_size() < 4 else real)
+
+
+class Buffer:
+    """A buffer or frozen parameter, which the module's code may replace in any way.
 
     Args:
-        parameters: Parameters of the model, whose state has their parts.
-        device: Device that holds the state.
+        path: Its name in the module.
+        flat: Its elements in the flat state.
+
+    Attributes:
+        view: The memory that the tensor shares with the flat state, or with `_Integers`; None if
+            the tensor has memory of its own and is copied.
+        is_rounded: The flat state has fewer digits than the tensor.
     """
 
-    def __init__(
-        self, buffers: list[Buffer], parameters: FlatParameters, device: TorchDevice
-    ) -> None:
-        slots = [parameters.state_slots[one.name] for one in buffers]
+    def __init__(self, module: Any, path: str, flat: Any) -> None:
+        inner, _, self.key = path.rpartition(".")
+        holder = module.get_submodule(inner)
+        self.owner = holder._buffers if self.key in holder._buffers else holder._parameters
+        self.flat = flat
+        self.bound = tensor = self.tensor
+        self.form = tensor.shape, tensor.dtype
+        self.is_integer = not (tensor.is_floating_point() or tensor.is_complex())
+        self.is_rounded = not self.is_integer and tensor.dtype.to_real().itemsize > flat.itemsize
+        self.view: Any = None
+        self.address = 0
+
+    @property
+    def tensor(self) -> Any:
+        """The tensor that the module has now, if any."""
+        return self.owner[self.key] if self.key in self.owner else None  # noqa: SIM401
+
+    @property
+    def fits(self) -> bool:
+        """Whether the flat state can hold the current tensor."""
+        tensor = self.tensor
+        return tensor is not None and (tensor.shape, tensor.dtype) == self.form
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the module has assigned to the tensor or to its `.data`."""
+        return self.tensor is not self.bound or self.bound.data_ptr() != self.address
+
+    def bind(self, tensor: Any) -> None:
+        """Move a tensor onto `view`. It keeps its identity, because others may refer to it."""
+        tensor.data = self.view
+        self.owner[self.key] = self.bound = tensor
+        self.address = tensor.data_ptr()
+
+    def read(self) -> Any:
+        """Return a copy of the value in the flat state."""
+        value = joined(self.flat) if self.is_integer else self.flat.clone()
+        return (torch.view_as_complex(value) if self.form[1].is_complex else value).to(self.form[1])
+
+    def renew(self) -> Any:
+        """Return a new, empty tensor of the same class as the original."""
+        empty = self.flat.new_empty(0, dtype=self.form[1])
+        is_parameter = isinstance(self.bound, torch.nn.Parameter)
+        return torch.nn.Parameter(empty, requires_grad=False) if is_parameter else empty
+
+
+class _Integers:
+    """Integer buffers of one dtype, as views of one tensor.
+
+    Args:
+        starts: The first element of each buffer in `state`.
+    """
+
+    def __init__(self, buffers: list[Buffer], starts: list[int], state: Any) -> None:
         places = [
-            torch.arange(slot.start, slot.stop).reshape(slot.spec.shape[0], -1) for slot in slots
+            torch.arange(start, start + buffer.flat.numel()).reshape(len(buffer.flat), -1)
+            for buffer, start in zip(buffers, starts, strict=True)
         ]
-        self._state = device.tensor(parameters.state)
-        self._places = torch.cat(places, 1).to(self._state.device)
-        kind = buffers[0].tensor.dtype
-        self._numbers = torch.zeros(self._places.shape[1], dtype=kind, device=self._state.device)
-        sizes = [part.shape[1] for part in places]
-        self.views = [
-            (one, part.view(one.tensor.shape))
-            for one, part in zip(buffers, self._numbers.split(sizes), strict=True)
-        ]
+        self._state = state
+        self._places = torch.cat(places, 1).to(state.device)
+        self._numbers = state.new_zeros(self._places.shape[1], dtype=buffers[0].form[1])
+        parts = self._numbers.split([part.shape[1] for part in places])
+        for buffer, part in zip(buffers, parts, strict=True):
+            buffer.view = part.view(buffer.form[0])
 
     def take(self) -> None:
-        """Numbers from the state."""
+        """Read the integers from the flat state."""
         self._numbers.copy_(joined(self._state[self._places]))
 
     def give(self) -> None:
-        """And into it."""
+        """Write the integers to the flat state."""
         self._state[self._places] = parts_of(self._numbers).to(self._state.dtype)
 
 
 class BufferState:
-    """Keeps the buffers of a module and the state of its model the same.
+    """Keeps the buffers of a module and the flat state of its model equal.
+
+    A buffer that becomes None or gets another shape or dtype leaves the flat state for that time,
+    and is saved with the module's attributes.
 
     Args:
-        device: Device that holds the state.
+        names: The name in the flat state of each buffer, by its name in the module.
+        device: Device that holds the flat state.
+        resized: Buffers that must own their memory, because the module resizes them.
+
+    Attributes:
+        buffers: By their names in the flat state.
     """
 
     def __init__(
-        self, buffers: list[Buffer], parameters: FlatParameters, device: TorchDevice
+        self,
+        module: Any,
+        names: Mapping[str, str],
+        parameters: FlatParameters,
+        device: TorchDevice,
+        resized: Collection[str] = (),
     ) -> None:
-        self._views: list[tuple[Buffer, Any]] = []
-        whole: dict[Any, list[Buffer]] = {}
-        for one in buffers:
-            tensor = one.tensor
-            if tensor.is_floating_point() or tensor.is_complex():
-                view = device.tensor(parameters.value(one.name))
-                self._views.append(
-                    (one, torch.view_as_complex(view) if tensor.is_complex() else view)
-                )
-            else:
-                whole.setdefault(tensor.dtype, []).append(one)
-        self._whole = [_Whole(same, parameters, device) for same in whole.values()]
-        self._views += [pair for same in self._whole for pair in same.views]
-        for one, view in self._views:
-            one.view(view)
+        self.buffers: dict[str, Buffer] = {}
+        integers: dict[Any, dict[str, Buffer]] = {}
+        for path, name in names.items():
+            flat = device.tensor(parameters.value(name))
+            buffer = self.buffers[name] = Buffer(module, path, flat)
+            dtype = buffer.form[1]
+            if path in resized or not flat.numel():
+                continue
+            if buffer.is_integer:
+                integers.setdefault(dtype, {})[name] = buffer
+            elif dtype.to_real() == flat.dtype:
+                buffer.view = torch.view_as_complex(flat) if dtype.is_complex else flat
+        self._integers = [
+            _Integers(
+                list(group.values()),
+                [parameters.state_slots[name].start for name in group],
+                device.tensor(parameters.state),
+            )
+            for group in integers.values()
+        ]
+        self._views = [buffer for buffer in self.buffers.values() if buffer.view is not None]
+        self._copies = [buffer for buffer in self.buffers.values() if buffer.view is None]
+        for buffer in self._views:
+            buffer.bind(buffer.bound)
+
+    def stored_ids(self) -> set[int]:
+        """Return the ids of the tensors that the flat state holds exactly."""
+        return {id(b.tensor) for b in self.buffers.values() if b.fits and not b.is_rounded}
+
+    def rounded_names(self) -> set[str]:
+        """Return the names of the buffers that have more digits than the flat state."""
+        return {name for name, buffer in self.buffers.items() if buffer.is_rounded}
+
+    def reclaim(self) -> None:
+        """Give the buffers that have left the flat state their original form again."""
+        for buffer in self.buffers.values():
+            if not buffer.fits and buffer.view is not None:
+                buffer.bind(buffer.renew())
+            elif not buffer.fits:
+                buffer.owner[buffer.key] = tensor = buffer.renew()
+                tensor.data = buffer.read()
 
     def take(self) -> None:
-        """Before a pass: whole numbers that were loaded."""
-        for same in self._whole:
-            same.take()
+        """Give the module the values that were loaded into the flat state."""
+        for group in self._integers:
+            group.take()
+        for buffer in self._copies:
+            if buffer.fits:
+                real = as_real(buffer.tensor).to(buffer.flat.dtype)
+                if not torch.allclose(real, buffer.flat, 0, 0, equal_nan=True):
+                    buffer.tensor.data = buffer.read()
 
     def give(self) -> None:
-        """After a pass that may have changed them."""
-        for one, view in self._views:
-            if one.tensor.data_ptr() != view.data_ptr():
-                view.copy_(one.tensor)
-                one.view(view)
-        for same in self._whole:
-            same.give()
+        """Write the module's values to the flat state.
+
+        No backward pass may be pending: it could need the values that a replaced buffer had.
+        """
+        replaced = [buffer for buffer in self._views if buffer.is_replaced]
+        if replaced:
+            self._rebind(replaced)
+        for group in self._integers:
+            group.give()
+        for buffer in self._copies:
+            if buffer.fits:
+                buffer.flat.copy_(as_real(buffer.tensor))
+
+    def _rebind(self, replaced: list[Buffer]) -> None:
+        # Buffers may have been swapped, so all values are read before any is written.
+        values = [(buffer, buffer.tensor.detach().clone()) for buffer in replaced if buffer.fits]
+        for buffer in replaced:
+            if buffer.bound.data_ptr() == buffer.address:  # an attribute may keep the old tensor
+                buffer.bound.data = buffer.bound.detach().clone()
+        taken = {id(buffer.bound) for buffer in self._views if not buffer.is_replaced}
+        for buffer, value in values:
+            tensor = buffer.tensor
+            buffer.view.copy_(value)
+            is_free = id(tensor) not in taken and not tensor.requires_grad and not tensor._is_view()
+            buffer.bind(tensor if is_free else buffer.renew())
+            taken.add(id(tensor))

@@ -1,10 +1,12 @@
-"""Tries a module on a small batch before a run begins: what it returns, and what it trains."""
+"""Try a disposable instance of a module on a small batch before a run begins."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -13,173 +15,280 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.tensors import SPATIAL, to_tensor
-from mpidl.own.code import explain
+from mpidl.nn.torch.tracking import failures
+from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
+from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
 
 Shape = tuple[int, ...]
 SAMPLES = 2
+SETTING = "model.name"
+
+
+@dataclass(frozen=True)
+class TrialInput:
+    """A way to call a module.
+
+    Attributes:
+        shape: Shape of a sample, channels last.
+        dtype: NumPy dtype of the batch.
+    """
+
+    shape: Shape
+    arguments: Arguments
+    dtype: str
+
+    @property
+    def takes_ids(self) -> bool:
+        """Whether the batch consists of integers."""
+        return self.dtype == "int64"
+
+    def call(self, module: Any, number: int = 0) -> Any:
+        """Run the module on the batch with this number, always with the same random numbers."""
+        size = (SAMPLES, *self.shape)
+        # Integers are 0, the only index that is always valid; so are integer fields, by truncation.
+        batch = np.random.default_rng(number).random(size, np.float32).astype(self.dtype)
+        return self.arguments.call(module, to_tensor(batch))
+
+    def first_pass(self, module: Any) -> None:
+        """Create the lazy parameters of a module."""
+        self.call(module.eval())
+
+    def __str__(self) -> str:
+        sizes = self.arguments.fields or {"": self.shape}
+        shapes = {
+            name: (SAMPLES, size[-1], *size[:-1]) if len(size) + 1 >= SPATIAL else (SAMPLES, *size)
+            for name, size in sizes.items()
+        }
+        return ", ".join(f"{name} of shape {shape}".strip() for name, shape in shapes.items())
 
 
 @dataclass(frozen=True)
 class ModuleTrial:
-    """What a pass has shown.
+    """The results of a trial.
 
     Attributes:
-        arguments: How the module takes a batch.
-        takes_ids: Whether that is one of whole numbers.
+        input: How the module takes a batch.
         output: Shape of an output sample, channels last.
         unused: Trainable parameters that had no part in the outputs.
+        has_batch_statistics: Whether it normalized by the statistics of the batch.
+        needs_autograd: Whether it differentiates in evaluation mode too.
         kept: Elements that autograd keeps for a sample.
         flops: Floating-point operations of the forward pass for a sample.
-        changed: Buffers that a pass of training changes.
+        effects: What the passes did to its state.
+        is_repeatable: False if equal passes gave different outputs without a change of state.
     """
 
-    arguments: Arguments
-    takes_ids: bool
+    input: TrialInput
     output: Shape
     unused: tuple[str, ...]
+    has_batch_statistics: bool
+    needs_autograd: bool
     kept: int
     flops: float
-    changed: frozenset[str]
+    effects: Effects
+    is_repeatable: bool = True
 
 
 def try_module(module: Any, shape: Shape, arguments: Arguments, where: str) -> ModuleTrial:
-    """Run a module forward and backward on random samples.
+    """Run a module in training and evaluation mode on random samples.
 
     Args:
-        module: Lazy parameters of it get their shape; its buffers keep their values.
-        arguments: How it takes a batch.
+        module: An instance that is discarded afterwards.
+        arguments: How it takes a batch; the trial finds the dtypes.
 
     Raises:
         ConfigError: It fails, or returns no tensor with a row for each sample.
     """
-    whole = (False, True) if len(shape) == 1 and not arguments.fields else (False,)
-    first: Exception | None = None
-    for takes_ids in whole:
-        for choice in arguments.choices():
-            try:
-                return _run(module, _samples(shape, takes_ids), choice, where)
-            except ConfigError:
+    attempts: list[tuple[TrialInput, Exception]] = []
+    for candidate in _candidates(module, shape, arguments):
+        try:
+            with PROCESSORS.seeded(0, exact=True), torch.enable_grad():
+                return _Trial(module, candidate, where).run()
+        except Exception as error:
+            if not failures.is_user_error(error):
                 raise
-            except Exception as error:
-                first = first or error
-    assert first is not None
-    raise ConfigError(
-        f"the module fails on a first batch, {_describe(shape, arguments)}: {explain(first)}",
-        where=where,
-        remedy="make it take such a batch: images and fields have their channels second, as usual "
-        "in PyTorch",
-    ) from first
+            attempts.append((candidate, error))
+    # A complaint about the dtype of indices only shows that another attempt is the relevant one.
+    candidate, cause = min(attempts, key=lambda attempt: failures.wants_integers(attempt[1]))
+    remedy = "correct the code at the line shown"
+    if failures.is_shape_mismatch(cause):
+        remedy = "make the sizes of its layers match this batch"
+        if any(len(size) + 1 >= SPATIAL for size in (shape, *arguments.fields.values())):
+            remedy += "; images and fields have their channels second, as usual in PyTorch"
+    what = f"the module fails on a first batch, {candidate}"
+    raise _failure(what, cause, module, where, remedy) from cause
 
 
-def shape_lazy_parameters(module: Any, shape: Shape, found: ModuleTrial) -> None:
-    """Give lazy parameters their shape, if a module has some: a first pass does."""
-    lazy = torch.nn.parameter.UninitializedTensorMixin
-    if any(isinstance(tensor, lazy) for tensor in (*module.parameters(), *module.buffers())):
-        with torch.no_grad():
-            found.arguments.call(module.eval(), _samples(shape, found.takes_ids))
+def _failure(what: str, error: Exception, module: Any, where: str, remedy: str) -> ConfigError:
+    details = failures.describe_failure(error, module)
+    return ConfigError(f"{what}: {details}", where=where, setting=SETTING, remedy=remedy)
 
 
-def _samples(shape: Shape, takes_ids: bool) -> Any:
-    if takes_ids:
-        return torch.zeros(SAMPLES, *shape, dtype=torch.int64)
-    # in [0, 1): those of fields that turn out to be whole numbers are 0
-    return to_tensor(np.random.default_rng(0).random((SAMPLES, *shape), np.float32))
+def _candidates(module: Any, shape: Shape, arguments: Arguments) -> Iterator[TrialInput]:
+    wide = {parameter.dtype in WIDE for parameter in module.parameters()} or {False}
+    dtypes = ["float64" if is_wide else "float32" for is_wide in sorted(wide)]
+    if len(shape) == 1 and not arguments.fields:
+        dtypes.append("int64")
+    for dtype, choice in product(dtypes, arguments.choices()):
+        yield TrialInput(shape, choice, dtype)
 
 
-def _describe(shape: Shape, arguments: Arguments) -> str:
-    """Shapes of the tensors that a module gets."""
-    sizes = {"x": shape, **arguments.fields} if not arguments.fields else arguments.fields
-    theirs = {
-        name: (SAMPLES, one[-1], *one[:-1]) if len(one) + 1 >= SPATIAL else (SAMPLES, *one)
-        for name, one in sizes.items()
-    }
-    if not arguments.fields:
-        return f"of shape {theirs['x']}"
-    return ", ".join(f"{name} of shape {one}" for name, one in theirs.items())
+class _Trial:
+    """The passes of one attempt."""
 
+    def __init__(self, module: Any, candidate: TrialInput, where: str) -> None:
+        self._module = module
+        self._input = candidate
+        self._where = where
+        self._needs_autograd = False
 
-def _run(module: Any, x: Any, arguments: Arguments, where: str) -> ModuleTrial:
-    module.train()
-    module.zero_grad()
-    sizes = _sizes(module)
-    before = {name: (buffer, buffer._version) for name, buffer in module.named_buffers()}
-    kept_values = _copies(module)
-    with FlopCounterMode(display=False) as counter:
-        y, kept = _measure(lambda: arguments.call(module, x))
-    if not isinstance(y, torch.Tensor) or y.dim() < 1 or len(y) != SAMPLES:
-        returned = tuple(y.shape) if isinstance(y, torch.Tensor) else type(y).__name__
-        raise ConfigError(
-            f"for {SAMPLES} samples the module returns {returned}",
-            where=where,
-            remedy="let it return one tensor whose first axis are the samples"
-            + (", such as 'logits' of what it returns now" if hasattr(y, "logits") else ""),
+    def run(self) -> ModuleTrial:
+        module = self._module
+        if has_lazy_tensors(module):
+            materialize(module, self._input.first_pass)
+        module.train()
+        module.zero_grad()
+        probe, sizes = EffectProbe(module), _sizes(module)
+        with BatchNormCalls() as norms:
+            y = self._pass(0, True)
+        self._check_output(y)
+        self._check_sizes(sizes)
+        if y.requires_grad:
+            y.sum().backward()
+        named = module.named_parameters()
+        unused = tuple(name for name, p in named if p.requires_grad and p.grad is None)
+        module.zero_grad()
+        layers = [norm._buffers.get("num_batches_tracked") for norm in batch_norms(module)]
+        statistics = {id(buffer) for buffer in (*norms.buffers, *layers) if buffer is not None}
+        effects = probe.classify(self._pass_or(y), statistics)
+        self._evaluate(y.shape)
+        output = tuple(y.shape[1:])
+        trial = ModuleTrial(
+            input=self._input,
+            output=(*output[1:], output[0]) if len(output) + 1 >= SPATIAL else output,
+            unused=unused,
+            has_batch_statistics=norms.count > 0,
+            needs_autograd=self._needs_autograd,
+            kept=math.ceil(y.numel() / SAMPLES),
+            flops=0.0,
+            effects=effects,
         )
-    _check_sizes(sizes, _sizes(module), where)
-    if y.requires_grad:
-        y.sum().backward()
-    named = module.named_parameters()
-    unused = tuple(name for name, p in named if p.requires_grad and p.grad is None)
-    module.zero_grad()
-    output = tuple(y.shape[1:])
-    changed = frozenset(
-        name
-        for name, buffer in module.named_buffers()
-        if before.get(name, (None, 0))[0] is not buffer or buffer._version > before[name][1]
-    )
-    for name, buffer in module.named_buffers():
-        if name in kept_values:
-            buffer.detach().copy_(kept_values[name])
-    return ModuleTrial(
-        arguments=arguments,
-        takes_ids=not x.is_floating_point(),
-        output=(*output[1:], output[0]) if len(output) + 1 >= SPATIAL else output,
-        unused=unused,
-        kept=math.ceil(kept / SAMPLES),
-        flops=counter.get_total_flops() / SAMPLES,
-        changed=changed,
-    )
+        return self._measure(trial, y)
+
+    def _pass(self, number: int, train: bool) -> Any:
+        self._module.train(train)
+        with PROCESSORS.seeded(0), torch.set_grad_enabled(train or self._needs_autograd):
+            return self._input.call(self._module, number)
+
+    def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
+        """Return `_pass` for diagnostics, whose failure on made-up samples rejects no module."""
+
+        def run(number: int, train: bool) -> Any:
+            with suppress(Exception):
+                output = self._pass(number, train)
+                if isinstance(output, torch.Tensor):
+                    return output
+            return fallback
+
+        return run
+
+    def _evaluate(self, shape: Any) -> None:
+        """Evaluate without autograd, or with it if the module differentiates in `forward`."""
+        try:
+            try:
+                y = self._pass(0, False)
+            except RuntimeError:
+                self._needs_autograd = True
+                y = self._pass(0, False)
+        except Exception as error:
+            if not failures.is_user_error(error):
+                raise
+            what = f"the module fails in evaluation mode on a batch {self._input}"
+            remedy = "make it run after module.eval(), which validation and prediction need"
+            raise _failure(what, error, self._module, self._where, remedy) from error
+        if getattr(y, "shape", None) != shape:
+            raise self._rejected(
+                f"the module must return the shape {tuple(shape)} in evaluation mode as it does in "
+                f"training mode, but returns {_describe(y)}",
+                "return one tensor of the same shape in both modes",
+            )
+
+    def _measure(self, trial: ModuleTrial, first: Any) -> ModuleTrial:
+        """Count operations and activations, unless the module rejects hooks (`torch.func`)."""
+        sizes: dict[int, int] = {}
+
+        def pack(tensor: Any) -> Any:
+            if not isinstance(tensor, torch.nn.Parameter):
+                sizes[tensor.data_ptr()] = tensor.numel()
+            return tensor.detach()
+
+        counter = FlopCounterMode(display=False)
+        counter.mod_tracker = _NoTracker()
+        hooks = torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor)
+        try:
+            with counter, hooks:
+                y = self._pass(0, True)
+        except Exception:
+            return trial
+        trial = replace(
+            trial,
+            kept=math.ceil(sum(sizes.values()) / SAMPLES),
+            flops=counter.get_total_flops() / SAMPLES,
+        )
+        if trial.effects.advancing or are_close(first, y):
+            return trial
+        run = self._pass_or(first)  # the difference may be due to a parameter that forward sets
+        return replace(trial, is_repeatable=are_close(run(0, True), run(0, True)))
+
+    def _rejected(self, what: str, remedy: str) -> ConfigError:
+        return ConfigError(what, where=self._where, setting=SETTING, remedy=remedy)
+
+    def _check_output(self, y: Any) -> None:
+        if not isinstance(y, torch.Tensor) or y.dim() < 1 or len(y) != SAMPLES:
+            raise self._rejected(
+                f"for {SAMPLES} samples the module returns {_describe(y)}",
+                "return one tensor whose first axis is the batch"
+                + (", such as the 'logits' of the current result" if hasattr(y, "logits") else ""),
+            )
+        if y.is_complex():
+            raise self._rejected(
+                f"the module must return real numbers, but returns {y.dtype}",
+                "return torch.view_as_real(y), y.real or y.abs()",
+            )
+
+    def _check_sizes(self, before: dict[str, Any]) -> None:
+        """Reject a module whose forward pass creates or replaces trainable parameters."""
+        after = _sizes(self._module)
+        for name in {**before, **after}:
+            if before.get(name) != after.get(name):
+                old, new = (sizes.get(name, (0, "none"))[1] for sizes in (before, after))
+                raise self._rejected(
+                    f"a forward pass must not create or replace the parameter {name}; its shape "
+                    f"was {old} before the pass and is {new} after it",
+                    "create all parameters in __init__, or use lazy layers such as nn.LazyLinear",
+                )
+
+
+class _NoTracker:
+    """Replaces the module tracker of `FlopCounterMode`, whose hooks break `autograd.grad`."""
+
+    parents = ("Global",)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+
+def _describe(output: Any) -> Any:
+    return tuple(output.shape) if isinstance(output, torch.Tensor) else type(output).__name__
 
 
 def _sizes(module: Any) -> dict[str, Any]:
-    """The parameters that have a shape already: what they are, and the shape."""
-    lazy = torch.nn.parameter.UninitializedTensorMixin
+    """Return the identity and the shape of each trainable parameter."""
     named = module.named_parameters()
-    return {name: (id(one), tuple(one.shape)) for name, one in named if not isinstance(one, lazy)}
-
-
-def _check_sizes(before: dict[str, Any], after: dict[str, Any], where: str) -> None:
-    """Refuse a module whose forward pass makes other parameters."""
-    for name, known in before.items():
-        if after.get(name) != known:
-            now = after.get(name, (0, "none"))[1]
-            raise ConfigError(
-                f"a forward pass replaces the parameter {name}, of shape {known[1]}, by another, "
-                f"of shape {now}",
-                where=where,
-                remedy="make all parameters in __init__, or use lazy layers such as nn.LazyLinear",
-            )
-
-
-def _copies(module: Any) -> dict[str, Any]:
-    """Copies of the buffers that have a shape already."""
-    lazy = torch.nn.parameter.UninitializedTensorMixin
-    return {
-        name: buffer.clone()
-        for name, buffer in module.named_buffers()
-        if not isinstance(buffer, lazy)
-    }
-
-
-def _measure(run: Callable[[], Any]) -> tuple[Any, int]:
-    """The result of a pass, and how many elements autograd keeps for it."""
-    sizes: dict[int, int] = {}
-
-    def pack(tensor: Any) -> Any:
-        if not isinstance(tensor, torch.nn.Parameter):
-            sizes[tensor.data_ptr()] = tensor.numel()
-        return tensor
-
-    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-        found = run()
-    return found, sum(sizes.values())
+    return {name: (id(p), tuple(p.shape)) for name, p in named if p.requires_grad}

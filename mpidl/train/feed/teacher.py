@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data
 from mpidl.assembly.inputs import Inputs, Scale
+from mpidl.assembly.python_state import load_python_state
 from mpidl.backend import Array, Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config
@@ -68,7 +69,7 @@ class Teacher:
         digests = []
         for name, array in pairs:
             held = saved.buffers.get(name, np.empty(0))
-            if held.shape != array.shape or held.dtype != array.dtype:
+            if held.shape != array.shape or held.dtype not in (array.dtype, np.float32):
                 raise CheckpointError(
                     "does not fit its own model",
                     file=saved.path,
@@ -76,6 +77,7 @@ class Teacher:
                 )
             array[...] = self.ops.to_device(held)
             digests.append(compute_digest(held))
+        load_python_state(self.model, saved.state)
         self.digest = "".join(digests)
 
     def check_private(self, readers: Sequence[Reader]) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace as replace_fields
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import SECTION, is_python_state, load_python_state
 from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, say_dropped
@@ -57,10 +58,11 @@ class Saver:
         )
         self.say = say
         self._observers = observers
+        self._shared = parts.step.shared
         self.stateful: dict[str, Stateful] = {
             "strategy": parts.strategy,
             "scaler": parts.step.scaler,
-            "statistics": parts.step.shared,
+            SECTION: parts.step.shared,
             "dynamic": parts.step.dynamic,
             "average": average,
             "rate": parts.rate,
@@ -165,6 +167,10 @@ class Saver:
         self._origins = held[0].meta.origins
         return at, state
 
+    def load_weights(self, held: Sequence[ckpt.Snapshot]) -> None:
+        """Fill the model and the optimizer from snapshots, to evaluate them."""
+        load_python_state(self.model, self.arrays.fill(held))
+
     # --- saving ---
     def state(self) -> RunState:
         """All that a resumed run needs besides the buffers, to be equal bit for bit.
@@ -199,6 +205,7 @@ class Saver:
         if self.context.is_root:
             guarantee = self.private.guarantee(position.step) if self.private else None
             meta = replace_fields(meta, origins=self._all_origins(), privacy=guarantee)
+        state = self._shared.complete(state)
         selected = ckpt.select(meta, self.arrays.collect(), state, self.context)
         self.arrays.refuse_nonfinite(selected.pieces, position.step)
         return selected
@@ -210,6 +217,7 @@ class Saver:
             What any rank could go on from, and the state, which has what is this rank's own.
         """
         state, to_host = self.state(), self.model.ops.to_host
+        state.shared |= {name: array for name, array in state.own.items() if is_python_state(name)}
         held: dict[str, Any] = self.arrays.collect()  # whole arrays, since this is a replica
         arrays = {name: to_host(array) for name, array in held.items()}
         return ckpt.select_replica(self._meta(position, steps), arrays, state), state

@@ -6,11 +6,14 @@ from functools import partial
 
 import numpy as np
 
+from mpidl.assembly.python_state import SECTION, PythonReplicas
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
 from mpidl.nn import Model
 from mpidl.optim import RunState
+
+STATISTICS = "statistics"
 
 
 class SharedState:
@@ -20,7 +23,7 @@ class SharedState:
     statistics of the others.
 
     Attributes:
-        replicas_differ: Whether each rank has running statistics of its own.
+        python: The state of PyTorch modules and of a user's loss.
     """
 
     def __init__(self, model: Model, context: Context, seed: int) -> None:
@@ -29,9 +32,15 @@ class SharedState:
         model.runtime.seed = seed
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = Group(context.comm, name="statistics") if several else None
-        self.replicas_differ = any(layer.state_differs for layer in model.walk())
+        self._has_local_statistics = any(layer.state_differs for layer in model.walk())
+        self.python = PythonReplicas(model, context, self.group)
         if self.group is not None and model.needs_collective:
             model.runtime.reduce = partial(all_reduce, comm=self.group, name="batch statistics")
+
+    @property
+    def replicas_differ(self) -> bool:
+        """Whether `synchronize` may change the state of this rank."""
+        return self._has_local_statistics or (self.python.is_active and self.context.size > 1)
 
     def begin(self, step: int, index: int, count: int) -> None:
         """Before a pass.
@@ -43,24 +52,46 @@ class SharedState:
         """
         self.model.runtime.step = step
         self.model.runtime.micro_batch = self.context.rank * count + index
+        self.python.begin()
 
     def state(self) -> RunState:
-        """This rank's running statistics where they differ, copied: `synchronize` changes them."""
-        if self.group is None or not self.replicas_differ:
-            return RunState()
-        statistics = self.model.ops.to_host(self._statistics)
-        return RunState(own={"statistics": np.array(statistics)})
+        """Return a copy of the state that `synchronize` or an evaluation may change."""
+        state = self.python.state()
+        is_local = self.group is not None and self._has_local_statistics
+        if is_local or (self.python.has_modules and self._statistics.size):
+            state.own[STATISTICS] = np.array(self.model.ops.to_host(self._statistics))
+        return state
+
+    def complete(self, state: RunState) -> RunState:
+        """Return a run state as a checkpoint holds it, after `synchronize`. Collective.
+
+        Adds the Python state that all ranks have now, and drops what is equal to the shared state.
+
+        Args:
+            state: Includes the result of `state` as the section "statistics".
+        """
+        state = RunState(dict(state.shared), dict(state.own))
+        section = state.take_section(SECTION)
+        self.python.complete(section)
+        local = section.own.get(STATISTICS) if self.python.has_modules else None
+        if local is not None and np.array_equal(local, self.model.ops.to_host(self._statistics)):
+            del section.own[STATISTICS]
+        state.add(SECTION, section)
+        return state
 
     def load_state(self, state: RunState) -> None:
-        """Resume from saved statistics."""
-        saved = state.take("statistics") if self.replicas_differ else None
+        """Resume from saved statistics and Python state."""
+        is_used = self._has_local_statistics or self.python.has_modules
+        saved = state.take(STATISTICS) if is_used else None
         if saved is not None:
             self._statistics[...] = self.model.ops.to_device(saved)
+        self.python.load_state(state)
 
     def synchronize(self) -> None:
         """Before state is used or saved: average the running statistics that differ. Collective."""
-        if self.group is not None and self.replicas_differ:
+        if self.group is not None and self._has_local_statistics:
             all_reduce(self._statistics, comm=self.group, op="mean", name="running statistics")
+        self.python.synchronize()
 
     @property
     def _statistics(self) -> Array:

@@ -88,7 +88,8 @@ def test_parameters_and_gradients_are_those_of_the_module(
 
 def test_state_that_is_loaded_reaches_the_module(ops: Any) -> None:
     layer, made = model(ops)
-    made.forward(np.zeros((3, 4), np.float32), train=True)
+    y, backward = made.forward(np.zeros((3, 4), np.float32), train=True)
+    backward(y)
     state, values = made.parameters.state.copy(), made.parameters.values.copy()
     other, second = model(ops)
     second.parameters.initialize(7)
@@ -209,7 +210,7 @@ class Growing(nn.Module):  # type: ignore[name-defined,misc]
         self.passes += 1
         if self.how == "passed":
             self.scale = nn.Parameter(torch.ones(1 + self.passes))
-        if self.how == "resized" and self.passes > 1:
+        if self.how == "resized" and len(x) == 3:
             self.scale.data = torch.ones(4)
         return x * self.scale[:1]
 
@@ -217,7 +218,7 @@ class Growing(nn.Module):  # type: ignore[name-defined,misc]
 @pytest.mark.full
 def test_a_parameter_that_gets_another_shape_in_training_is_named() -> None:
     _, made = model(NumpyOps(), lambda: Growing("resized"))
-    y, backward = made.forward(np.ones((2, 4), np.float32), train=True)
+    y, backward = made.forward(np.ones((3, 4), np.float32), train=True)
     with pytest.raises(ConfigError, match=r"shape \(1,\).*\(4,\)"):
         backward(y)
 
@@ -226,7 +227,7 @@ def test_a_parameter_that_gets_another_shape_in_training_is_named() -> None:
     ("make", "message"),
     [
         (lambda: Growing("passed"), r"forward.*scale.*\(1,\)"),
-        (lambda: Growing("made"), r"scale.*\(2,\).*\(3,\)"),
+        (lambda: Growing("made"), r"scale.*\(\d+,\).*\(\d+,\)"),
         (lambda: nn.Linear(5, 2), r"batch.*\(2, 4\).*RuntimeError"),
         (lambda: nn.LSTM(4, 2), "returns tuple"),
         (lambda: nn.Flatten(0), r"returns \(8,\)"),

@@ -1,0 +1,253 @@
+"""Keep the state of PyTorch modules and of a user's loss consistent across ranks and checkpoints.
+
+Ranks update their own state between checkpoints. Before an evaluation or a checkpoint they compare
+checksums: floating-point buffers that differ are averaged, and everything else is copied from the
+first rank that trains.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+
+import numpy as np
+
+from mpidl.collectives import Group, all_reduce, broadcast
+from mpidl.comm.context import Context
+from mpidl.errors import notice
+from mpidl.nn import Loss, Model
+from mpidl.optim import RunState
+from mpidl.own.python_state import Export, PythonState, list_names
+from mpidl.sync.consistency import checksum
+
+SECTION = "statistics"  # of the run state
+PREFIX = "python:"
+LOSS = "loss"
+
+
+def modules_of(model: Model) -> dict[str, PythonState]:
+    """Return the layers that have Python state, by name."""
+    return {layer.name: layer for layer in model.walk() if isinstance(layer, PythonState)}
+
+
+def is_python_state(name: str) -> bool:
+    """Return whether a name of a checkpoint's run state belongs to a module or a loss."""
+    return name.startswith(f"{SECTION}.{PREFIX}")
+
+
+def python_state_of(model: Model) -> RunState:
+    """Return the run state that a checkpoint of this model needs besides the flat buffers."""
+    exports = {name: module.export_state().data for name, module in modules_of(model).items()}
+    return RunState(
+        {f"{SECTION}.{PREFIX}{name}": _array(data) for name, data in exports.items() if data}
+    )
+
+
+def load_python_state(model: Model, state: RunState) -> None:
+    """Restore the modules of a model, whose flat buffers are filled, from a checkpoint.
+
+    Raises:
+        CheckpointError: The state is malformed or belongs to other code.
+    """
+    for name, module in modules_of(model).items():
+        saved = state.shared.get(f"{SECTION}.{PREFIX}{name}")
+        module.import_state(b"" if saved is None else saved.tobytes())
+
+
+def align_construction(model: Model, seed: int, context: Context) -> None:
+    """Give the modules of an initialized model the same constants on all ranks. Collective."""
+    modules = modules_of(model).values()
+    if not modules:
+        return
+    with context.fail_together("constructing the module"):
+        for module in modules:
+            module.select_seed(seed)
+    is_reproducible = all(module.is_reproducible for module in modules)
+    if not all(context.allgather_object(is_reproducible, bool)) and context.size > 1:
+        state = model.parameters.state
+        host = context.bcast_object(np.array(model.ops.to_host(state)).tobytes(), bytes)
+        state[...] = model.ops.to_device(np.frombuffer(host, state.dtype))
+        for module in modules:
+            module.import_state(context.bcast_object(module.export_state().data, bytes))
+
+
+def _array(data: bytes) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
+    return np.frombuffer(data, np.uint8)
+
+
+class PythonReplicas:
+    """The Python state of a run on this rank, and the buffers of its modules.
+
+    Args:
+        group: The ranks of `context`; None if there is only one, or no flat state.
+    """
+
+    def __init__(self, model: Model, context: Context, group: Group | None) -> None:
+        self._model = model
+        self._context = context
+        self._group = group
+        self._holders = modules_of(model)
+        self.has_modules = bool(self._holders)
+        frozen = model.parameters.whole.frozen
+        self._buffers = {
+            name: name.removeprefix(f"{layer}.")
+            for layer in self._holders
+            for name in model.parameters.state_slots
+            if name.startswith(f"{layer}.") and name not in frozen
+        }
+        self._initial: dict[str, int] | None = None  # checksums of the buffers before training
+        self._loaded: dict[str, Export] = {}
+        self._micro_batches = 1
+        self._named: set[tuple[str, str]] = set()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the run has a module or a user's loss."""
+        return bool(self._holders)
+
+    def add_loss(self, loss: Loss) -> None:
+        """Include a loss, if it has Python state. Collective."""
+        if not isinstance(loss, PythonState):
+            return
+        self._holders[LOSS] = loss
+        if not all(self._context.allgather_object(loss.is_reproducible, bool)):
+            loss.import_state(self._context.bcast_object(loss.export_state().data, bytes))
+
+    def begin(self) -> None:
+        """Record the state before the first pass, to find out later what training changes."""
+        if self._initial is None:
+            self._initial = self._checksums()
+            self._loaded = {name: holder.export_state() for name, holder in self._holders.items()}
+
+    def _checksums(self) -> dict[str, int]:
+        return {name: checksum(self._model.parameters.value(name)) for name in self._buffers}
+
+    # --- checkpoints ---
+    def state(self) -> RunState:
+        """Return this rank's Python state."""
+        exports = {name: holder.export_state().data for name, holder in self._holders.items()}
+        return RunState(own={PREFIX + name: _array(data) for name, data in exports.items()})
+
+    def complete(self, state: RunState) -> None:
+        """Add rank 0's current state as the shared one, and drop equal copies. Collective."""
+        for name, holder in self._holders.items():
+            local = holder.export_state().data if self._context.is_root else b""
+            data = self._context.bcast_object(local, bytes)
+            if data:
+                state.shared[PREFIX + name] = _array(data)
+            if PREFIX + name in state.own and state.own[PREFIX + name].tobytes() == data:
+                del state.own[PREFIX + name]
+
+    def load_state(self, state: RunState) -> None:
+        """Restore this rank's Python state, or else the shared one."""
+        for name, holder in self._holders.items():
+            saved = state.take(PREFIX + name)
+            holder.import_state(b"" if saved is None else saved.tobytes())
+
+    # --- ranks ---
+    def synchronize(self) -> None:
+        """Make the state equal on all ranks, and warn of state that is not exact. Collective."""
+        if not self._holders:
+            return
+        with self._context.fail_together("saving the state of the module"):
+            exports = {name: holder.export_state() for name, holder in self._holders.items()}
+        checksums = self._checksums()
+        for name, export in exports.items():
+            self._warn_of_changes(name, export, checksums)
+        if self._context.size == 1:
+            return
+        local = [*checksums.values(), *(zlib.crc32(export.data) for export in exports.values())]
+        extremes = np.array([local, [-value for value in local]], np.int64)
+        self._group = self._group or Group(self._context.comm, name="statistics")
+        all_reduce(extremes.reshape(-1), comm=self._group, op="max", name="state checksums")
+        differs = (extremes[0] != -extremes[1]).tolist()
+        if not any(differs):
+            return
+        has_trained = any(holder.has_trained for holder in self._holders.values())
+        trainers = self._context.allgather_object(has_trained, bool)
+        source = trainers.index(True) if any(trainers) else 0
+        buffers = [name for name, flag in zip(checksums, differs, strict=False) if flag]
+        for name, flag in zip(exports, differs[len(checksums) :], strict=True):
+            names = self._merge_buffers(name, buffers, source, self._group)
+            names += self._copy_state(name, exports[name], source) if flag else []
+            self._warn(name, "ranks", names, _RANKS.format(source=source))
+
+    def _merge_buffers(self, layer: str, names: list[str], source: int, group: Group) -> list[str]:
+        names = [name for name in names if name.startswith(f"{layer}.")]
+        for name in names:
+            flat = self._model.parameters.value(name).reshape(-1)
+            if self._holders[layer].is_averaged(name):
+                all_reduce(flat, comm=group, op="mean", name="running statistics")
+            else:
+                broadcast(flat, comm=group, root=source, name="running statistics")
+        return [self._buffers[name] for name in names]
+
+    def _copy_state(self, name: str, export: Export, source: int) -> list[str]:
+        """Give all ranks the state of `source`; return the names of the values that differed."""
+        context = self._context
+        data = context.bcast_object(export.data, bytes, root=source)
+        with context.fail_together("copying the state of the module"):
+            if data != export.data:
+                self._holders[name].import_state(data)
+        local = {key: zlib.crc32(value) for key, value in export.values.items()}
+        reference = context.bcast_object(local, dict[str, int], root=source)
+        keys = [key for key in {**local, **reference} if local.get(key) != reference.get(key)]
+        return [key for part in context.allgather_object(keys, list[str]) for key in part]
+
+    # --- warnings ---
+    def warn_at_start(self, micro_batches: int) -> None:
+        """Warn of what the trial has found.
+
+        Args:
+            micro_batches: The number of micro-batches of this rank in a step.
+        """
+        self._micro_batches = micro_batches
+        for name, holder in self._holders.items():
+            for text in holder.warnings(self._context.size) if self._context.is_root else ():
+                notice(f"{holder.title}: {text}", "warning")
+            self._warn(name, "lost", holder.export_state().lost, _LOST)
+            self._warn_advancing(name, holder.advancing)
+
+    def _warn_of_changes(self, name: str, export: Export, checksums: dict[str, int]) -> None:
+        self._warn(name, "lost", export.lost, _LOST)
+        if self._initial is not None:
+            before = self._loaded.get(name, Export()).values
+            changed = [key for key, value in export.values.items() if before.get(key) != value]
+            changed += [
+                self._buffers[key]
+                for key, value in checksums.items()
+                if key.startswith(f"{name}.") and value != self._initial[key]
+            ]
+            self._warn_advancing(name, changed)
+
+    def _warn_advancing(self, name: str, names: Iterable[str]) -> None:
+        if self._micro_batches > 1:
+            ranks = 1 << (self._context.size - 1).bit_length()
+            self._warn(
+                name, "advances", names, _ADVANCES.format(count=self._micro_batches, to=ranks)
+            )
+
+    def _warn(self, holder: str, topic: str, names: Iterable[str], text: str) -> None:
+        """Warn on rank 0 of the names that no warning on this topic has had yet."""
+        owner, seen = self._holders[holder], f"{holder} {topic}"
+        exempt = frozenset() if topic == "lost" else owner.harmless
+        new = [n for n in dict.fromkeys(names) if (seen, n) not in self._named and n not in exempt]
+        self._named.update((seen, name) for name in new)
+        if new and self._context.is_root:
+            notice(f"{owner.title}: {list_names(new)}: {text}", "warning")
+
+
+_ADVANCES = (
+    "this state changes in the forward pass, which runs once per micro-batch ({count} times per "
+    "step on each rank), so the result depends on the number of ranks and differs from one pass "
+    "over the whole batch; train.micro_batches = {to} runs one pass per step and rank"
+)
+_RANKS = (
+    "this state depends on the samples of each rank, so the result depends on the number of ranks. "
+    "At each evaluation and checkpoint, floating-point buffers are averaged and other state is "
+    "copied from rank {source}; only one rank with train.micro_batches = 1 sees the whole batch"
+)
+_LOST = (
+    "this state cannot be saved, so it starts anew after a resume and in predictions; hold it in "
+    "tensors, numbers or containers of them, or define get_extra_state and set_extra_state"
+)

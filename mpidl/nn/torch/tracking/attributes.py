@@ -1,0 +1,217 @@
+"""Save and restore the state of a module that is not in the flat buffers.
+
+A module is restored by constructing it again, so only what differs from the newly constructed
+module is saved. Differences are found by comparison whenever the state is saved, which is
+independent of how and when the module made them.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, Literal
+
+import msgspec
+import numpy as np
+import torch
+
+from mpidl.errors import CheckpointError
+from mpidl.nn.torch.snapshot import codec, generators
+from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.nn.torch.tracking.walk import EXTRA_STATE, Entry, Path, Walk, display_name, is_mutable
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True):
+    """The saved form of one entry; equal values have equal records.
+
+    Attributes:
+        kind: "value" has encoded `data`; "alias" refers to the entry `first`; "deleted" has
+            nothing. "stored" and "opaque" only describe the entry and cannot restore it.
+    """
+
+    kind: Literal["value", "alias", "deleted", "stored", "opaque"]
+    data: bytes = b""
+    first: tuple[str | int, ...] = ()
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """An entry that differs from the newly constructed module.
+
+    Attributes:
+        in_place: The entry is still the object that the constructor made.
+    """
+
+    path: tuple[str | int, ...]
+    record: Record
+    in_place: bool = False
+
+
+DELETED = Record("deleted")
+Records = dict[Path, Record]
+
+
+class Attributes:
+    """Tracks the attributes of a module, or of any other object, against their initial values.
+
+    Args:
+        root: The newly constructed object.
+        stored: Ids of its tensors that the flat buffers hold.
+        device: Device of restored tensors that were not on the CPU.
+
+    Attributes:
+        initial: The records of the newly constructed object.
+        unstable: Entries that are always saved, because construction does not reproduce them.
+    """
+
+    def __init__(self, root: Any, stored: Collection[int] = (), device: Any = None) -> None:
+        self._root = root
+        self._device = device
+        self.entries = Walk(root, stored).entries
+        values = [entry.value for entry in self.entries.values() if entry.kind == "value"]
+        self._known = KnownCode(values)
+        self.initial = self.records(self.entries)
+        self.unstable: frozenset[Path] = frozenset()
+
+    def records(self, entries: dict[Path, Entry]) -> Records:
+        """Return the records of entries."""
+        return {path: self._record(entry) for path, entry in entries.items()}
+
+    def _record(self, entry: Entry) -> Record:
+        value = entry.value
+        if entry.kind == "stored":
+            return Record("stored")
+        if entry.kind == "alias":
+            return Record("alias", first=entry.first)
+        if entry.kind == "value":
+            try:
+                return Record("value", codec.encode(value, "", self._known).tobytes())
+            except CheckpointError:
+                pass
+        size = len(value) if isinstance(value, dict | list | tuple | deque | set) else ""
+        return Record("opaque", f"{type(value).__qualname__}{size}".encode())
+
+    def changes(self, stored: Collection[int] = (), root: Any = None) -> list[Change]:
+        """Return the entries that differ from their initial values.
+
+        Args:
+            stored: Ids of the tensors that the flat buffers hold now.
+            root: Another instance to compare instead of the tracked one.
+        """
+        entries = Walk(self._root if root is None else root, stored).entries
+        now = self.records(entries)
+        changes = []
+        for path in differing(self.initial, now, self.unstable):
+            record = now.get(path, DELETED)
+            if record.kind != "stored":
+                before, after = self.entries.get(path), entries.get(path)
+                same = before is not None and after is not None and before.value is after.value
+                same = same and self.entries[path].kind == "value"
+                changes.append(Change(path, record, same and is_mutable(entries[path].value)))
+        return changes
+
+    def restore(self, changes: Iterable[Change], stored: Collection[int] = ()) -> None:
+        """Give the entries the saved values, and all other entries their initial values.
+
+        Raises:
+            CheckpointError: The object has no place for a saved value.
+        """
+        current = {change.path: change for change in self.changes(stored)}
+        wanted = {change.path: change for change in changes}
+        for path in current.keys() - wanted.keys() - self.unstable:
+            wanted[path] = Change(path, self.initial.get(path, DELETED), in_place=True)
+        self.apply([change for path, change in wanted.items() if current.get(path) != change])
+
+    def apply(self, changes: Iterable[Change]) -> None:
+        """Set entries: values first, then references to them, then extra state."""
+        walk = Walk(self._root, {id(e.value) for e in self.entries.values() if e.kind == "stored"})
+        for change in sorted(changes, key=_order):
+            try:
+                self._apply(change, walk)
+            except (LookupError, TypeError, ValueError, RuntimeError) as error:
+                raise CheckpointError(
+                    f"cannot restore the saved value: {type(error).__name__}: {error}",
+                    where=display_name(change.path),
+                    remedy="use the code and the model options that wrote the checkpoint",
+                ) from error
+
+    def _apply(self, change: Change, walk: Walk) -> None:
+        path, record = change.path, change.record
+        holder, key = walk.holders[path[:-1]], path[-1]
+        if record.kind == "deleted":
+            holder.pop(key, None)
+        elif record.kind == "alias":
+            holder[key] = self._resolve(record.first, walk)
+        elif record.kind == "value":
+            raw = np.frombuffer(record.data, np.uint8)
+            value = codec.decode(raw, display_name(path), self._known, self._device)
+            if key == EXTRA_STATE and isinstance(walk.entries[path].holder, torch.nn.Module):
+                walk.entries[path].holder.set_extra_state(value)
+                return
+            original = self.entries.get(path) if change.in_place else None
+            if (
+                original is not None
+                and original.kind == "value"
+                and _overwrite(original.value, value)
+            ):
+                value = original.value
+            if not (isinstance(holder, tuple) and holder[int(key)] is value):
+                holder[key] = value
+
+    def _resolve(self, path: Path, walk: Walk) -> Any:
+        return walk.holders[path[:-1]][path[-1]] if path else self._root
+
+    def untracked(self) -> Iterator[str]:
+        """Yield the names of initial entries whose state cannot be read or set."""
+        for path, entry in self.entries.items():
+            if path[-1] == EXTRA_STATE and isinstance(entry.holder, torch.nn.Module):
+                inherited = type(entry.holder).set_extra_state is torch.nn.Module.set_extra_state
+                if inherited or self.initial[path].kind == "opaque":
+                    yield display_name(path)
+            elif isinstance(entry.value, Iterator) and not isinstance(entry.value, io.IOBase):
+                yield display_name(path)
+
+    def is_restorable(self, change: Change) -> bool:
+        """Return whether `restore` can apply a change to a newly constructed object."""
+        entry = self.entries.get(change.path)
+        if entry is not None and isinstance(entry.holder, torch.nn.Module):
+            settable = type(entry.holder).set_extra_state is not torch.nn.Module.set_extra_state
+            return settable and change.record.kind == "value"
+        in_tuple = entry is not None and isinstance(entry.holder, tuple) and not change.in_place
+        return change.record.kind != "opaque" and not in_tuple
+
+
+def differing(before: Records, after: Records, always: Collection[Path] = ()) -> list[Path]:
+    """Return the paths whose records differ, except those below another path that differs."""
+    paths: dict[Path, None] = {}
+    for path in {**after, **before}:
+        if path in always or before.get(path) != after.get(path):
+            paths[path] = None
+    return [p for p in paths if not any(p[:end] in paths for end in range(1, len(p)))]
+
+
+def _order(change: Change) -> tuple[bool, bool]:
+    return change.path[-1:] == (EXTRA_STATE,), change.record.kind == "alias"
+
+
+def _overwrite(target: Any, value: Any) -> bool:
+    """Copy a value into an object that other code may refer to; return whether that is possible."""
+    if type(target) is not type(value):
+        return False
+    if generators.kind_of(target):
+        generators.load_state(target, generators.state_of(value))
+    elif isinstance(target, torch.Tensor):
+        target.data = value.data
+    elif isinstance(target, np.ndarray):
+        if (target.shape, target.dtype) != (value.shape, value.dtype) or not target.flags.writeable:
+            return False
+        target[...] = value
+    elif isinstance(target, list | deque):
+        target.clear()
+        target.extend(value)
+    elif isinstance(target, dict | set):
+        target.clear()
+        target.update(value)  # type: ignore[arg-type]
+    else:
+        return False
+    return True

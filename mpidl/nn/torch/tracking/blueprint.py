@@ -1,0 +1,121 @@
+"""What is known about a user's module before it is bound to a model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from mpidl.errors import ConfigError
+from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
+from mpidl.nn.torch.tracking.factory import ModuleFactory, named_tensors, share_parts
+from mpidl.nn.torch.tracking.walk import Path, display_name, is_mutable
+from mpidl.nn.torch.trial import ModuleTrial, Shape, try_module
+from mpidl.own.python_state import list_names
+
+
+class Blueprint:
+    """Constructs a module, and tries other instances of it so that the module stays untouched.
+
+    Args:
+        make: Returns a new module.
+        title: Name of the module in messages.
+
+    Attributes:
+        module: The instance to train, constructed with `seed`.
+        trials: By the shape of a sample.
+        unstable: Entries that differ between two constructions with the same seed.
+    """
+
+    def __init__(self, make: Callable[[], Any], title: str, arguments: Arguments) -> None:
+        self.factory = ModuleFactory(make)
+        self.title = title
+        self.arguments = arguments
+        self.seed = 0
+        self.module = self.factory.create(0)
+        self.trials: dict[Shape, ModuleTrial] = {}
+        self.unstable: frozenset[Path] = frozenset()
+        self._unseeded: list[str] = []
+        self._overlapping: list[str] = []
+
+    def trial(self, shape: Shape) -> ModuleTrial:
+        """Return the trial for samples of this shape.
+
+        Raises:
+            ConfigError: The module fails on such samples.
+        """
+        if shape not in self.trials:
+            is_first = not self.trials
+            self.trials[shape] = self._first_trial(shape) if is_first else self._try(shape)
+        return self.trials[shape]
+
+    def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
+        module = self.factory.create(0) if module is None else module
+        return try_module(module, shape, self.arguments, self.title)
+
+    def _first_trial(self, shape: Shape) -> ModuleTrial:
+        factory = self.factory
+        disposable = factory.create(0)
+        if share_parts(self.module, disposable):
+            factory.copies = True
+            self.module, disposable = factory.create(0), factory.create(0)
+        self._compare(disposable)
+        try:
+            trial = self._try(shape, disposable)
+        except ConfigError as error:
+            trial = self._try_in_float32(shape, error)
+        self.arguments = trial.input.arguments
+        factory.first_pass = trial.input.first_pass
+        if factory.cast or factory.is_lazy:
+            self.module = factory.create(0)
+        return trial
+
+    def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
+        """Try a module whose own dtypes fail; earlier releases converted every module."""
+        tensors = named_tensors(self.module).values()
+        if any(tensor.is_floating_point() and tensor.dtype != torch.float32 for tensor in tensors):
+            self.factory.cast = torch.float32
+            try:
+                return self._try(shape)
+            except ConfigError:
+                self.factory.cast = None
+        raise error
+
+    def _compare(self, other: Any) -> None:
+        """Find what construction does not reproduce, and what binding would separate."""
+        entries = unstable_paths(self.module, other)
+        self.unstable = frozenset(entries)
+        self._unseeded = [display_name(p) for p, value in entries.items() if is_mutable(value)]
+        self._overlapping = overlapping_tensors(self.module)
+
+    def warnings(self) -> Iterator[str]:
+        """Yield how the module differs from the one that plain PyTorch would train."""
+        if self.factory.converted and self.factory.cast != torch.float64:
+            reason = (
+                "the module does not run with its own dtypes; give all its tensors and "
+                "intermediate results one dtype to keep float64"
+                if self.factory.cast
+                else "parameters are stored in float32 or float64; train.precision = "
+                '"bfloat16" computes in 16 bits'
+            )
+            yield f"{list_names(self.factory.converted)} converted to float32: {reason}"
+        if self._unseeded:
+            yield (
+                f"__init__ gives {list_names(self._unseeded)} other values each time, probably "
+                "from an unseeded generator. All ranks use the values of rank 0 and checkpoints "
+                "hold them, but train.seed does not reproduce the run"
+            )
+        if self._overlapping:
+            yield (
+                f"{list_names(self._overlapping)} share memory with another parameter or buffer "
+                "in __init__, but not in training; assign the same Parameter object to tie "
+                "weights, take views in forward, or call .clone()"
+            )
+        if not all(trial.is_repeatable for trial in self.trials.values()):
+            yield (
+                "forward gives different outputs for the same batch and seeds, so a resumed run "
+                "is not exact; keep state and generators in attributes of the module, not in "
+                "global variables or closures"
+            )

@@ -1,0 +1,149 @@
+"""Find the state of a module that makes its result depend on the number of forward passes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from mpidl.nn.torch.snapshot import generators
+from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
+from mpidl.nn.torch.tracking.walk import EXTRA_STATE, Path, Walk, display_name, is_buffer
+
+
+@dataclass(frozen=True)
+class Effects:
+    """What trial passes did to the state of a module. Only warnings depend on it being complete.
+
+    Attributes:
+        advancing: State that each training pass changes and that the results can depend on.
+        generators: The random generators among that state.
+        harmless: Batch norm statistics, caches and records of intermediate results.
+        resized: Buffers whose shape changed.
+        has_changes: Whether anything but batch norm statistics changed.
+    """
+
+    advancing: tuple[str, ...] = ()
+    generators: tuple[str, ...] = ()
+    harmless: frozenset[str] = frozenset()
+    resized: frozenset[str] = frozenset()
+    has_changes: bool = False
+
+
+def are_close(first: Any, second: Any) -> bool:
+    """Return whether two outputs are equal but for rounding."""
+    if first.shape != second.shape:
+        return False
+    first, second = first.detach().double().nan_to_num(), second.detach().double().nan_to_num()
+    return not first.numel() or bool((first - second).abs().max() <= 1e-5 * first.abs().max())
+
+
+class EffectProbe:
+    """Compares the state of a disposable module between trial passes.
+
+    Args:
+        module: Not run yet.
+    """
+
+    def __init__(self, module: Any) -> None:
+        self._module = module
+        self._shapes = {name: buffer.shape for name, buffer in module.named_buffers()}
+        self.attributes = Attributes(module, self._trainable())
+
+    def _trainable(self) -> set[int]:
+        return {id(tensor) for tensor in self._module.parameters() if tensor.requires_grad}
+
+    def _records(self) -> Records:
+        return self.attributes.records(Walk(self._module, self._trainable()).entries)
+
+    def classify(self, run: Callable[[int, bool], Any], statistics: Collection[int]) -> Effects:
+        """Classify what the passes so far have changed, with further passes if anything has.
+
+        Args:
+            run: Runs the module on the batch with a given number, in training mode or not.
+            statistics: Ids of the buffers that hold batch norm statistics.
+        """
+        entries = Walk(self._module, self._trainable()).entries
+        first, initial = self.attributes.records(entries), self.attributes.entries
+        assigned = [p for p, e in entries.items() if p in initial and _is_new(initial[p], e)]
+        norms = {path for path, entry in entries.items() if id(entry.value) in statistics}
+        changed = [p for p in differing(self.attributes.initial, first) if p not in norms]
+        advancing = []
+        if changed:
+            before = run(0, False)
+            output, second = run(1, True), self._records()
+            feeds_back = not are_close(output, run(1, True))
+            repeated = set(differing(second, self._records()))
+            feeds_back |= not norms and not are_close(before, run(0, False))
+            sampled = set(differing(first, second)) if feeds_back else set()
+            saved = self._module.state_dict(keep_vars=True)
+            for path in changed:
+                is_flag = path in entries and type(entries[path].value) is bool
+                is_saved = display_name(path) in saved or path[-1] == EXTRA_STATE
+                if path in repeated or path in sampled or is_flag or is_saved:
+                    advancing.append(path)
+        random = [p for p in advancing if p in entries and generators.kind_of(entries[p].value)]
+        shapes = {name: buffer.shape for name, buffer in self._module.named_buffers()}
+        return Effects(
+            advancing=tuple(map(display_name, advancing)),
+            generators=tuple(map(display_name, random)),
+            harmless=frozenset(map(display_name, {*changed, *assigned, *norms} - {*advancing})),
+            resized=frozenset(n for n, shape in self._shapes.items() if shapes.get(n) != shape),
+            has_changes=bool(changed),
+        )
+
+
+def _is_new(before: Any, after: Any) -> bool:
+    """Return whether a tensor attribute was computed again, as weight norm does in every pass."""
+    is_tensor = isinstance(after.value, torch.Tensor) and after.kind == "value"
+    return is_tensor and before.value is not after.value
+
+
+def unstable_paths(first: Any, second: Any) -> dict[Path, Any]:
+    """Return the values that differ between two modules constructed with the same seed."""
+    both = [
+        Attributes(root, set(map(id, root.parameters() if isinstance(root, Module) else ())))
+        for root in (first, second)
+    ]
+    paths = differing(both[0].initial, both[1].initial)
+    for path, entry in both[0].entries.items():
+        other = both[1].entries.get(path)
+        comparable = entry.kind == "stored" and is_buffer(path) and other is not None
+        if comparable and not _have_same_values(entry.value, other and other.value):
+            paths.append(path)
+    return {path: both[0].entries[path].value for path in paths if path in both[0].entries}
+
+
+def _have_same_values(first: Any, second: Any) -> bool:
+    if torch.nn.parameter.is_lazy(first) or first.layout != torch.strided:
+        return True
+    if second is None or (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    return torch.equal(first, second) or torch.allclose(first, second, 0, 0, equal_nan=True)
+
+
+def overlapping_tensors(module: Any) -> list[str]:
+    """Return the tensors of a module that are views of another parameter or buffer."""
+    spans: dict[int, list[tuple[int, int, Path]]] = {}
+    for path, entry in Walk(module).entries.items():
+        tensor = entry.value
+        if entry.kind == "value" and isinstance(tensor, torch.Tensor) and _has_memory(tensor):
+            last = sum(
+                (n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)
+            )
+            span = tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size(), path
+            spans.setdefault(tensor.untyped_storage().data_ptr(), []).append(span)
+    return [
+        display_name(path)
+        for group in spans.values()
+        for index, (start, stop, path) in enumerate(group)
+        if any(is_buffer(other) and a < stop and start < b for a, b, other in group[:index])
+    ]
+
+
+def _has_memory(tensor: Any) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and not tensor.is_meta
+    return is_plain and tensor.layout == torch.strided and tensor.numel() > 0

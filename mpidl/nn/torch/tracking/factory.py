@@ -1,0 +1,91 @@
+"""Construct independent, reproducible instances of a user's module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch.nn.parameter import is_lazy
+
+from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.tracking.attributes import Attributes
+from mpidl.nn.torch.tracking.walk import is_buffer
+
+HALF = (torch.float16, torch.bfloat16)
+WIDE = (torch.float64, torch.complex128)
+
+
+def named_tensors(module: Any) -> dict[str, Any]:
+    """Return the parameters and buffers of a module by name, each once."""
+    return dict((*module.named_parameters(), *module.named_buffers()))
+
+
+def has_lazy_tensors(module: Any) -> bool:
+    """Return whether a forward pass must still create parameters or buffers of a module."""
+    return any(map(is_lazy, named_tensors(module).values()))
+
+
+class ModuleFactory:
+    """Constructs modules with seeded global generators.
+
+    Attributes:
+        cast: The dtype that all floating-point tensors are converted to; None keeps them.
+        converted: Names of the tensors whose dtype the last construction changed.
+        first_pass: Runs a module once, which creates its lazy parameters.
+        copies: `make` returns parts that exist already, so its result is copied.
+        is_lazy: The module is constructed with lazy parameters.
+    """
+
+    def __init__(self, make: Callable[[], Any]) -> None:
+        self._make = make
+        self.cast: Any = None
+        self.converted: tuple[str, ...] = ()
+        self.first_pass: Callable[[Any], Any] | None = None
+        self.copies = False
+        self.is_lazy = False
+
+    def create(self, seed: int) -> Any:
+        """Return a new module. Half-precision parameters become float32 master weights."""
+        with PROCESSORS.seeded(seed, exact=True):
+            module = deepcopy(self._make()) if self.copies else self._make()
+            self._convert(module)
+            self.is_lazy = has_lazy_tensors(module)
+            if self.first_pass is not None and self.is_lazy:
+                materialize(module, self.first_pass)
+        return module
+
+    def _convert(self, module: Any) -> None:
+        before = {name: tensor.dtype for name, tensor in named_tensors(module).items()}
+        if self.cast == torch.float64:
+            module.double()
+        elif self.cast or any(parameter.dtype in HALF for parameter in module.parameters()):
+            module.float()
+        after = named_tensors(module).items()
+        self.converted = tuple(name for name, tensor in after if tensor.dtype != before.get(name))
+
+
+def share_parts(first: Any, second: Any) -> bool:
+    """Return whether two modules are the same object or have a parameter in common."""
+    tensors = {id(tensor) for tensor in named_tensors(first).values()}
+    return first is second or any(id(tensor) in tensors for tensor in second.parameters())
+
+
+def materialize(module: Any, first_pass: Callable[[Any], Any]) -> None:
+    """Create the lazy parameters of a module, and undo every other effect of that forward pass."""
+    lazy = [
+        part
+        for part in module.modules()
+        if any(map(is_lazy, (*part.parameters(recurse=False), *part.buffers(recurse=False))))
+    ]
+    holders = {id(vars(part)) for part in lazy}  # with attributes such as `in_features`
+    attributes = Attributes(module)
+    first_pass(module)
+    created = []
+    for change in attributes.changes():
+        entry, path = attributes.entries.get(change.path), change.path
+        was_lazy = is_buffer(path) and attributes.initial.get(path, change.record).kind == "opaque"
+        if was_lazy or (entry is not None and id(entry.holder) in holders):
+            created.append(change)
+    attributes.restore(created)

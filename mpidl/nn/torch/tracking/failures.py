@@ -1,0 +1,60 @@
+"""Describe an exception of a user's module or loss with its layer and its traceback."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from mpidl.errors import MpidlError
+
+MAX_FRAMES = 12
+MAX_MESSAGE = 2000  # characters
+
+_PACKAGE = f"{Path(__file__).parents[3]}/"
+_CALL_WRAPPERS = ("torch/nn/modules/module.py", "torch/utils/_contextlib.py")
+_SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of tensors")
+_INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")
+
+
+def is_user_error(error: Exception) -> bool:
+    """Return whether an exception is the module's own, and not one of MPI or of the machine."""
+    if isinstance(error, MpidlError | MemoryError | OSError | torch.cuda.OutOfMemoryError):
+        return False
+    return not type(error).__module__.startswith("mpi4py")
+
+
+def is_shape_mismatch(error: Exception) -> bool:
+    """Return whether an exception of PyTorch concerns the shape of a tensor."""
+    return isinstance(error, RuntimeError | ValueError | IndexError) and bool(
+        _SHAPE.search(str(error))
+    )
+
+
+def wants_integers(error: Exception) -> bool:
+    """Return whether an exception of PyTorch concerns the dtype of indices."""
+    return bool(_INDICES.search(str(error)))
+
+
+def describe_failure(error: Exception, module: Any = None) -> str:
+    """Return the exception, the submodule that raised it, and the traceback of the user's code."""
+    layers = module.named_modules() if isinstance(module, torch.nn.Module) else ()
+    names = {id(layer): name for name, layer in layers if name}
+    place = ""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        layer = frame.f_locals.get("self")
+        if id(layer) in names:
+            place = f" (in the layer {names[id(layer)]}, a {type(layer).__name__})"
+    frames = [
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not frame.filename.startswith(_PACKAGE) and not frame.filename.endswith(_CALL_WRAPPERS)
+    ]
+    if len(frames) > MAX_FRAMES:
+        frames[MAX_FRAMES // 2 : -MAX_FRAMES // 2] = []
+    summary = f"{type(error).__name__}: {str(error).strip()[:MAX_MESSAGE]}{place}"
+    lines = "".join(traceback.format_list(frames)).rstrip()
+    return f"{summary}\nTraceback (most recent call last):\n{lines}" if lines else summary
