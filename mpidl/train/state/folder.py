@@ -17,6 +17,7 @@ from mpidl.config.load import WRITER
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
 from mpidl.messages import MessageText, Option, SettingName
+from mpidl.own.copies import write_copies
 from mpidl.train.observers.metrics import METRICS
 
 
@@ -46,8 +47,7 @@ def _keep_code(config: Config, folder: Path) -> None:
     """Copy the files with code of the user's own: checkpoints only name them."""
     for section in (config.model, config.loss):
         if (code := section.found()) is not None:
-            folder.mkdir(exist_ok=True)
-            write_file(folder / code.path.name, code.content)
+            write_copies(code, folder)
 
 
 def prepare_folder(output: Path, overwrite: bool) -> None:
