@@ -48,7 +48,7 @@ class Passed:
     @cached_property
     def outputs(self) -> NDArray[np.float32]:
         """What the model gives, (n, *shape)."""
-        found = np.empty((self._count, *self.predictor.shape), np.float32)
+        found = np.empty((self._count, *self.predictor.shape), self.predictor.task.dtype)
         for rows, arrays in self.batches():
             self.predictor.outputs(arrays, found[rows])
         return found
@@ -108,7 +108,7 @@ class PredictedArray(Output):
     def check(self) -> None:
         super().check()
         predictor = self.predictor
-        sample = np.zeros((1, *predictor.shape), np.float32)
+        sample = np.zeros((1, *predictor.shape), predictor.task.dtype)
         known = predictor.task.predictions(sample)
         if self.name not in known:
             raise self.error(

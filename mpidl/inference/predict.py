@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data, refuse_other_parameters
 from mpidl.assembly.inputs import Inputs
+from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config
@@ -94,6 +95,7 @@ class Predictor:
         refuse_other_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = held.values, held.state
         model.parameters.untouched = False
+        load_python_state(model, python_state_of(self.model))
         self.task, self.spec, self.model = task, task.spec, model
         self.inputs = self.own_inputs = Inputs(task, model)
         self.through = task.through_samples(model)
@@ -131,7 +133,7 @@ class Predictor:
         """
         found = self.ops.to_host(self.through.forward(self.inputs.features(arrays))[0])
         if out is None:
-            return np.array(found, np.float32)  # the next pass reuses the memory
+            return np.array(found, self.task.dtype)  # the next pass reuses the memory
         out[...] = found
         return out
 
@@ -145,7 +147,7 @@ class Predictor:
             (n, ...).
         """
         found = self.model.forward(self.inputs.features(arrays), until=layer)[0]
-        return np.array(self.ops.to_host(found), np.float32)
+        return np.array(self.ops.to_host(found), self.task.dtype)
 
     def predict(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Predictions of the task, such as "label" and "probability", or "value".

@@ -16,6 +16,7 @@ import msgspec
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_loss
 from mpidl.assembly.evaluate import evaluate
+from mpidl.assembly.python_state import python_state_of
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
@@ -73,6 +74,7 @@ def quantize(
         msgspec.structs.replace(predictor.meta, **plain),
         buffers,
         context,
+        state=python_state_of(model),
         seal_for=predictor.config.security.seal_for,
     )
     return about

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import load_python_state
 from mpidl.backend.contract.int8 import MOST_INPUTS, pack_int8, quantize_columns
 from mpidl.errors import CheckpointError
 from mpidl.inference.quantization.fold import join_convolutions
@@ -125,6 +126,7 @@ def load(saved: ckpt.Checkpoint, model: Model) -> None:
         _fill(saved.buffers, about, model)
     if parameters.state.size:
         parameters.state[...] = model.ops.to_device(saved.buffers["state"])
+    load_python_state(model, saved.state)
     if about is not None:
         join_convolutions(model, norms=about.folded)
 
@@ -151,7 +153,9 @@ def _check(saved: ckpt.Checkpoint, model: Model) -> None:
         wanted["state"] = parameters.state.size, parameters.state.dtype
     for name, (size, dtype) in wanted.items():
         held = buffers.get(name)
-        if held is None or held.shape != (size,) or held.dtype != dtype:
+        # Releases up to 0.3.0 stored float64 modules in float32.
+        dtypes = (np.float32, dtype) if dtype == np.float64 else (dtype,)
+        if held is None or held.shape != (size,) or held.dtype not in dtypes:
             raise _misfit(saved)
 
 
