@@ -8,7 +8,7 @@ first rank that trains.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 import numpy as np
 
@@ -80,6 +80,10 @@ class PythonReplicas:
 
     Args:
         group: The ranks of `context`; None if there is only one, or no flat state.
+
+    Attributes:
+        has_modules: Whether the model contains a PyTorch module.
+        unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
     """
 
     def __init__(self, model: Model, context: Context, group: Group | None) -> None:
@@ -98,6 +102,7 @@ class PythonReplicas:
         self._initial: dict[str, int] | None = None  # checksums of the buffers before training
         self._loaded: dict[str, Export] = {}
         self._micro_batches = 1
+        self.unfrozen: Container[str] = ()
         self._named: set[tuple[str, str]] = set()
 
     @property
@@ -216,7 +221,9 @@ class PythonReplicas:
             changed += [
                 self._buffers[key]
                 for key, value in checksums.items()
-                if key.startswith(f"{name}.") and value != self._initial[key]
+                if key.startswith(f"{name}.")
+                and value != self._initial[key]
+                and key not in self.unfrozen
             ]
             self._warn_advancing(name, changed)
 

@@ -155,6 +155,7 @@ def _track_python_state(
 ) -> None:
     """Include a user's loss in the state of the run, and warn of state that is not exact."""
     replicas = step.shared.python
+    replicas.unfrozen = step.dynamic.unfrozen.optimizers
     replicas.add_loss(loss)
     replicas.warn_at_start(micro_batches)
     if evaluator is not None:

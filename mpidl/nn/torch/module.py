@@ -95,6 +95,7 @@ class TorchModule(Layer, PythonState):
         self._compile = compile
         self._synchronized = synchronized
         self._is_bound = False
+        self._binding: ParameterBinding
         self.unused: tuple[str, ...] = ()
         self.has_batch_statistics = any(True for _ in batch_norms(self.module))
         self.needs_collective = synchronized and self.has_batch_statistics
@@ -211,8 +212,6 @@ class TorchModule(Layer, PythonState):
             module = self._construct(0)
         self._attach(module, 0)
         self._is_bound = True
-        with self._device.working():
-            self._bind_parameters()
 
     def _attach(self, module: Any, seed: int) -> None:
         """Compute with a newly constructed module from now on."""
@@ -223,22 +222,19 @@ class TorchModule(Layer, PythonState):
             for tensor in named_tensors(module).values():  # `to` would separate shared buffers
                 tensor.data = tensor.data.to(self._device.kind)
             module.to(self._device.kind)
+            if self._is_bound:
+                self._binding.rebind(module)
+            else:
+                self._binding = ParameterBinding(module, self.name, self.parameters, self._device)
             resized = self._trial.effects.resized
             self._state = BufferState(module, state, self.parameters, self._device, resized)
             self._attributes = Attributes(module, self._stored_ids(), self._device.kind)
         self._attributes.unstable = self._blueprint.unstable
         self._run = self._compiled() if self._compile else module
-        self._binding: ParameterBinding | None = None
         self._pending: weakref.WeakSet[_Pass] = weakref.WeakSet()
         self._is_dirty = False  # the module's buffers may be newer than the flat state
         self._is_registered = False
         self._mode: bool | None = None
-
-    def _bind_parameters(self) -> ParameterBinding:
-        # Not in `_attach`: ZeRO stage 3 has the values of parameters only during a pass.
-        if self._binding is None:
-            self._binding = ParameterBinding(self.module, self.name, self.parameters, self._device)
-        return self._binding
 
     def _stored_ids(self) -> set[int]:
         """Return the ids of the tensors that the flat buffers hold."""
@@ -264,7 +260,7 @@ class TorchModule(Layer, PythonState):
 
     def refresh(self) -> None:
         """Give the module the values that the model has now."""
-        self._bind_parameters().before_forward()
+        self._binding.before_forward()
         if self._is_dirty:
             self._commit()
         else:
@@ -320,7 +316,7 @@ class TorchModule(Layer, PythonState):
         x = self._company(x) if absent else x
         with self._device.working():
             self.refresh()
-            self._bind_parameters().begin_pass(train=train, absent=absent)
+            self._binding.begin_pass(train=train, absent=absent)
             self._prepare(train)
             inputs = to_tensor(x, self._device)
             # A module that keeps its input would see the next batch in the same memory.
@@ -331,7 +327,7 @@ class TorchModule(Layer, PythonState):
             this = _Pass(self._device.seeded(*self.runtime.key, self.number), absent, inputs)
             self._is_dirty = True
             this.outputs = self._guarded(this, this.seeding, partial(self._call, inputs, train))
-            self._bind_parameters().after_forward(train=train)
+            self._binding.after_forward(train=train)
             if train and this.outputs.requires_grad:
                 self._pending.add(this)
             self._commit()
@@ -391,7 +387,7 @@ class TorchModule(Layer, PythonState):
         return self.ops.to_device(np.random.default_rng(0).random(shape).astype(x.dtype))
 
     def _backward(self, this: _Pass, dy: Array) -> Array | None:
-        inputs, outputs, binding = this.inputs, this.outputs, self._bind_parameters()
+        inputs, outputs, binding = this.inputs, this.outputs, self._binding
         with self._device.working():
             binding.before_backward(self.runtime.ready)
             if outputs.requires_grad:

@@ -239,5 +239,6 @@ class BufferState:
             tensor = buffer.tensor
             buffer.view.copy_(value)
             is_free = id(tensor) not in taken and not tensor.requires_grad and not tensor._is_view()
+            is_free |= tensor is buffer.bound  # even if it has been unfrozen
             buffer.bind(tensor if is_free else buffer.renew())
             taken.add(id(tensor))

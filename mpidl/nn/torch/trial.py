@@ -262,8 +262,8 @@ class _Trial:
     def _check_sizes(self, before: dict[str, Any]) -> None:
         """Reject a module whose forward pass creates or replaces trainable parameters."""
         after = _sizes(self._module)
-        for name in {**before, **after}:
-            if before.get(name) != after.get(name):
+        for name, parameter in self._module.named_parameters():
+            if parameter.requires_grad and before.get(name) != after[name]:
                 old, new = (sizes.get(name, (0, "none"))[1] for sizes in (before, after))
                 raise self._rejected(
                     f"a forward pass must not create or replace the parameter {name}; its shape "
@@ -289,6 +289,6 @@ def _describe(output: Any) -> Any:
 
 
 def _sizes(module: Any) -> dict[str, Any]:
-    """Return the identity and the shape of each trainable parameter."""
+    """Return the identity and the shape of each parameter."""
     named = module.named_parameters()
-    return {name: (id(p), tuple(p.shape)) for name, p in named if p.requires_grad}
+    return {name: (id(p), tuple(p.shape)) for name, p in named}

@@ -238,6 +238,14 @@ def test_a_float64_module_computes_in_float64():
     assert not list(layer.warnings(1))
 
 
+def test_float32_and_float64_layers_keep_their_dtypes():
+    layer, model = build(lambda: Net(lambda net: net.head.double(), lambda net, h: h.double()))
+    expected = train_plainly(layer.new_module(), range(3))
+    np.testing.assert_allclose(train(model, range(3)), expected, atol=1e-6)
+    dtypes = layer.module.inner.weight.dtype, layer.module.head.weight.dtype
+    assert dtypes == (torch.float32, torch.float64) and not list(layer.warnings(1))
+
+
 @pytest.mark.parametrize(
     ("setup", "between", "name"),
     [

@@ -51,13 +51,12 @@ class EffectProbe:
     def __init__(self, module: Any) -> None:
         self._module = module
         self._shapes = {name: buffer.shape for name, buffer in module.named_buffers()}
-        self.attributes = Attributes(module, self._trainable())
-
-    def _trainable(self) -> set[int]:
-        return {id(tensor) for tensor in self._module.parameters() if tensor.requires_grad}
+        self._trainable = {id(tensor) for tensor in module.parameters() if tensor.requires_grad}
+        self._frozen = [tensor for tensor in module.parameters() if not tensor.requires_grad]
+        self.attributes = Attributes(module, self._trainable)
 
     def _records(self) -> Records:
-        return self.attributes.records(Walk(self._module, self._trainable()).entries)
+        return self.attributes.records(Walk(self._module, self._trainable).entries)
 
     def classify(self, run: Callable[[int, bool], Any], statistics: Collection[int]) -> Effects:
         """Classify what the passes so far have changed, with further passes if anything has.
@@ -66,11 +65,13 @@ class EffectProbe:
             run: Runs the module on the batch with a given number, in training mode or not.
             statistics: Ids of the buffers that hold batch norm statistics.
         """
-        entries = Walk(self._module, self._trainable()).entries
+        unfrozen = {id(tensor) for tensor in self._frozen if tensor.requires_grad}
+        entries = Walk(self._module, self._trainable).entries
         first, initial = self.attributes.records(entries), self.attributes.entries
         assigned = [p for p, e in entries.items() if p in initial and _is_new(initial[p], e)]
         norms = {path for path, entry in entries.items() if id(entry.value) in statistics}
         changed = [p for p in differing(self.attributes.initial, first) if p not in norms]
+        changed = [p for p in changed if p not in entries or id(entries[p].value) not in unfrozen]
         advancing = []
         if changed:
             before = run(0, False)
