@@ -1,9 +1,12 @@
 """Runs of a PyTorch module with state: resuming, reloading, warnings and float64."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 import mpidl
+from mpidl.checkpoint import read_checkpoint
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.full, pytest.mark.ranks(2)]
@@ -78,16 +81,12 @@ def fit(context, tmp_path, monkeypatch):
 
 
 def last_checkpoint(output):
-    from mpidl.checkpoint import read_checkpoint
-
     return read_checkpoint(max(output.glob("checkpoints/step-*.h5")))
 
 
 def test_a_run_resumes_exactly_within_an_epoch_and_names_inexact_state(fit, context, capfd):
-    from pathlib import Path
-
     train = {"micro_batches": 4, "seed": 5}
-    fit("Net", "whole", loss="net.py:Noisy", train=train, checkpoint={"every_steps": 1})
+    fit("Net", "whole", loss="net.py:Noisy", train=train, checkpoint={"every_steps": 9})
     warnings = capfd.readouterr().err
     fit("Net", "parts", loss="net.py:Noisy", train=train | {"max_steps": 6})
     fit("Net", "parts", loss="net.py:Noisy", train=train, resume=True)
