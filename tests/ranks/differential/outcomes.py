@@ -30,6 +30,8 @@ class Outcome:
     @property
     def is_acceptable(self):
         """Whether the case is equal, or meets a documented limit and is not silent about it."""
+        if self.verdict == "warned" and self.error <= TOLERANCE and self.recipe.has(["gradient hook"]):
+            return True  # mpidl cannot know that the hook is linear
         is_reported = self.verdict in ("warned", "rejected")
         return self.verdict == "equal" or (is_reported and self.recipe.meets_a_limit(self.ranks))
 
