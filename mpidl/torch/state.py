@@ -77,9 +77,8 @@ class State:
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
         self._commits = 0
         self._lock = lock = LoopLock()
-        for name, extras in self._contents.optimizers.items():
+        for name in self._contents.optimizers:
             parts[name].register_step_pre_hook(lambda *_: lock.before_step())
-            parts[name].register_step_post_hook(extras.after_step)
         for name, part in parts.items():
             setattr(self, name, part)
 

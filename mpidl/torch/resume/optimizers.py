@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,21 +15,23 @@ def parameters_of(optimizer: Any) -> list[Any]:
     return [tensor for group in optimizer.param_groups for tensor in group["params"]]
 
 
+def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:
+    """Note the gradients that a step has used; they need not be saved."""
+    used[:] = [
+        (weakref.ref(gradient), gradient._version)
+        for tensor in parameters_of(optimizer)
+        if (gradient := tensor.grad) is not None
+    ]
+
+
 class OptimizerExtras:
     """Tracks parameter groups that are added, and gradients that wait for the next step."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
         self._used: list[tuple[weakref.ref[Any], int]] = []
-
-    def after_step(self, *_: Any) -> None:
-        """Note the gradients that a step has used; they need not be saved."""
-        self._used = [
-            (weakref.ref(gradient), gradient._version)
-            for group in self._optimizer.param_groups
-            for tensor in group["params"]
-            if (gradient := tensor.grad) is not None
-        ]
+        # A bound method would form a cycle, which delays releasing the folder's lock.
+        optimizer.register_step_post_hook(partial(_note_used_gradients, self._used))
 
     def capture(self, names: dict[int, str]) -> dict[str, Any]:
         """Return the extra state.

@@ -8,12 +8,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from mpidl.distributed import values
 from mpidl.errors import CheckpointError, NumericsError
 from mpidl.fleet.stopping import Stops, stops
+from mpidl.optim import RunState
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch.resume import files  # noqa: E402
+from mpidl.torch.values import split_tensors  # noqa: E402
 from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
 
 pytestmark = pytest.mark.mpi
@@ -216,6 +219,19 @@ def test_new_ranks_get_the_values_of_rank_0_and_their_own_random_numbers(
     draws = hvd.allgather_object(state.local.random())
     assert draws[0] == expected[0] and len(set(draws)) == hvd.size()
     assert state.common.random() == expected[1]
+
+
+def test_a_file_of_version_1_is_restored(shared_folder, context, monkeypatch):
+    model, arrays = nn.Linear(2, 1), []
+    tree = values.encode(split_tensors({"model": model.state_dict(), "epoch": 3}, arrays))
+    stored = {f"torch.{index}": array for index, array in enumerate(arrays)}
+    stored = stored | {"torch": np.frombuffer(tree, np.uint8)} if context.is_root else {}
+    stored["random"] = torch.Generator().manual_seed(hvd.rank()).get_state().numpy()
+    monkeypatch.setattr(files, "_deduplicate", lambda *_: RunState(own=stored))
+    hvd.State(shared_folder).commit()
+    state = hvd.State(shared_folder, model=nn.Linear(2, 1), epoch=0)
+    assert state.restore() and (state.epoch, torch.initial_seed()) == (3, hvd.rank())
+    assert parameters_of(state.model) == hvd.broadcast_object(parameters_of(model))
 
 
 def test_arrays_that_are_equal_on_all_ranks_are_stored_once(context):
