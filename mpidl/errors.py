@@ -11,7 +11,9 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Self
 
 import msgspec
@@ -26,6 +28,7 @@ LOST = 76  # exit status of a job whose ranks have waited in vain for others
 # Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
 _LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 _RULE = "=" * 78
+_WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 
 # What each exit status of `mpidl` means; docs/reference/commands.md lists them
 STATUSES = {
@@ -253,12 +256,24 @@ def notice(text: str, kind: str = "note", *, framed: bool = False) -> None:
         kind: "note", "warning", "error" or "error on rank 3".
         framed: Print it between two rules. Errors under a launcher are always framed.
     """
+    if kind == "warning" and _WARNINGS_MUTED.get():
+        return
     message = f"mpidl: {kind}: {text}\n"
     if framed:
         message = _frame(message)
     elif kind.startswith("error"):
         message = highlight_error(message)
     _write(message)
+
+
+@contextmanager
+def muted_warnings() -> Iterator[None]:
+    """Drop the warnings of `notice` in this thread, while repeating work that has printed them."""
+    token = _WARNINGS_MUTED.set(True)
+    try:
+        yield
+    finally:
+        _WARNINGS_MUTED.reset(token)
 
 
 def highlight_error(message: str) -> str:

@@ -16,7 +16,7 @@ from mpidl.check.scratch import scratch_directory
 from mpidl.check.trials import Trials, is_asynchronous
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.errors import MpidlError, SecurityError
+from mpidl.errors import MpidlError, SecurityError, muted_warnings
 
 
 @dataclass(frozen=True)
@@ -53,20 +53,28 @@ def check_job(
     with scratch_directory(scratch, Path(config.train.output), context) as folder:
         trials = Trials(config, context, folder, steps)
         facts, reload, evaluation = _check_first_trial(trials, say)
-        resume = ASYNCHRONOUS if is_asynchronous(config) else _attempt(lambda: check_resume(trials))
-        is_repeatable = resume.cause != Cause.of("unseeded").text
-        equivalence = Equivalence(trials, facts, is_repeatable=is_repeatable)
-        rows = []
-        if facts.is_pytorch:
-            rows.append(Row("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
-        ranks = context.size if context.size > 1 else "N"
-        rows += [
-            Row("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()),
-            Row("resume", "equal after stop and resume", resume),
-            Row("reload", "equal after reload", reload),
-            Row("evaluation", "evaluation works", evaluation),
-        ]
+        with muted_warnings():
+            rows = _repeat_job(trials, facts)
+    rows += [
+        Row("reload", "equal after reload", reload),
+        Row("evaluation", "evaluation works", evaluation),
+    ]
     return Report(rows, trials.steps)
+
+
+def _repeat_job(trials: Trials, facts: JobFacts) -> list[Row]:
+    """Run the checks that take the steps of the first trial again."""
+    resume = ASYNCHRONOUS
+    if not is_asynchronous(trials.config):
+        resume = _attempt(lambda: check_resume(trials))
+    is_repeatable = resume.cause != Cause.of("unseeded").text
+    equivalence = Equivalence(trials, facts, is_repeatable=is_repeatable)
+    rows = []
+    if facts.is_pytorch:
+        rows.append(Row("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
+    ranks = trials.context.size if trials.context.size > 1 else "N"
+    rows.append(Row("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()))
+    return [*rows, Row("resume", "equal after stop and resume", resume)]
 
 
 def _check_first_trial(

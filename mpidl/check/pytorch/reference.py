@@ -59,11 +59,12 @@ class PlainPyTorch:
             torch.from_numpy(np.concatenate(arrays)).to(self._device)
             for arrays in zip(*pieces, strict=True)
         )
+        inputs = inputs.to(self._layer._input_dtype)
         return channels_second(inputs) if inputs.is_floating_point() else inputs, targets
 
     def new_module(self) -> Any:
         """Return a new instance of the user's module in the job's initial state."""
-        module = self._layer._create(0).to(self._device)
+        module = self._layer.new_module().to(self._device)
         module.load_state_dict(copy.deepcopy(self._state))
         for name, parameter in module.named_parameters():
             if name in self._frozen:

@@ -26,6 +26,5 @@ def test_example_module(terminal, monkeypatch, exact, table, inexact, failure):
     job = mpidl(2, *terminal.text(inexact).split()[4:])
     assert job.status == 1
     terminal.assert_shown(failure, job.out)
-    assert (
-        not list(terminal.folder.glob("mpidl-check-*")) and not (terminal.folder / "runs").exists()
-    )
+    assert not list(terminal.folder.glob("mpidl-check-*"))
+    assert not (terminal.folder / "runs").exists()

@@ -1,5 +1,6 @@
 """A small module with optional faults, and losses, for `mpidl check`."""
 
+import itertools
 import os
 
 import numpy as np
@@ -16,23 +17,25 @@ class Net(nn.Module):
         self.out = nn.Linear(64, outputs)
         self.register_buffer("scale", torch.ones(()))
         self.fault = fault
-        self.calls = [0]
+        self.calls = itertools.count()
 
     def forward(self, image):
         x = self.drop(self.norm(self.conv(image)).relu().flatten(1))
         if self.training and self.fault == "state":
             self.scale *= 0.99
         if self.training and self.fault == "unsaved":
-            self.calls[0] += 1
+            x = x * 0.9 ** next(self.calls)
         if self.training and self.fault == "unseeded":
             x = x + int.from_bytes(os.urandom(6)) / 2**48 * torch.arange(64.0)
         if self.fault == "mixing":
             x = x - 0.01 * x.mean(0)
         if self.fault == "numpy":
             x = x * float(np.random.rand())  # noqa: NPY002
+        if not self.training and self.fault == "reload":
+            x = x + int.from_bytes(os.urandom(6)) / 2**48 * 1e6
         if not self.training and self.fault == "evaluation":
             x = x * float("nan")
-        return self.out(x * self.scale.clone() * 0.9 ** self.calls[0])
+        return self.out(x * self.scale.clone())
 
 
 class Deep(nn.Sequential):

@@ -135,12 +135,13 @@ def test_unseeded_random_numbers(check):
 
 def test_state_that_is_not_saved(check):
     findings = check("model.fault=unsaved", ONE_PASS)
-    assert statuses(findings) == EXACT | {
-        "pytorch": "passed",
-        "resume": "failed",
-        "reload": "failed",
-    }
+    assert statuses(findings) == EXACT | {"pytorch": "passed", "resume": "failed"}
     assert findings["resume"].difference.step == 3
+
+
+def test_reloaded_model_that_predicts_something_else(check):
+    findings = check("model.fault=reload")
+    assert statuses(findings) == EXACT | {"pytorch": "passed", "reload": "failed"}
 
 
 def test_evaluation_that_fails(check):
