@@ -201,6 +201,8 @@ class Strategy(ABC):
     sends_early: bool = False
     # Gradients outside the flat buffer may be summed by a plain all-reduce
     allows_extra_gradients: bool = False
+    # What compression leaves out of a gradient arrives in later steps
+    has_error_feedback: bool = False
     # Each rank that computes a step also calls the update, on all ranks together if
     # `reduces_gradients`. Only then can parameters without a gradient be skipped.
     updates_in_step: ClassVar[bool] = False

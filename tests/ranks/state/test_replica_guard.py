@@ -61,6 +61,16 @@ def test_strategies_whose_replicas_may_differ_raise_no_alarm(context, folder, st
     assert train(context, folder, 1, sync={"strategy": strategy}).steps == 6
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("strategy", ["parameter_server", "one_sided_server", "hogwild", "gossip"])
+def test_dynamic_parameters_raise_no_alarm(context, folder, strategy, capsys):
+    pytest.importorskip("torch")
+    model = {"name": "tests.unit.nn.dynamic_modules:Scheduled", "unfreezes": False}
+    train(context, folder, None, model=model, sync={"strategy": strategy})
+    warned = context.allgather_object("torch1.rare.bias" in capsys.readouterr().err, bool)
+    assert any(warned) == (strategy == "parameter_server")
+
+
 def test_different_hardware_may_differ_by_rounding_only(context, folder, monkeypatch):
     monkeypatch.setattr(guard, "_cpu_model", lambda: f"CPU {context.rank}")
     assert train(context, folder, 1).steps == 6

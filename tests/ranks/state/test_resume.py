@@ -101,6 +101,10 @@ if find_spec("torch"):
             "optim": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.5},
             "sync": {"strategy": "zero"},
         },
+        "PyTorch, dynamic parameters, topk": {
+            "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+            "sync": {"compression": {"name": "topk", "ratio": 0.05}},
+        },
         "PyTorch, local": {"model": LONE, "sync": {"strategy": "local_sgd", "steps": 4}},
         "PyTorch, topk, bfloat16": {
             "model": NET,

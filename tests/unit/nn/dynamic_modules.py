@@ -106,8 +106,9 @@ class DataInitialized(Base):
 class Scheduled(nn.Module):
     """Has all kinds of dynamic parameters, for whole runs on images; a buffer counts its passes."""
 
-    def __init__(self):
+    def __init__(self, unfreezes: bool = True):
         super().__init__()
+        self.unfreezes = unfreezes
         self.first, self.rare = nn.Linear(64, 4).requires_grad_(False), nn.Linear(4, 4)
         self.table, self.last = nn.Embedding(8, 4, max_norm=1.0), nn.Linear(4, 4)
         self.register_buffer("passes", torch.zeros(()))
@@ -119,7 +120,7 @@ class Scheduled(nn.Module):
     def forward(self, x):
         x = x.flatten(1)
         self.passes += self.training
-        if self.passes == 3:
+        if self.passes == 3 and self.unfreezes:
             self.first.requires_grad_(True)
         hidden = self.first(x) + self.table((4 * x[:, 0]).long() % 8)
         return self.last(self.rare(hidden) if self.passes % 3 == 0 else hidden)

@@ -9,6 +9,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.optim import AdamW
 from mpidl.train.step.device_step import DeviceStep
+from mpidl.train.step.dynamic.deferred import DeferredGradients
+from mpidl.train.step.dynamic.update import DynamicParameters
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -48,6 +50,16 @@ def test_every_optimizer_leaves_unused_parameters_alone(make_step, optimizer):
     before, after = modules.train(step, ()), modules.train(step)
     unchanged = {name for name in before if np.array_equal(before[name], after[name])}
     assert unchanged == {"torch1.never.weight", "torch1.never.bias"}
+
+
+def test_compression_residuals_of_skipped_steps_reach_the_next_update(make_step):
+    parameters, name = make_step(modules.Base).model.parameters, "torch1.block.bias"
+    deferred = DeferredGradients(parameters)
+    for value, skipped in [(1, {name}), (np.inf, {name}), (2, {name}), (4, set())]:
+        parameters.gradient(name)[...] = value
+        deferred.exchange(skipped)
+    assert (parameters.gradient(name) == 7).all()
+    assert not deferred.state().shared
 
 
 def test_evaluation_does_not_change_parameters(make_step):
@@ -91,6 +103,16 @@ def test_a_failed_step_leaves_the_parameters_of_the_last_step(make_step):
     with raises(ConfigError, location="body"):
         modules.train(step, [3])
     np.testing.assert_equal(modules.train(step, ()), before)
+
+
+def test_private_training_warns_instead_of_skipping(make_step, capsys):
+    step = make_step(modules.Branches)
+    dynamic = DynamicParameters(step.strategy, step.optimizer, private=True)
+    outputs, backward = step.model.forward(modules.make_batch(0)[0], train=True)
+    backward(outputs)
+    dynamic.prepare()
+    assert dynamic.is_regular
+    assert "torch1.never.weight" in capsys.readouterr().err
 
 
 class Shrinking(modules.Base):

@@ -136,6 +136,8 @@ class AllReduce(SynchronousStrategy):
             self.group.guard = chosen.guard
         on_host = parameters.ops.xp is np and not self.run.mixed
         self.compressor: Compressor | None = chosen.compression.create(self.run.seed)
+        if self.compressor is not None:
+            self.has_error_feedback = getattr(self.compressor.options, "error_feedback", False)
         if chosen.masked and context.size > 1:
             self.compressor = MaskedSum(self.group)
         self.overlap = choose_overlap(

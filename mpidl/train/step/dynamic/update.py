@@ -14,6 +14,7 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.nn.torch.usage import ParameterUsage, Tracking
 from mpidl.optim import Optimizer, RunState
 from mpidl.sync import AnyStrategy
+from mpidl.train.step.dynamic.deferred import DeferredGradients
 from mpidl.train.step.dynamic.inexact import Inexact, Warnings
 from mpidl.train.step.dynamic.merge import merge_change
 from mpidl.train.step.dynamic.unfrozen import UnfrozenParameters
@@ -68,6 +69,7 @@ class DynamicParameters:
         self._is_prepared = False
         self._rank = strategy.group.rank
         self._warnings = Warnings()
+        self._deferred = DeferredGradients(parameters) if strategy.has_error_feedback else None
         self._skipped: frozenset[str] = frozenset()
         self._unfrozen_gradients: dict[str, Array] = {}
         self.active = bool(self._names)
@@ -119,6 +121,8 @@ class DynamicParameters:
         for binding in self._bindings.values():
             binding.end_step(keep_changes=True)
         self._is_prepared = True
+        if self._deferred is not None:
+            self._deferred.exchange(set(usage.unused))
         if usage:
             self._skip(usage)
 
@@ -231,6 +235,8 @@ class DynamicParameters:
             flags = [flag for each in self._bindings.values() for flag in each.requires_grad()]
             state.shared["table"] = state.own["table"] = np.array([missed, flags], np.float64)
             state.add("unfrozen", self.unfrozen.state())
+        if self._deferred is not None:
+            state.add("deferred", self._deferred.state())
         return state
 
     def load_state(self, state: RunState) -> None:
@@ -244,3 +250,5 @@ class DynamicParameters:
         for binding in self._bindings.values():
             binding.set_requires_grad([bool(flags[name]) for name in binding.names])
         self.unfrozen.load_state(state.take_section("unfrozen"))
+        if self._deferred is not None:
+            self._deferred.load_state(state.take_section("deferred"))
