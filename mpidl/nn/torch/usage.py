@@ -43,6 +43,7 @@ class ParameterUsage:
         unused: Parameters of the flat buffer that got no gradient.
         changed: Parameters of the flat buffer that the layer has changed.
         uneven: Changed parameters whose values may depend on the split into micro-batches.
+        overlooked: Changed parameters whose changes in earlier steps may have been missed.
         discarded: Parameters that got a gradient outside the backward pass, which was dropped.
         extra: Flat gradients that are not in the flat buffer: of unfrozen parameters, and parts
             that arrived after an early report.
@@ -51,12 +52,13 @@ class ParameterUsage:
     unused: list[str] = field(default_factory=list)
     changed: list[str] = field(default_factory=list)
     uneven: list[str] = field(default_factory=list)
+    overlooked: list[str] = field(default_factory=list)
     discarded: list[str] = field(default_factory=list)
     extra: dict[str, Array] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
         """Return whether anything is recorded."""
-        return bool(self.unused or self.changed or self.uneven or self.discarded or self.extra)
+        return any(vars(self).values())
 
 
 class ParameterChange(NamedTuple):

@@ -60,12 +60,14 @@ class Staged(Base):
 
 
 class Constrained(Base):
-    """Projects weights by assignment, in place, and through `.data` from a later step on."""
+    """Projects weights by assignment and in place; in later steps also through a view and `.data`."""
 
     def body(self, hidden, rows, step):
         self.block.weight.data = torch.renorm(self.block.weight.data, 2, 0, 0.4)
         with torch.no_grad():
             self.block.bias.clamp_(-0.1, 0.1)
+        if step >= 1:
+            self.last.bias[:1].data.zero_()
         if step >= 2:
             self.last.weight.data.clamp_(-0.2, 0.2)
         return self.block(hidden)

@@ -121,8 +121,15 @@ class Shrinking(modules.Base):
         return self.block(hidden)
 
 
-@pytest.mark.parametrize("kind", [Shrinking, modules.DataInitialized])
-def test_changes_that_depend_on_the_micro_batches_are_named(make_step, kind, capsys):
+class Hiding(modules.Base):
+    def body(self, hidden, rows, step):
+        if step >= 3:
+            self.block.bias[:1].data.zero_()
+        return self.block(hidden)
+
+
+@pytest.mark.parametrize("kind", [Shrinking, modules.DataInitialized, Hiding])
+def test_changes_that_cannot_be_exact_are_named(make_step, kind, capsys):
     modules.train(make_step(kind))
     assert capsys.readouterr().err.count("torch1.block.bias") == 1
 

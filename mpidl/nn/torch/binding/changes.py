@@ -2,7 +2,8 @@
 
 In-place operations advance the version counter of a parameter, and assignments change its address.
 Operations on `.data` leave no such trace, so accesses to `Parameter.data` are intercepted. The
-first pass also compares all values, which finds changes by any other route.
+first pass also compares all values, and some later passes compare checksums, which finds changes by
+any other route, such as `.data` of a view.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from torch.nn import Parameter
 from mpidl.nn.torch.binding.gradients import as_real
 from mpidl.nn.torch.usage import ATOL, RTOL
 
+AUDIT_INTERVAL = 256  # steps between comparisons of checksums; before that, at powers of two
 # Process-wide, like the property that reads it: the tracker whose module is running.
 _active: ChangeTracker | None = None
 
@@ -40,6 +42,10 @@ def _intercept_data() -> None:
     patched.data = property(get, assign, doc=torch.Tensor.data.__doc__)
 
 
+def _is_audited(step: int) -> bool:
+    return step & (step - 1) == 0 or step % AUDIT_INTERVAL == 0
+
+
 class ChangeTracker:
     """Keeps the original values of the parameters that a module may have changed.
 
@@ -48,10 +54,10 @@ class ChangeTracker:
         watched: Indices of the parameters that are known to be changed in place.
 
     Attributes:
-        audit: During the first forward pass, host copies of all parameters.
         originals: Values at the start of the step by index; None if a change was noticed too late.
         temporary: Values at the start of a pass whose changes are to be undone.
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
+        overlooked: Indices of the parameters whose changes in earlier steps may have been missed.
         uneven: Indices of the parameters that the micro-batches of this step treat differently.
     """
 
@@ -62,11 +68,15 @@ class ChangeTracker:
         self._watched = set(watched)
         self._versions = [tensor._version for tensor in tensors]
         self._has_trained = self._has_run = False
-        self.audit: list[Any] = []
+        self._audit: list[Any] = []  # during the first forward pass, host copies of all parameters
         self.originals: dict[int, Any] = {}
         self.temporary: dict[int, Any] = {}
         self.relied_on: dict[int, Any] = {}
         self.uneven: set[int] = set()
+        self.overlooked: set[int] = set()
+        self._untraceable: set[int] = set()  # changed without a trace, so possibly in every pass
+        self._steps = 0
+        self._checksums: list[int] = []
         self._saved = self.originals
         self._is_between = False  # a micro-batch of this step has ended, and no other has begun
         self._inherited: dict[int, tuple[Any, Any, Any]] = {}  # values, changed and used elements
@@ -78,12 +88,23 @@ class ChangeTracker:
         self._saved = self.temporary if temporary else self.originals
         if not self._has_trained and not (temporary and self._has_run):
             self._has_trained, self._has_run = not temporary, True
-            self.audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
+            self._audit = [tensor.detach().to("cpu", copy=True) for tensor in self._tensors]
+        elif not temporary and not self._is_between and _is_audited(self._steps):
+            self._checksums = self._compute_checksums()
         if self._is_between and not temporary:
             self._inherit()
         for index in self._watched:
             self._save(index)
         self.resume()
+
+    @property
+    def is_auditing(self) -> bool:
+        """Whether `scan` will compare all parameters with their values before this pass."""
+        return bool(self._audit or self._checksums)
+
+    def _compute_checksums(self) -> list[int]:
+        words = (as_real(tensor).reshape(-1).view(torch.int32) for tensor in self._tensors)
+        return [int(each.sum(dtype=torch.int32)) for each in words]
 
     def resume(self) -> None:
         """Start intercepting accesses to `.data`."""
@@ -109,17 +130,27 @@ class ChangeTracker:
             moved: Indices of the parameters that were assigned other memory.
         """
         versions = [tensor._version for tensor in self._tensors]
-        if versions == self._versions and not moved and not self.audit:
+        if versions == self._versions and not moved and not self.is_auditing:
             return
         changed = set(moved)
         changed.update(i for i, version in enumerate(versions) if version != self._versions[i])
         self._versions = versions
-        audit, self.audit = self.audit, []
+        audit, self._audit = self._audit, []
         for index, original in enumerate(audit):
             tensor = self._tensors[index].detach()
             if index in changed or not torch.equal(original, tensor.cpu()):
+                if index not in changed and index not in self._touched:
+                    self._untraceable.add(index)
                 changed.add(index)
                 self._saved.setdefault(index, original.to(tensor.device))
+        if self._checksums:
+            pairs = enumerate(zip(self._checksums, self._compute_checksums(), strict=True))
+            hidden = {i for i, (a, b) in pairs if a != b and i not in self._saved} - changed
+            if self._steps > 2:  # all steps until then are audited
+                self.overlooked |= hidden
+            changed |= hidden
+            self._untraceable |= hidden
+            self._checksums = []
         for index in changed:
             self._saved.setdefault(index, None)
         self._watched |= changed
@@ -149,7 +180,7 @@ class ChangeTracker:
         """
         inherited, self._inherited, self._is_between = self._inherited, {}, True
         for index, (values, changed, relied_on) in inherited.items():
-            if index in self._touched:
+            if index in self._touched or index in self._untraceable:
                 close = torch.isclose(as_real(self._tensors[index]), values, RTOL, ATOL, True)
                 is_uneven = (~close & (changed | relied_on)).any()
             else:
@@ -162,6 +193,9 @@ class ChangeTracker:
         if self.originals or self._inherited:
             for record in (self.originals, self.relied_on, self.uneven, self._inherited):
                 record.clear()
+            self.overlooked.clear()
+        self._steps += self._is_between
+        self._checksums = []
         self._is_between = False
 
     def changed(self) -> list[int]:

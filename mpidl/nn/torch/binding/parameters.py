@@ -127,7 +127,7 @@ class ParameterBinding:
         if self._changes is not None:
             self._changes.pause()
             # Other changes are found after the backward pass.
-            if self._changes.audit or self._parameters.gathers_in_passes:
+            if self._changes.is_auditing or self._parameters.gathers_in_passes:
                 self._changes.scan(self._find_moved())
         self._structure.check()
 
@@ -252,6 +252,7 @@ class ParameterBinding:
                     self._store_copies(changed, changes.originals)
                     usage.changed += [names[index] for index in changed]
                     usage.uneven += [names[index] for index in changes.uneven]
+                    usage.overlooked += [names[index] for index in changes.overlooked]
                 for name, gradient in gradients.extra.items():
                     flat = gradient.to(self._dtype).contiguous().view(-1)
                     usage.extra[name] = self._device.array(flat)

@@ -23,6 +23,11 @@ class Inexact(Enum):
         "depend on train.micro_batches. Initialize data-dependent parameters before the run, and "
         "pass them as model.weights; for a change in every pass, use one micro-batch per rank"
     )
+    OVERLOOKED = (
+        "the forward pass changes {} through a view or a NumPy array, which was only noticed now; "
+        "such changes in earlier steps may have been lost. Write weight.data[i] instead of "
+        "weight[i].data"
+    )
     DISCARDED = (
         "the module calls backward() in its forward pass; the gradients that this leaves on {} are "
         "discarded. Use torch.autograd.grad, or add that term to the loss"

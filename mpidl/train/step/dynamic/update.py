@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import fields
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -21,7 +22,7 @@ from mpidl.train.step.dynamic.unfrozen import UnfrozenParameters
 
 # The ranks all-reduce a table of flags with a column for each parameter. Its first row says whether
 # the parameter was used; the others stand for the further fields of `ParameterUsage`.
-_USED, _ROWS = 0, 5
+_USED, _ROWS = 0, len(fields(ParameterUsage))
 
 
 class DynamicParameters:
@@ -129,6 +130,7 @@ class DynamicParameters:
     def _skip(self, usage: ParameterUsage) -> None:
         """Select the parameters to skip, and warn about what cannot be exact."""
         self._warn(Inexact.UNEVEN, usage.uneven)
+        self._warn(Inexact.OVERLOOKED, usage.overlooked)
         self._warn(Inexact.DISCARDED, usage.discarded)
         if not self._strategy.updates_in_step:
             self._warn(Inexact.STRATEGY_UNUSED, usage.unused)
@@ -172,14 +174,13 @@ class DynamicParameters:
         if not (self._groups or usage):
             return []
         table = self._regular.copy()
-        rows = usage.unused, usage.changed, usage.uneven, usage.discarded, usage.extra
-        for row, names in enumerate(rows if usage else ()):
+        for row, names in enumerate(vars(usage).values() if usage else ()):
             table[row, [self._columns[name] for name in names]] = row != _USED
         self._reduce(table.reshape(-1), "max")
         if table.tobytes() == self._regular.tobytes():
             usage.unused = []
             return []
-        usage.unused, usage.changed, usage.uneven, usage.discarded, extra = (
+        usage.unused, usage.changed, usage.uneven, usage.overlooked, usage.discarded, extra = (
             [self._names[column] for column in np.flatnonzero(row).tolist()]
             for row in table != self._regular
         )
