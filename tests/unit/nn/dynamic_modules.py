@@ -60,7 +60,7 @@ class Staged(Base):
 
 
 class Constrained(Base):
-    """Projects weights by assignment and in place; in later steps also through a view and `.data`."""
+    """Projects weights by assignment and in place, and later through a view and `.data`."""
 
     def body(self, hidden, rows, step):
         self.block.weight.data = torch.renorm(self.block.weight.data, 2, 0, 0.4)
@@ -125,7 +125,7 @@ class Scheduled(nn.Module):
         if self.passes == 3 and self.unfreezes:
             self.first.requires_grad_(True)
         hidden = self.first(x) + self.table((4 * x[:, 0]).long() % 8)
-        return self.last(self.rare(hidden) if self.passes % 3 == 0 else hidden)
+        return self.last(self.rare(hidden) if self.passes % 25 > 15 else hidden)
 
 
 def make_batch(step):
