@@ -12,6 +12,7 @@ from mpidl.api.earlier import Earlier
 from mpidl.api.inputs.given import GivenData, place
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
+from mpidl.api.instance import NewFiles, store_instance
 from mpidl.api.progress import Teller
 from mpidl.api.rendering import python_errors
 from mpidl.api.run import Run
@@ -26,10 +27,11 @@ from mpidl.api.settings import (
     read_arguments,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
+from mpidl.assembly.own_model import is_module
 from mpidl.comm.context import Context, init
 from mpidl.config.moved import make_relative
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.errors import STOPPED, ConfigError
+from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.options import Place
 from mpidl.paths import expand_path
 from mpidl.security.channel.section import open_channel
@@ -53,6 +55,13 @@ class FitCall:
     def folder(self) -> Path:
         """Where data and code go that are not those of one run."""
         return Path(self.output).parent if self.output else Path(RUNS)
+
+    @property
+    def instance(self) -> Any:
+        """The PyTorch module that is given with its weights, or None."""
+        model = self.given.get("model")
+        model = model.get("name") if isinstance(model, Mapping) else model
+        return model if is_module(model) else None
 
 
 @dataclass(frozen=True)
@@ -128,6 +137,8 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
     context = init()
     with python_errors(single_rank=context.size == 1):
         call = _expand_paths(call, context)
+        with context.fail_together("looking at the output"):  # before any rank writes code
+            new_files = NewFiles(call.folder) if context.is_root else None
         sections, options, context = _begin(call, context)
         tell = Teller(context, verbose=call.verbose)
         start = StartingPoint(auto_resume=options.resume, overwrite=options.overwrite)
@@ -138,7 +149,13 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         for note in dict.fromkeys(stored.notes):
             tell.note("note: " + note)
         choose = partial(_choose, call, sections, stored, before, context.size)
-        tree = context.on_root(choose, "choosing the settings", Tree)
+        try:
+            tree = context.on_root(choose, "choosing the settings", Tree)
+        except MpidlError:
+            if new_files is not None and call.instance is not None:
+                code = Path(sections["model"]["name"].rpartition(":")[0]).resolve()
+                new_files.remove(filter(None, (code, stored.train, stored.validation, stored.test)))
+            raise
         return _train(tree, start, context, tell)
 
 
@@ -224,6 +241,9 @@ def _choose(
     data = tree["data"]
     if "validation" in data and "validation" not in call.given:
         data.setdefault("test", data["validation"])  # where programs for 0.3.0 look for the split
+    if call.instance is not None and earlier is None:
+        weights = store_instance(call.instance, build(tree), call.folder / "code")
+        tree["model"]["weights"] = str(weights)
     if not call.folder.is_absolute():  # like the run directory, so that both can be moved
         tree = make_relative(tree)
     build(tree)  # what is wrong is refused before there is a folder

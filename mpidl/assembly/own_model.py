@@ -18,7 +18,8 @@ from mpidl.own.source import write_source
 def name_model(model: Any, folder: Path) -> Any:
     """A class, function or module of PyTorch as `[model]` takes it; others as they are.
 
-    One that the program or notebook itself defines is written to a file of its own.
+    One that the program or notebook itself defines is written to a file of its own. The weights of
+    a module are not written.
 
     Args:
         model: The model, or a mapping of settings whose `name` it is.
@@ -28,8 +29,7 @@ def name_model(model: Any, folder: Path) -> Any:
         ConfigError: No file can make it again.
     """
     if isinstance(model, Mapping):
-        named = name_model(model.get("name"), folder)
-        return dict(model) | (named if isinstance(named, dict) else {"name": named})
+        return dict(model) | {"name": name_model(model.get("name"), folder)}
     if not callable(model):
         return model
     if inspect.isclass(model) or inspect.isfunction(model):
@@ -41,7 +41,7 @@ def name_model(model: Any, folder: Path) -> Any:
             where="mpidl.fit",
             remedy=f"give the class or function that makes it: model={kind}",
         )
-    return _keep_module(model, folder)
+    return name_instance(model, folder)
 
 
 def is_module(model: Any) -> bool:
@@ -78,19 +78,3 @@ def name_instance(module: Any, folder: Path) -> str:
     from mpidl.nn.torch.instance import MAKER, write_module
 
     return _keep(write_module(module), MAKER, folder)
-
-
-def _keep_module(module: Any, folder: Path) -> dict[str, str]:
-    """A file that makes such a module, and one with its weights."""
-    from mpidl.models.weights import save_tensors
-    from mpidl.nn.torch.instance import weights_of
-
-    name = name_instance(module, folder)
-    weights = weights_of(module)
-    digest = hashlib.sha256()
-    for tensor in weights.values():
-        digest.update(tensor.tobytes())
-    path = folder / f"{type(module).__name__}-{digest.hexdigest()[:12]}.safetensors"
-    if not path.is_file():
-        save_tensors(weights, path, {"format": "pt"})
-    return {"name": name, "weights": str(path.absolute())}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -61,6 +62,20 @@ class ModuleOptions(OwnOptions, frozen=True):
     synchronized: bool | msgspec.UnsetType = msgspec.UNSET
     compile: bool | msgspec.UnsetType = msgspec.UNSET
     kernels: Literal["auto", "mpidl", "pytorch"] | msgspec.UnsetType = msgspec.UNSET
+
+
+def _call_for_layers(make: Callable[[], Any]) -> list[Layer] | None:
+    """Return the layers that a model function returns, or None if it returns something else."""
+    if (torch := sys.modules.get("torch")) is not None:
+        from mpidl.nn.torch.device import PROCESSORS
+
+        with PROCESSORS.seeded(0, exact=True):  # a discarded module must not use up random numbers
+            if isinstance(make(), torch.nn.Module):
+                return None
+    result = make()
+    layers = [result] if isinstance(result, Layer) else result
+    is_sequence = isinstance(layers, list | tuple)
+    return list(layers) if is_sequence and all(isinstance(item, Layer) for item in layers) else None
 
 
 class OwnModel:
@@ -128,11 +143,10 @@ class OwnModel:
             return self._run(lambda: self.function(*first, **(named | given)))
 
         if not inspect.isclass(self.function):
-            found = make()
-            layers = [found] if isinstance(found, Layer) else found
-            if isinstance(layers, (list, tuple)) and all(isinstance(one, Layer) for one in layers):
+            layers = _call_for_layers(make)
+            if layers is not None:
                 self._refuse_unused(own)
-                return list(layers)
+                return layers
         return self._as_layers(make, shape, fields, own)
 
     def _refuse_unused(self, own: Mapping[str, Any]) -> None:
@@ -150,8 +164,13 @@ class OwnModel:
         except MpidlError:
             raise
         except Exception as error:
+            cause = explain(error, self.code.path)
+            if "torch" in sys.modules:
+                from mpidl.nn.torch.tracking.failures import describe_failure
+
+                cause += "".join(describe_failure(error).partition("\nTraceback")[1:])
             raise ConfigError(
-                f"cannot be made: {explain(error, self.code.path)}",
+                f"cannot be made: {cause}",
                 where=self.code.name,
                 setting="model.name",
                 remedy="check its options in [model], and its code",

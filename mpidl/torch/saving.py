@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
-from copy import deepcopy
+from contextlib import nullcontext
+from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -14,25 +17,33 @@ import torch
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data
 from mpidl.assembly.inputs import choose_task
-from mpidl.assembly.own_model import name_instance, name_model
+from mpidl.assembly.own_model import name_model
+from mpidl.assembly.python_state import python_state_of
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm import context as job
 from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError, notice
 from mpidl.models.added import shorten
-from mpidl.models.weights import load_tensors
+from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
+from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
-from mpidl.nn.torch.instance import weights_of
+from mpidl.nn.torch.state_dict import to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
+from mpidl.nn.verify.compare import Batch, real_probes
+from mpidl.nn.verify.sandbox import sandbox
+from mpidl.optim import RunState
+from mpidl.own.allowed import agreed, find_code
+from mpidl.own.code import is_code, read_code
+from mpidl.own.copies import write_copies
 from mpidl.security.section import site_security
 from mpidl.task import Task
-from mpidl.torch.parallel import SyncBatchNorm, replace_norms
 
 WHERE = "mpidl.torch.save_model"
 INPUTS, TARGETS = "x", "y"  # what fields are called that the loop has no names for
 SERIES = 3  # axes of (n, steps, channels)
+HALF = (torch.float16, torch.bfloat16)
 Numbers = float | Sequence[float]
 
 
@@ -49,7 +60,9 @@ def save_model(
 ) -> Path:
     """Write a trained module for `mpidl export`, `predict`, `evaluate` and `serve`.
 
-    Rank 0 writes; other ranks may call it, and do nothing. A former model there is replaced.
+    The module is constructed again from the saved code and compared with the original on `x`, at
+    several batch sizes. Every rank that calls this function runs that check, without
+    communication; only rank 0 writes. An existing model in the folder is replaced.
 
     Args:
         folder: What these commands are given; that of a `State` may be used.
@@ -69,37 +82,110 @@ def save_model(
         The file.
 
     Raises:
-        ConfigError: No file can make such a module, or its outputs do not fit the targets; on rank
-            0.
+        ConfigError: No file can construct an equal module, or its outputs do not fit the targets.
+            Nothing is written then.
     """
     context, home = job.init(), Path(folder)
     path = home / ckpt.BEST
-    if not context.is_root:
+    samples = _Samples.of(x)
+    if not context.is_root and not samples.count:
         return path
-    if (home / "checkpoints").is_dir():
-        what = "has a run of mpidl train, whose model would be taken"
-        raise ConfigError(what, file=folder, remedy="name another folder")
-    plain = _unwrap(module)
-    fields = _describe(plain, x, y, _statistics(mean, std))
-    config = _configure(plain, x, home / "code", model, task)
-    found = choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config)
-    filled = build_for_data(config.model, found, NumpyOps())
-    load_tensors(filled, weights_of(plain), WHERE)
-    _write(path, filled, config, found, context.alone())
+    try:
+        if (home / "checkpoints").is_dir():
+            what = "has a run of mpidl train, whose model would be taken"
+            raise ConfigError(what, file=folder, remedy="name another folder")
+        saved = _rebuild(_unwrap(module), samples, y, model, task, _statistics(mean, std))
+    except MpidlError as error:
+        error.agreed = True  # rank 0 prints it; if it has not failed, the other ranks do
+        raise
+    if context.is_root:
+        if saved.warning:
+            notice(saved.warning, "warning")
+        _write(path, saved, context.alone())
     return path
 
 
+class _Samples(NamedTuple):
+    """The samples of the caller, by name; `are_named` if these are the arguments of `forward`."""
+
+    arrays: Batch
+    are_named: bool
+
+    @classmethod
+    def of(cls, x: Any) -> _Samples:
+        given = x if isinstance(x, Mapping) else {} if x is None else {INPUTS: x}
+        tensors = {name: torch.as_tensor(value) for name, value in given.items()}
+        arrays = {
+            name: to_numpy(tensor.float() if tensor.dtype in HALF else tensor)
+            for name, tensor in tensors.items()
+        }
+        return cls(arrays, isinstance(x, Mapping))
+
+    @property
+    def count(self) -> int:
+        return min((len(array) if array.ndim else 0 for array in self.arrays.values()), default=0)
+
+    def call(self, module: Any, batch: Batch) -> Any:
+        inputs = {name: as_input(array, module) for name, array in batch.items()}
+        return module(**inputs) if self.are_named else module(inputs[INPUTS])
+
+
+class _Saved(NamedTuple):
+    """The contents of a checkpoint that has been verified."""
+
+    config: Config
+    meta: ckpt.Meta
+    buffers: dict[str, Any]
+    state: RunState
+    warning: str
+
+
 def _unwrap(module: Any) -> Any:
-    """A copy on the CPU that predicts, without what trains or compiles it."""
+    """Return the module without the wrappers that train or compile it."""
     while True:
         inner = getattr(module, "_orig_mod", module)
         if type(inner).__name__ == "DistributedDataParallel":
             inner = inner.module
         if inner is module:
-            found = deepcopy(module)
-            replace_norms(found, SyncBatchNorm, torch.nn.SyncBatchNorm)
-            return found.cpu().float().eval()
+            return module
         module = inner
+
+
+def _rebuild(
+    module: Any, samples: _Samples, y: Any, model: Any, task_name: str, statistics: Statistics
+) -> _Saved:
+    """Construct the model as the commands will, fill it, and compare it with the module."""
+    if not samples.count:
+        raise ConfigError("x must have at least one sample", where=WHERE, remedy="pass a batch")
+    with as_reference(module) as reference:
+        fields = _describe(reference, samples, y, statistics)
+        config = _configure(reference if model is None else model, samples, task_name)
+        task = choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config)
+        filled = build_for_data(config.model, task, NumpyOps())
+        if find_module_source(filled) is None:
+            raise ConfigError(
+                f"model={config.model.name!r} must construct a PyTorch module",
+                where=WHERE,
+                remedy="name the class of the module, or a function that returns it",
+            )
+        arrays = samples.arrays
+        if task.gives_tokens:  # the last token is only a target
+            arrays = {name: array[:, :-1] for name, array in arrays.items()}
+        rebuilt = RebuiltModule(filled, reference, samples.call, real_probes(arrays), WHERE)
+        rebuilt.fill()
+        buffers = {"parameters": filled.parameters.values.copy()}
+        if filled.parameters.whole.state_length:
+            buffers["state"] = filled.parameters.state.copy()
+        state = python_state_of(filled)
+        warning = rebuilt.verify(partial(_forward, filled, task), training=False)
+    return _Saved(config, _describe_checkpoint(filled, task), buffers, state, warning)
+
+
+def _forward(model: Model, task: Task, batch: Batch) -> Any:
+    """Run the model on samples that are laid out as the module takes them."""
+    parts = [to_channels_last(torch.tensor(batch[field.name])) for field in task.spec.features]
+    x = np.concatenate([part.reshape(len(part), -1).numpy() for part in parts], axis=1)
+    return model.forward(x.reshape(len(x), *model.input_shape))[0]
 
 
 def _statistics(mean: Numbers, std: Numbers) -> Statistics:
@@ -108,12 +194,18 @@ def _statistics(mean: Numbers, std: Numbers) -> Statistics:
     return Statistics.with_checksum(float(means.mean()), float(stds.mean()), *channels)
 
 
-def _describe(module: Any, x: Any, y: Any, statistics: Statistics) -> dict[str, Field]:
+def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) -> dict[str, Field]:
     """The fields of a data set that has such samples, and targets."""
-    inputs = x if isinstance(x, Mapping) else {INPUTS: x}
-    given = {name: torch.as_tensor(one).detach().cpu() for name, one in inputs.items()}
-    with torch.no_grad():
-        outputs = module(**given) if isinstance(x, Mapping) else module(*given.values())
+    batch = real_probes(samples.arrays)[0].batch
+    given = {name: torch.tensor(array) for name, array in batch.items()}
+    with sandbox(module) as copy, torch.enable_grad():
+        outputs = samples.call(copy, batch)
+    if not isinstance(outputs, torch.Tensor):
+        raise ConfigError(
+            f"the module must return one tensor, got {type(outputs).__name__}",
+            where=WHERE,
+            remedy="wrap it in a module whose forward returns that tensor, such as the logits",
+        )
     classes = to_channels_last(outputs).shape[-1]
     fields = {}
     for name, one in given.items():
@@ -137,42 +229,55 @@ def _shape(tensor: Any) -> tuple[int, ...]:
     return shape[:-1] if len(shape) == 3 and shape[-1] == 1 else shape
 
 
-def _configure(module: Any, x: Any, folder: Path, model: Any, task: str) -> Config:
-    """Settings that name the model and what it was trained for."""
+@cache
+def _staging_folder() -> TemporaryDirectory[str]:
+    """Return the folder that holds generated code until it has been verified."""
+    return TemporaryDirectory(prefix="mpidl-code-")
+
+
+def _configure(model: Any, samples: _Samples, task: str) -> Config:
+    """Return settings that name the model, without recording consent to a temporary file."""
     try:
-        named = name_instance(module, folder) if model is None else name_model(model, folder)
+        named = name_model(model, Path(_staging_folder().name))
     except ConfigError as error:
         raise error.replace(where=WHERE) from error
-    inputs = x.values() if isinstance(x, Mapping) else [x]
-    series = any(len(one.shape) == SERIES for one in inputs)
-    tree = {
-        "data": {
-            "train": "",
-            "normalize": "channel",
-            "layout": "series" if series else "image",
-        },
-        "model": dict(named) if isinstance(named, Mapping) else {"name": named},
-        "task": {"name": task},
-    }
-    return build_config(tree, WHERE)
+    section = dict(named) if isinstance(named, Mapping) else {"name": named}
+    if is_code(section["name"]):
+        code = read_code(
+            section["name"], "model.name", lambda _: nullcontext(), import_packages=True
+        )
+        section["code"] = code.with_current_imports().sha256
+    series = any(array.ndim == SERIES for array in samples.arrays.values())
+    data = {"train": "", "normalize": "channel", "layout": "series" if series else "image"}
+    with agreed():
+        return build_config({"data": data, "model": section, "task": {"name": task}}, WHERE)
 
 
-def _write(path: Path, model: Model, config: Config, task: Task, context: job.Context) -> None:
-    tree, whole = config.to_tree(), model.parameters.whole
-    tree["model"] = shorten(tree["model"])
-    meta = ckpt.Meta(
+def _describe_checkpoint(model: Model, task: Task) -> ckpt.Meta:
+    slots = model.parameters.whole.slots
+    return ckpt.Meta(
         version=ckpt.VERSION,
         step=0,
         epoch=0,
         epoch_step=0,
-        config=tree,
+        config={},
         inputs=msgspec.to_builtins(task.spec),
-        parameters={n: (one.start, list(one.spec.shape)) for n, one in whole.slots.items()},
+        parameters={name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()},
         metrics={},
         best_score=None,
     )
-    buffers = {"parameters": model.parameters.values}
-    if whole.state_length:
-        buffers["state"] = model.parameters.state
+
+
+def _write(path: Path, saved: _Saved, context: job.Context) -> None:
+    """Write the code and the checkpoint, and record the user's consent to that code."""
+    tree, code, folder = saved.config.to_tree(), saved.config.model.found(), path.parent / "code"
     path.parent.mkdir(parents=True, exist_ok=True)
-    ckpt.save_file(path, meta, buffers, context, seal_for=site_security().seal_for)
+    if code is not None:
+        write_copies(code, folder)
+        name = code.name
+        if code.path.resolve().is_relative_to(Path(_staging_folder().name).resolve()):
+            name = f"{os.path.relpath(folder / code.path.name)}:{code.attribute}"
+        tree["model"] |= {"name": name, "code": find_code(name, "", "model.name").sha256}
+    meta = msgspec.structs.replace(saved.meta, config=tree | {"model": shorten(tree["model"])})
+    seal_for = site_security().seal_for
+    ckpt.save_file(path, meta, saved.buffers, context, state=saved.state, seal_for=seal_for)

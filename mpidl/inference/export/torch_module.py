@@ -38,10 +38,21 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
         self.module = module
         self.arguments = arguments
         self.findings = watch.Findings()
+        self.dtype = torch.float32
+
+    def choose_precision(self, x: Any) -> None:
+        """Convert a float64 module to float32 if possible: runtimes have few float64 kernels."""
+        try:
+            with sandbox(self):
+                self.float().run(x)
+        except RuntimeError:
+            self.dtype = torch.float64
+        else:
+            self.float()
 
     def run(self, x: Any) -> Any:
         """(n, ..., channels) -> (n, ..., channels)."""
-        x = channels_second(x) if x.is_floating_point() else x
+        x = channels_second(x).to(self.dtype) if x.is_floating_point() else x
         return to_channels_last(self.arguments.call(self.module, x)).float()
 
     def forward(self, x: Any) -> Any:
@@ -101,6 +112,9 @@ def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
     with sandbox(layer.module) as module, warnings.catch_warnings():
         warnings.simplefilter("ignore")
         wrapper = _ChannelsLast(module, layer.arguments).eval()
+        x = torch.zeros(watch.BATCH, *shape, dtype=dtype)
+        if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
+            wrapper.choose_precision(x)
         # After an error the exporter logs its whole graph, whatever `verbose` is.
         with torch.no_grad(), patch.object(torch._C, "_jit_onnx_log", lambda *parts: None):
             torch.onnx.export(
@@ -113,7 +127,6 @@ def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
                 output_names=["y"],
                 dynamic_axes={"x": {0: BATCH}, "y": {0: BATCH}},
             )
-        x = torch.zeros(watch.BATCH, *shape, dtype=dtype)
         wrapper.run(x)  # fills caches, which are not state
         findings = watch.watch_pass(module, wrapper.run, x)
     findings.value_branches = wrapper.findings.value_branches

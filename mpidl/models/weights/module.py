@@ -52,8 +52,11 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
         return None
     from mpidl.nn.torch.state_dict import find_aliases
 
+    is_converted = source is not model.layers[0]
+    assigned, unchanged = (set(), {}) if is_converted else _assign_outside_slots(model, tensors)
+    tensors = {name: tensor for name, tensor in tensors.items() if name not in assigned}
     aliases = find_aliases(source.module)
-    if aliases.keys().isdisjoint(tensors):
+    if aliases.keys().isdisjoint(tensors) and not assigned:
         return None
     problems = [f"{name} has no place in the module" for name in tensors if name not in aliases]
     complete: dict[str, Tensor] = {}
@@ -62,9 +65,47 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
         if any(tensors[name].tobytes() != tensors[given[0]].tobytes() for name in given[1:]):
             problems.append(f"{' and '.join(given)} differ, but are tied in the module")
         complete |= dict.fromkeys(group, tensors[given[0]]) if given else {}
-    if source is model.layers[0]:
-        return source.adopt(complete), problems
+    if not is_converted:
+        return {**source.adopt(complete), **unchanged}, problems
     return _adopt_converted(source, complete, model.layers[-1].name, problems), problems
+
+
+def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dict[str, Tensor]]:
+    """Give a module its extra state, and buffers that were None or resized since construction.
+
+    Returns:
+        The names of these tensors, and the values that their slots in the flat state keep.
+    """
+    from mpidl.nn.torch.device import device_of
+    from mpidl.nn.torch.state import stored
+    from mpidl.nn.torch.state_dict import from_numpy
+
+    layer: Any = model.layers[0]
+    owners = dict(layer.module.named_modules(remove_duplicate=False))
+    flat_ids = {
+        id(buffer)
+        for name, buffer in layer.module.named_buffers()
+        if f"{layer.name}.{name}" in model.parameters.state_slots
+    }
+    assigned, unchanged = set(), {}
+    for name, array in tensors.items():
+        path, _, key = name.rpartition(".")
+        owner, slot = owners.get(path), model.parameters.state_slots.get(f"{layer.name}.{name}")
+        if owner is not None and key == "_extra_state" and name in layer.module.state_dict():
+            owner.set_extra_state(from_numpy(array))
+            assigned.add(name)
+        elif owner is not None and key in owner._buffers:
+            current, tensor = owner._buffers[key], from_numpy(array)
+            is_open = current is None or not current.numel()
+            fits = (
+                id(current) in flat_ids if slot is None else stored(tensor).shape == slot.spec.shape
+            )
+            if not fits and (is_open or slot is None or current.shape == tensor.shape):
+                owner._buffers[key] = tensor.to(device_of(model.ops).kind)
+                assigned.add(name)
+                if slot is not None:
+                    unchanged[slot.spec.name] = np.zeros(slot.spec.shape)
+    return assigned, unchanged
 
 
 def _adopt_converted(

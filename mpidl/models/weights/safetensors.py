@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -26,9 +27,11 @@ from mpidl.models.weights.formats import (
 )
 from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
+from mpidl.own.python_state import PythonState
 
 SUFFIX = ".safetensors"
 MOST_PROBLEMS = 3  # listed in one error
+PYTHON_STATE = "python_state"  # key of the metadata
 MOST_CONFIG = 1 << 20  # bytes of a config.json
 
 
@@ -192,13 +195,40 @@ def read_json_config(path: Path) -> dict[str, Any]:
 
 def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -> list[str]:
     """Load the weights of a model from a safetensors file, see `load_tensors`."""
-    tensors = read_tensors(path)
-    is_native = _describe(path)[1].get("format") == "mpidl"
+    tensors, about = read_tensors(path), _describe(path)[1]
     if find_module_source(model) is None:  # a module is what its code says
         check_model(path)
-    elif not is_native and (adopted := _adopt(model, tensors, path)) is not None:
-        return _fill(model, adopted, OwnFormat, path, new_outputs=new_outputs)
+    elif about.get("format") != "mpidl":
+        try:
+            python_state = base64.b64decode(about.get(PYTHON_STATE, ""), validate=True)
+        except ValueError as error:
+            what = f"its metadata {PYTHON_STATE!r} is not valid base64"
+            raise CheckpointError(what, file=path, remedy="check the file") from error
+        return load_module_tensors(model, tensors, python_state, path, new_outputs=new_outputs)
     return load_tensors(model, tensors, path, new_outputs=new_outputs)
+
+
+def save_module_tensors(tensors: Tensors, python_state: bytes, path: Path) -> None:
+    """Write the `state_dict` of a module with its `PythonState`, which `load_weights` restores."""
+    about = {"format": "pt", PYTHON_STATE: base64.b64encode(python_state).decode()}
+    save_tensors(tensors, path, about)
+
+
+def load_module_tensors(
+    model: Model,
+    tensors: Tensors,
+    python_state: bytes,
+    path: Path | str,
+    *,
+    new_outputs: bool = False,
+) -> list[str]:
+    """As `load_tensors`, but names mean those of the model's module if it has any of them."""
+    if python_state and isinstance(model.layers[0], PythonState):
+        model.layers[0].import_state(python_state)
+    adopted = _adopt(model, tensors, path)
+    return _fill(
+        model, tensors if adopted is None else adopted, OwnFormat, path, new_outputs=new_outputs
+    )
 
 
 def load_tensors(
@@ -255,7 +285,7 @@ def _fill(
 ) -> list[str]:
     sources = kind.sources(model, tensors)
     used = {source.name for source in sources.values()}
-    if used.isdisjoint(tensors):
+    if used.isdisjoint(tensors) and (used or tensors):
         raise CheckpointError(
             f"has tensors with unknown names, such as {min(tensors, default='none at all')}",
             file=path,

@@ -1,16 +1,28 @@
-"""A module that exists already, as a function that makes one like it: its text, and its weights."""
+"""Writes the source of a function that constructs a module like an existing one."""
 
 from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
+from functools import partial
 from itertools import product
 from typing import Any
 
 import torch
-from numpy.typing import NDArray
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.nn.parameter import is_lazy
+from torch.nn.utils import parametrize
 
 from mpidl.errors import ConfigError
+from mpidl.nn.torch.amend import (
+    amend_attributes,
+    amend_layers,
+    amend_tensors,
+    layers_of,
+    tensors_of,
+)
+from mpidl.nn.verify.attributes import find_differences, is_from, list_causes, user_attributes
+from mpidl.nn.verify.sandbox import sandbox
 from mpidl.own.signature import parameters_of
 from mpidl.own.source import Definitions, Unwritable, is_plain
 
@@ -24,8 +36,8 @@ def restore(kind, values, parameters, buffers, parts):
     for name, size in parameters.items():
         value = None if size is None else torch.nn.Parameter(torch.zeros(size))
         module.register_parameter(name, value)
-    for name, (size, dtype) in buffers.items():
-        module.register_buffer(name, torch.zeros(size, dtype=getattr(torch, dtype)))
+    for name, (size, persistent) in buffers.items():
+        module.register_buffer(name, None if size is None else torch.zeros(size), persistent)
     for name, part in parts.items():
         module.add_module(name, part)
     return module
@@ -42,13 +54,12 @@ def write_module(module: Any) -> str:
         ConfigError: What is made would differ.
     """
     reason: Exception | None = None
-    for alone, whole in product((True, False), repeat=2):
-        try:
-            text = _Maker(alone=alone, whole=whole).write(module)
-            _compare(module, text)
-            return text
-        except Unwritable as error:
-            reason = error
+    with sandbox(module) as copy:
+        for alone, whole in product((True, False), repeat=2):
+            try:
+                return _Maker(alone=alone, whole=whole).write(copy)
+            except Unwritable as error:
+                reason = error
     kind = type(module).__name__
     raise ConfigError(
         f"the model is an object of the class {kind}, and cannot be made again: {reason}",
@@ -56,11 +67,6 @@ def write_module(module: Any) -> str:
         remedy="write a function that returns it, def net(): return ..., and say model=net; or "
         f"name the class: model={kind}",
     ) from reason
-
-
-def weights_of(module: Any) -> dict[str, NDArray[Any]]:
-    """Its parameters and buffers, by name."""
-    return {name: one.detach().cpu().numpy() for name, one in module.state_dict().items()}
 
 
 class _Maker:
@@ -76,27 +82,39 @@ class _Maker:
         self._whole = whole
 
     def write(self, module: Any) -> str:
-        """The text of the file."""
+        """Return the text of the file.
+
+        Raises:
+            Unwritable: The module that it constructs has other layers or tensors.
+        """
+        self._found.add("torch", torch)
         if not self._whole:
-            self._found.add("torch", torch)
             self._found.write(RESTORE)
-        made = self._expression(module)
-        # the class says what `forward` takes
-        lines = [f"def {MAKER}() -> {type(module).__name__}:", f"    module = {made}"]
-        frozen = [name for name, one in module.named_parameters() if not one.requires_grad]
-        if frozen:
-            lines += [f"    for name in {frozen}:"]
-            lines += ["        module.get_parameter(name).requires_grad_(False)"]
-        self._found.write("\n".join([*lines, "    return module"]))
-        return self._found.text()
+        lines = [f"module = {self._expression(module)}"]
+        new = _construct(self._text(module, lines))
+        attributes = partial(amend_attributes, definitions=self._found)
+        for amend in (amend_layers, amend_tensors, attributes):
+            if amendments := list(amend(module, new)):
+                lines += amendments
+                new = _construct(self._text(module, lines))
+        _compare(module, new)
+        return self._text(module, lines)
+
+    def _text(self, module: Any, lines: list[str]) -> str:
+        head = f"def {MAKER}() -> {_class_of(module).__name__}:"  # says what `forward` takes
+        return self._found.text() + "\n" + "\n    ".join([head, *lines, "return module"]) + "\n"
 
     def _expression(self, module: Any) -> str:
-        kind = type(module)
+        kind = _class_of(module)
         self._found.add(kind.__name__, kind)
-        parts = dict(module.named_children())
+        parts = {name: part for name, part in module._modules.items() if part is not None}
+        if parametrize.is_parametrized(module):
+            del parts["parametrizations"]
         if kind is torch.nn.Sequential:
             return self._sequence(parts)
         if not parts and kind.__module__.startswith("torch.nn."):
+            if isinstance(module, LazyModuleMixin):
+                return _lazy_expression(module)
             return f"{kind.__name__}({module.extra_repr()})"
         arguments = self._arguments(module, parts) if self._whole else self._parts(module, parts)
         return f"{'' if self._whole else 'restore'}{arguments}"
@@ -112,30 +130,26 @@ class _Maker:
     def _arguments(self, module: Any, parts: dict[str, Any]) -> str:
         """A call of its class with what it keeps of the arguments."""
         given = []
-        for name, argument in parameters_of(type(module)).items():
+        for name, argument in parameters_of(_class_of(module)).items():
             if name in parts:
                 given.append(f"{name}={self._expression(parts[name])}")
             elif is_plain(vars(module).get(name, self)):
                 given.append(f"{name}={vars(module)[name]!r}")
             elif argument.default is inspect.Parameter.empty:
                 raise Unwritable(f"it does not keep the argument {name!r} of its class")
-        return f"{type(module).__name__}({', '.join(given)})"
+        return f"{_class_of(module).__name__}({', '.join(given)})"
 
     def _parts(self, module: Any, parts: dict[str, Any]) -> str:
         """A call of `restore`."""
-        if module._non_persistent_buffers_set or module._forward_hooks or module._forward_pre_hooks:
-            raise Unwritable("it has hooks, or buffers that are not saved")
-        common = vars(torch.nn.Module())
-        values = [
-            f"{name!r}: {self._value(name, value)}"
-            for name, value in vars(module).items()
-            if name not in common
-        ]
-        sizes = {n: None if p is None else tuple(p.shape) for n, p in module._parameters.items()}
+        tensors = (*module._parameters.values(), *module._buffers.values())
+        if parametrize.is_parametrized(module) or any(map(is_lazy, tensors)):
+            raise Unwritable(f"{type(module).__name__} has parametrized or lazy tensors")
+        attributes = user_attributes(module).items()
+        values = [f"{name!r}: {self._value(name, value)}" for name, value in attributes]
+        sizes = {name: _size(tensor) for name, tensor in module._parameters.items()}
         buffers = {
-            name: (tuple(one.shape), str(one.dtype).removeprefix("torch."))
-            for name, one in module._buffers.items()
-            if one is not None
+            name: (_size(tensor), name not in module._non_persistent_buffers_set)
+            for name, tensor in module._buffers.items()
         }
         inner = [f"{name!r}: {self._expression(part)}" for name, part in parts.items()]
         made = f"{{{', '.join(values)}}}, {sizes}, {buffers}, {{{', '.join(inner)}}}"
@@ -151,27 +165,50 @@ class _Maker:
         return str(value.__name__)
 
 
-def _compare(module: Any, text: str) -> None:
-    """Make one, and look for differences."""
+def _class_of(module: Any) -> Any:
+    """Return the class to construct; mpidl's `SyncBatchNorm` is only needed in a loop."""
+    if is_from(type(module), "mpidl") and type(module).__name__ == "SyncBatchNorm":
+        return torch.nn.SyncBatchNorm
+    return parametrize.type_before_parametrizations(module)
+
+
+def _size(tensor: Any) -> tuple[int, ...] | None:
+    return None if tensor is None else tuple(tensor.shape)
+
+
+def _lazy_expression(layer: Any) -> str:
+    """Return the constructor call of a lazy layer, whose `repr` shows other arguments."""
+    values = vars(layer) | {"bias": getattr(layer, "bias", None) is not None}
+    names = [name for name in parameters_of(type(layer)) if name in values]
+    return f"{type(layer).__name__}({', '.join(f'{name}={values[name]!r}' for name in names)})"
+
+
+def _construct(text: str) -> Any:
     names: dict[str, Any] = {"__name__": MAKER}
     try:
         exec(compile(text, "<module>", "exec"), names)
-        made = names[MAKER]()
+        return names[MAKER]()
     except Exception as error:
         raise Unwritable(f"{type(error).__name__}: {error}") from error
-    if _look(made) != _look(module):
-        raise Unwritable("one that is made with the same arguments differs")
 
 
-def _look(module: Any) -> Any:
-    """All that can be compared of a module without running it, but for values of parameters."""
-    shapes = {name: (one.shape, one.dtype) for name, one in module.state_dict().items()}
-    settings = [
-        {
-            name: value
-            for name, value in vars(one).items()
-            if name != "training" and not name.startswith("_") and is_plain(value)
-        }
-        for one in module.modules()
-    ]
-    return repr(module), shapes, settings, len(list(module.parameters()))
+def _compare(module: Any, new: Any) -> None:
+    """Compare the classes of the layers and the shapes of the parameters."""
+    lazy = {name for name, tensor in tensors_of(new).items() if is_lazy(tensor)}
+    if differences := find_differences(_structure(module, lazy), _structure(new, lazy)):
+        raise Unwritable(f"a module with the same arguments differs in {list_causes(differences)}")
+
+
+def _structure(module: Any, lazy: set[str]) -> dict[str, Any]:
+    structure: dict[str, Any] = {}
+    for path, layer in layers_of(module).items():
+        kind = getattr(layer, "cls_to_become", None) or _class_of(layer)
+        structure[f"the layer {path!r}"] = kind.__name__
+    first_names: dict[int, str] = {}
+    for name, parameter in module.named_parameters(remove_duplicate=False):
+        shape = None if name in lazy or is_lazy(parameter) else parameter.shape
+        structure[f"the parameter {name!r}"] = shape, first_names.setdefault(id(parameter), name)
+    for path, layer in layers_of(module).items():
+        for key in layer._buffers:  # its shape may have changed since the construction
+            structure[f"the buffer {f'{path}.{key}'.lstrip('.')!r}"] = True
+    return structure

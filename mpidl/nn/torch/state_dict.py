@@ -20,6 +20,13 @@ def to_numpy(value: Any) -> NDArray[Any]:
     return np.asarray(tensor.numpy())
 
 
+def from_numpy(array: NDArray[Any]) -> Any:
+    """Return a copy of an array as a tensor of the same dtype."""
+    if array.dtype == ml_dtypes.bfloat16:
+        return torch.from_numpy(np.array(array).view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(np.array(array))
+
+
 def find_aliases(module: Any) -> dict[str, tuple[str, ...]]:
     """Map each name of a tensor in the `state_dict` to all names of that tensor.
 

@@ -51,7 +51,7 @@ def user_attributes(module: Any) -> dict[str, Any]:
     return {
         name: value
         for name, value in vars(module).items()
-        if name not in BOOKKEEPING and not name.startswith("_mpidl")
+        if name not in BOOKKEEPING and not is_from(type(value), "mpidl")
     }
 
 
@@ -62,13 +62,15 @@ def take_snapshot(module: Any) -> Snapshot:
         prefix, owner = (f"{path}.", f"layer {path!r}") if path else ("", "the module")
         snapshot[f"the class of {owner}"] = type(layer).__name__
         for name, value in user_attributes(layer).items():
-            snapshot[f"the attribute {prefix + name!r}"] = fingerprint(value)
+            if value is not None:
+                snapshot[f"the attribute {prefix + name!r}"] = fingerprint(value)
         for name in getattr(layer, "_non_persistent_buffers_set", ()):
             value = fingerprint(layer._buffers.get(name))
             snapshot[f"the non-persistent buffer {prefix + name!r}"] = value
         for kind, title in HOOKS.items():
             for hook in user_hooks(layer, kind).values():
                 name = getattr(hook, "__name__", type(hook).__name__)
+                name = "pruning" if hasattr(hook, "_tensor_name") else name  # all only apply a mask
                 snapshot.setdefault(f"the {title} {name!r} of {owner}", []).append(name)
     return snapshot
 

@@ -40,10 +40,11 @@ def sandbox(module: Any) -> Iterator[Any]:
 
     Each submodule keeps its identity but works on a deep copy of its attributes. A `deepcopy` of
     the module would not do: closures and hooks would still refer to the original. The hooks of
-    mpidl are left out. Global generators are seeded inside the block, and restored after it.
+    mpidl are left out, and batch norm does not communicate. Global generators are seeded inside
+    the block, and restored after it.
     """
     if isinstance(module, torch.jit.ScriptModule):
-        with PROCESSORS.seeded(0):
+        with PROCESSORS.seeded(0, exact=True):
             yield copy.deepcopy(module).cpu()
         return
     layers = [layer for layer in module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
@@ -59,7 +60,7 @@ def sandbox(module: Any) -> Iterator[Any]:
     try:
         for layer, attributes in zip(layers, copies, strict=True):
             object.__setattr__(layer, "__dict__", attributes)
-        with PROCESSORS.seeded(0):
+        with PROCESSORS.seeded(0, exact=True):
             yield module.cpu()
     finally:
         for layer, kind, attributes in originals:

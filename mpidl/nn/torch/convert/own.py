@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -47,6 +48,10 @@ class OwnCounterpart:
             check_agreement(self._conversion, module, shape, title)
         origins = self._conversion.make().sources(shape)
         self._weights = ConvertedWeights(module, self._conversion.arguments, origins)
+        # Real samples must not change what "auto" chooses, which is decided again without them.
+        self._weights.verify = partial(
+            check_agreement, self._conversion, module, shape, title, random=False
+        )
         self._draws = {spec.name: spec.draw for spec in self._module.declare(shape)}
 
     def make_layers(self) -> list[Layer]:

@@ -120,12 +120,14 @@ class ConvertedWeights:
     Attributes:
         aliases: See `find_aliases`.
         names: The names of the module's parameters.
+        verify: Compares layers and module on real inputs, if that is still to be done.
     """
 
     def __init__(self, module: Any, arguments: Arguments, origins: Sources) -> None:
         self.module = module
         self.arguments = arguments
         self.origins = origins
+        self.verify: Callable[[Values], None] | None = None
         self.aliases = find_aliases(module)
         self.names = tuple(name for name, _ in module.named_parameters(remove_duplicate=False))
 

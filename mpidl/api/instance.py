@@ -1,0 +1,89 @@
+"""`fit(model=net)`: stores the state of a PyTorch module once a rebuilt module has matched it."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpidl.api.settings import WHERE
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.inputs import choose_task
+from mpidl.assembly.samples import read_model_inputs
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.comm.context import single_rank
+from mpidl.config import Config
+from mpidl.data.admission import open_signed
+from mpidl.errors import notice
+from mpidl.models.weights.module import find_module_source
+from mpidl.models.weights.safetensors import save_module_tensors
+from mpidl.nn.verify.compare import Batch, real_probes
+
+
+def store_instance(module: Any, config: Config, folder: Path) -> Path:
+    """Write the weights and the Python state of a module into `folder`. On one rank.
+
+    Args:
+        config: The settings of the run, whose model constructs such a module.
+
+    Raises:
+        ConfigError: That model computes something else than the module on the training data.
+    """
+    from mpidl.models.weights import instance
+    from mpidl.nn.torch.tensors import channels_second
+
+    data, context = config.data.folders[0], single_rank()
+    with open_signed(data, context, config.security, driver="posix", verify=False) as reader:
+        task = choose_task(reader.manifest, config)
+        model = build_for_data(config.model, task, NumpyOps())
+        reader.select(task.spec.field_names)
+        probes = real_probes({"x": read_model_inputs(reader, task, model)})
+    arguments = find_module_source(model).arguments
+
+    def call(module: Any, batch: Batch) -> Any:
+        x = instance.as_input(batch["x"], module)
+        return arguments.call(module, channels_second(x) if x.is_floating_point() else x)
+
+    with instance.as_reference(module) as reference:
+        rebuilt = instance.RebuiltModule(model, reference, call, probes, WHERE)
+        tensors, python_state = rebuilt.fill()
+        warning = rebuilt.verify(lambda batch: model.forward(batch["x"])[0], training=True)
+    if warning:
+        notice(warning, "warning")
+    if hooked := instance.find_gradient_hooks(module):
+        notice(
+            f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}", "warning"
+        )
+    digest = hashlib.sha256(python_state)
+    for tensor in tensors.values():
+        digest.update(np.asarray(tensor).tobytes())
+    path = folder / f"{type(module).__name__}-{digest.hexdigest()[:12]}.safetensors"
+    if not path.is_file():
+        save_module_tensors(tensors, python_state, path)
+    return path.absolute()
+
+
+class NewFiles:
+    """Remembers the code and data below a folder, so that a failed call can remove its own."""
+
+    def __init__(self, folder: Path) -> None:
+        self._parents = [(folder / name).resolve() for name in ("code", "data")]
+        self._known = {entry for parent in self._parents for entry in parent.glob("*")}
+        folders = (*self._parents, *self._parents[0].parents)
+        self._missing = [path for path in folders if not path.exists()]
+
+    def remove(self, used: Iterable[Path]) -> None:
+        """Remove the new entries that contain one of these paths, and new folders once empty."""
+        for path in used:
+            for entry in (path.resolve(), *path.resolve().parents):
+                if entry.parent in self._parents and entry not in self._known:
+                    with suppress(OSError):
+                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        for folder in self._missing:
+            with suppress(OSError):
+                folder.rmdir()

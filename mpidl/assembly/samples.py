@@ -1,0 +1,37 @@
+"""Reads a few training samples for checks that compare a model with its PyTorch module."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.assembly.inputs import Inputs
+from mpidl.data.prepare.validate import check_values
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.models.weights.module import find_converted
+from mpidl.nn import Model
+from mpidl.nn.verify.compare import count_samples
+from mpidl.task import Task
+
+
+def read_model_inputs(reader: Reader | Mixture, task: Task, model: Model) -> NDArray[Any]:
+    """Return the first samples as normalized inputs of the model. Collective if the reader is."""
+    pieces = [(0, count_samples(len(reader), math.prod(task.input_shape)))]
+    arrays = reader.read(pieces)
+    check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
+    return np.array(model.ops.to_host(Inputs(task, model).features(arrays)))
+
+
+def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> None:
+    """If the model was converted from a module, compare the two on training samples.
+
+    Raises:
+        ConfigError: They differ.
+    """
+    converted = find_converted(model)
+    if converted is not None and converted.verify is not None:
+        converted.verify(read_model_inputs(reader, task, model))

@@ -1,0 +1,167 @@
+"""Fills a model from an existing PyTorch module, and verifies that both compute the same."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.parameter import is_lazy
+
+from mpidl.errors import CheckpointError, ConfigError
+from mpidl.models.weights.formats import Tensors
+from mpidl.models.weights.module import find_module_source, refresh_module
+from mpidl.models.weights.safetensors import load_module_tensors
+from mpidl.nn import Model
+from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.state_dict import find_aliases, to_numpy
+from mpidl.nn.torch.tensors import to_channels_last
+from mpidl.nn.verify.attributes import find_differences, is_from, list_causes, take_snapshot
+from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
+from mpidl.nn.verify.sandbox import sandbox
+
+Call = Callable[[Any, Batch], Any]  # runs a module on a batch
+CONSTRUCT = (
+    "write a function that constructs exactly this module, with its arguments and hooks, and "
+    "pass it as model="
+)
+
+
+@contextmanager
+def as_reference(module: Any) -> Iterator[Any]:
+    """Yield the module in a sandbox and in evaluation mode, with float32 in place of 16 bits."""
+    with sandbox(module) as reference:
+        if any(p.dtype in (torch.float16, torch.bfloat16) for p in reference.parameters()):
+            reference.float()
+        yield reference.eval()
+
+
+def as_input(array: Any, module: Any) -> Any:
+    """Return a copy of an array as a tensor; real numbers get the precision of the module."""
+    tensor = torch.tensor(array)
+    dtypes = [parameter.dtype.to_real() for parameter in module.parameters()]
+    dtypes = [dtype for dtype in dtypes if dtype.is_floating_point] or [torch.float32]
+    is_foreign = tensor.is_floating_point() and tensor.dtype not in dtypes
+    return tensor.to(dtypes[0]) if is_foreign else tensor
+
+
+class RebuiltModule:
+    """A model whose module was constructed anew, and the module that it has to equal.
+
+    Args:
+        reference: The original module, within `as_reference`.
+        probes: Batches of real samples.
+        where: The function that the user has called, for messages.
+    """
+
+    def __init__(
+        self, model: Model, reference: Any, call: Call, probes: Sequence[Probe], where: str
+    ) -> None:
+        self._model, self._reference = model, reference
+        self._call, self._probes, self._where = call, probes, where
+
+    def fill(self) -> tuple[Tensors, bytes]:
+        """Give the model the state of the original; return its tensors and its Python state.
+
+        Raises:
+            CheckpointError: The two modules have different tensors.
+        """
+        reference, source = self._reference, find_module_source(self._model)
+        if any(map(is_lazy, chain(reference.parameters(), reference.buffers()))):
+            self._run(reference, self._probes[0].batch)
+        state = reference.state_dict()
+        names = [name for name in find_aliases(reference) if state[name].layout == torch.strided]
+        tensors = {name: np.array(to_numpy(state[name]), order="C") for name in names}
+        is_converted = source is not self._model.layers[0]
+        python_state = b"" if is_converted else _export_state(source, reference)
+        try:
+            load_module_tensors(self._model, tensors, python_state, self._where)
+        except CheckpointError as error:
+            what = f"the rebuilt module does not take the original's weights: {error.what}"
+            remedy = error.remedy if error.setting else CONSTRUCT
+            raise CheckpointError(
+                what, where=self._where, setting=error.setting, remedy=remedy
+            ) from None
+        return tensors, python_state
+
+    def verify(self, forward: Function, *, training: bool) -> str:
+        """Compare the outputs of both modules, and those of the whole model. Changes the model.
+
+        Args:
+            forward: Runs the model on a batch.
+            training: Also compare the modules in training mode.
+
+        Returns:
+            A warning about differences that do not show in the outputs; empty if there are none.
+
+        Raises:
+            ConfigError: The outputs differ; the message names what else differs.
+        """
+        original = partial(self._run, self._reference)
+        with sandbox(refresh_module(self._model)) as rebuilt:
+            causes = find_differences(take_snapshot(self._reference), take_snapshot(rebuilt))
+            with sandbox(self._reference):
+                for mode in (False, True) if training else (False,):
+                    self._reference.train(mode)
+                    result = partial(self._run, rebuilt.train(mode))
+                    if mismatch := find_mismatch(original, result, self._probes):
+                        raise self._error(mismatch + (" in training mode" * mode), causes)
+        if self._is_deterministic() and (
+            mismatch := find_mismatch(original, forward, self._probes)
+        ):
+            raise self._error(mismatch, causes)
+        if not causes:
+            return ""
+        return (
+            f"{self._where}: the rebuilt module has the same outputs on your samples, but differs "
+            f"in {list_causes(causes)}; if that matters, {CONSTRUCT}"
+        )
+
+    def _run(self, module: Any, batch: Batch, seed: int = 0) -> Any:
+        with PROCESSORS.seeded(seed), torch.enable_grad():  # forward may differentiate
+            return to_numpy(to_channels_last(self._call(module, batch)))
+
+    def _is_deterministic(self) -> bool:
+        with sandbox(self._reference) as module:
+            first, second = (self._run(module, self._probes[0].batch, seed) for seed in (0, 1))
+        return not relative_error(first, second)
+
+    def _error(self, mismatch: str, causes: list[str]) -> ConfigError:
+        remedy = CONSTRUCT
+        cause = f"it differs in {list_causes(causes)}"
+        if not causes:
+            cause = "the module depends on something outside itself, or on the dtype of its inputs"
+            remedy = (
+                "keep what forward uses in buffers or attributes, not in global variables, and "
+                "convert the inputs in forward"
+            )
+        elif any("hook" in cause for cause in causes):
+            remedy = f"remove the hook, or {remedy}"
+        return ConfigError(
+            f"the rebuilt module {mismatch}: {cause}", where=self._where, remedy=remedy
+        )
+
+
+def _export_state(layer: Any, reference: Any) -> bytes:
+    """Return the Python state of the reference, with the buffers that fit no slot of the model."""
+    slots = dict(layer.module.named_buffers(remove_duplicate=False))
+    with sandbox(reference) as module:
+        for name, buffer in list(module.named_buffers(remove_duplicate=False)):
+            if name not in slots or slots[name].shape != buffer.shape:
+                path, _, key = name.rpartition(".")
+                module.get_submodule(path)._non_persistent_buffers_set.add(key)
+        return bytes(layer.export_state(module).data)
+
+
+def find_gradient_hooks(module: Any) -> list[str]:
+    """Return the names of the parameters on which the user has registered a hook."""
+    return [
+        name
+        for name, parameter in module.named_parameters()
+        if not is_lazy(parameter)
+        and any(not is_from(hook, "mpidl") for hook in (parameter._backward_hooks or {}).values())
+    ]
