@@ -16,6 +16,7 @@ import pytest
 os.environ.setdefault(
     "MPIDL_BACKEND", "numpy"
 )  # the stand-in for CuPy must not be chosen by itself
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # ONNX Runtime would contact its vendor
 import mpidl  # noqa: F401  (loads MPI before anything can import h5py)
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
