@@ -84,6 +84,8 @@ class PythonReplicas:
     Attributes:
         has_modules: Whether the model contains a PyTorch module.
         unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
+        is_private: Training is differentially private, so checkpoints get only the Python state
+            from before the first pass: attributes may hold samples or their activations.
     """
 
     def __init__(self, model: Model, context: Context, group: Group | None) -> None:
@@ -102,6 +104,7 @@ class PythonReplicas:
         self._initial: dict[str, int] | None = None  # checksums of the buffers before training
         self._loaded: dict[str, Export] = {}
         self._micro_batches = 1
+        self.is_private = False
         self.unfrozen: Container[str] = ()
         self._named: set[tuple[str, str]] = set()
 
@@ -136,7 +139,12 @@ class PythonReplicas:
     def complete(self, state: RunState) -> None:
         """Add rank 0's current state as the shared one, and drop equal copies. Collective."""
         for name, holder in self._holders.items():
-            local = holder.export_state().data if self._context.is_root else b""
+            if self.is_private:
+                self.begin()
+                state.own.pop(PREFIX + name, None)
+            local = b""
+            if self._context.is_root:
+                local = (self._loaded[name] if self.is_private else holder.export_state()).data
             data = self._context.bcast_object(local, bytes)
             if data:
                 state.shared[PREFIX + name] = _array(data)
@@ -228,7 +236,9 @@ class PythonReplicas:
             self._warn_advancing(name, changed)
 
     def _warn_advancing(self, name: str, names: Iterable[str]) -> None:
-        if self._micro_batches > 1:
+        if self.is_private:
+            self._warn(name, "private", names, _PRIVATE)
+        elif self._micro_batches > 1:
             ranks = 1 << (self._context.size - 1).bit_length()
             self._warn(
                 name, "advances", names, _ADVANCES.format(count=self._micro_batches, to=ranks)
@@ -253,6 +263,10 @@ _RANKS = (
     "this state depends on the samples of each rank, so the result depends on the number of ranks. "
     "At each evaluation and checkpoint, floating-point buffers are averaged and other state is "
     "copied from rank {source}; only one rank with train.micro_batches = 1 sees the whole batch"
+)
+_PRIVATE = (
+    "this state changes in the forward pass, and epsilon does not cover it. Checkpoints hold "
+    "persistent buffers without noise, and other state only with its initial value"
 )
 _LOST = (
     "this state cannot be saved, so it starts anew after a resume and in predictions; hold it in "

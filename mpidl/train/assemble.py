@@ -129,7 +129,7 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
         observers = (*observers, shares.speedometer)
     optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
     step = _build_step(model, loss, strategy, optimizer, division or context, options, observers)
-    _track_python_state(step, chosen, evaluator, feed.own_micro_batches)
+    _track_python_state(step, chosen, evaluator, private is not None)
     rate = Rates(config.optim, config.train, feed.loader.steps, optimizer, task)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private)
 
@@ -151,13 +151,14 @@ def _build_loss(
 
 
 def _track_python_state(
-    step: TrainingStep, loss: Loss, evaluator: Evaluator | None, micro_batches: int
+    step: TrainingStep, loss: Loss, evaluator: Evaluator | None, is_private: bool
 ) -> None:
     """Include a user's loss in the state of the run, and warn of state that is not exact."""
     replicas = step.shared.python
     replicas.unfrozen = step.dynamic.unfrozen.optimizers
+    replicas.is_private = is_private
     replicas.add_loss(loss)
-    replicas.warn_at_start(micro_batches)
+    replicas.warn_at_start(step.micro_batches)
     if evaluator is not None:
         evaluator.afterwards = replicas.synchronize
 

@@ -65,35 +65,41 @@ class Seeding:
         generators: The global generators of PyTorch.
         exact: Also keep the spare normal deviate that NumPy caches. Reading NumPy's state takes
             as long as a small forward pass, so passes only exchange its bit generator.
+        python: Include `random`, which takes most of the time of a block.
     """
 
     _unused: ClassVar[list[Any]] = []  # bit generators, which are slow to construct
 
-    def __init__(self, generators: Sequence[Any], seed: int, *, exact: bool = False) -> None:
+    def __init__(
+        self, generators: Sequence[Any], seed: int, *, exact: bool = False, python: bool = True
+    ) -> None:
         self._generators = generators
         self.seed = seed
         self._exact = exact
+        self._includes_python = python
 
-    def following(self) -> Seeding:
+    def following(self, *, python: bool = True) -> Seeding:
         """Return a block with another seed, such as for the backward pass."""
-        return Seeding(self._generators, self.seed ^ 0x5DEECE66D)
+        return Seeding(self._generators, self.seed ^ 0x5DEECE66D, python=python)
 
     def __enter__(self) -> None:
         self._torch = [generator.get_state() for generator in self._generators]
-        self._python = random.getstate()
+        if self._includes_python:
+            self._python = random.getstate()
+            random.seed(self.seed)
         self._legacy = np.random.get_state(legacy=False) if self._exact else None  # noqa: NPY002
         self._numpy = np.random.get_bit_generator()
         self._own = self._unused.pop() if self._unused else np.random.MT19937(0)
         for generator in self._generators:
             generator.manual_seed(self.seed)
-        random.seed(self.seed)
         np.random.set_bit_generator(self._own)
         np.random.seed(self.seed >> 31)  # noqa: NPY002  (other bits than PyTorch's MT19937 uses)
 
     def __exit__(self, *error: object) -> None:
         for generator, state in zip(self._generators, self._torch, strict=True):
             generator.set_state(state)
-        random.setstate(self._python)
+        if self._includes_python:
+            random.setstate(self._python)
         np.random.set_bit_generator(self._numpy)
         if self._legacy is not None:
             np.random.set_state(self._legacy)  # noqa: NPY002

@@ -393,7 +393,8 @@ class TorchModule(Layer, PythonState):
             if outputs.requires_grad:
                 slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)
                 work = partial(torch.autograd.backward, outputs, slope.to(outputs.dtype))
-                self._guarded(this, this.seeding.following(), work)
+                seeding = this.seeding.following(python=self._trial.draws_in_backward)
+                self._guarded(this, seeding, work)
             binding.after_backward()
             self._pending.discard(this)
             self._commit()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -75,6 +76,7 @@ class ModuleTrial:
         unused: Trainable parameters that had no part in the outputs.
         has_batch_statistics: Whether it normalized by the statistics of the batch.
         needs_autograd: Whether it differentiates in evaluation mode too.
+        draws_in_backward: Whether its backward pass used Python's `random`.
         kept: Elements that autograd keeps for a sample.
         flops: Floating-point operations of the forward pass for a sample.
         effects: What the passes did to its state.
@@ -86,6 +88,7 @@ class ModuleTrial:
     unused: tuple[str, ...]
     has_batch_statistics: bool
     needs_autograd: bool
+    draws_in_backward: bool
     kept: int
     flops: float
     effects: Effects
@@ -156,6 +159,7 @@ class _Trial:
             y = self._pass(0, True)
         self._check_output(y)
         self._check_sizes(sizes)
+        before = random.getstate()
         if y.requires_grad:
             y.sum().backward()
         named = module.named_parameters()
@@ -172,6 +176,7 @@ class _Trial:
             unused=unused,
             has_batch_statistics=norms.count > 0,
             needs_autograd=self._needs_autograd,
+            draws_in_backward=random.getstate() != before,
             kept=math.ceil(y.numel() / SAMPLES),
             flops=0.0,
             effects=effects,

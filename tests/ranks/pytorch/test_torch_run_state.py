@@ -102,6 +102,13 @@ def test_the_saved_model_is_the_one_that_was_evaluated(fit):
     assert run.evaluate(X, Y)["loss"] == pytest.approx(min(run.metrics["loss"]), rel=1e-6)
 
 
+def test_a_private_run_saves_no_attribute_that_depends_on_samples(fit, context, capfd):
+    fit("Net", "run", epochs=1, privacy={"noise_multiplier": 1.0, "delta": 0.01})
+    saved = last_checkpoint(Path("run"))
+    assert not any("python" in name for name in (*saved.meta.own, *saved.meta.shared))
+    assert ("passes" in capfd.readouterr().err) == context.is_root
+
+
 def test_a_float64_module_keeps_the_digits_of_its_data(fit):
     y = X.sum(1, keepdims=True) / 3 + 1e6 / 3
     predictions = fit("wide", "run", y, epochs=1, sync={"strategy": "zero"}).predict(X)

@@ -192,6 +192,24 @@ def test_a_module_that_exists_already_is_not_changed():
     assert not net.ready and model.parameters.values.any()
 
 
+def test_data_of_the_program_is_changed_by_training_passes_only():
+    center, array, calls = torch.ones(4), np.ones(4, np.float32), []
+
+    def setup(net):
+        net.register_buffer("center", center)
+        net.register_buffer("scale", torch.from_numpy(array))
+        net.calls = calls
+
+    def between(net, h):
+        net.calls.append(1)
+        return h + net.center.add_(1) + net.scale.add_(1)
+
+    layer, model = build(lambda: Net(setup, between))
+    train(model, range(1))
+    assert calls == [1] and center.tolist() == array.tolist() == [1] * 4
+    assert layer.module.center.tolist() == layer.module.scale.tolist() == [2] * 4
+
+
 def test_global_generators_follow_from_the_key_and_are_left_unchanged():
     def noise(net, h):
         return h + torch.rand(()) + np.random.rand() + random.random()  # noqa: NPY002

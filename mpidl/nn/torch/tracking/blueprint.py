@@ -10,8 +10,14 @@ import torch
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
-from mpidl.nn.torch.tracking.factory import ModuleFactory, named_tensors, share_parts
-from mpidl.nn.torch.tracking.walk import Path, display_name, is_mutable
+from mpidl.nn.torch.tracking.factory import (
+    ModuleFactory,
+    named_tensors,
+    separate,
+    share_parts,
+    shared_paths,
+)
+from mpidl.nn.torch.tracking.walk import Path, display_name, is_buffer, is_mutable
 from mpidl.nn.torch.trial import ModuleTrial, Shape, try_module
 from mpidl.own.python_state import list_names
 
@@ -53,6 +59,7 @@ class Blueprint:
 
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
         module = self.factory.create(0) if module is None else module
+        separate(module, self.factory.shared)
         return try_module(module, shape, self.arguments, self.title)
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
@@ -62,13 +69,14 @@ class Blueprint:
             factory.copies = True
             self.module, disposable = factory.create(0), factory.create(0)
         self._compare(disposable)
+        factory.shared = shared_paths(self.module, disposable)
         try:
             trial = self._try(shape, disposable)
         except ConfigError as error:
             trial = self._try_in_float32(shape, error)
         self.arguments = trial.input.arguments
         factory.first_pass = trial.input.first_pass
-        if factory.cast or factory.is_lazy:
+        if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(0)
         return trial
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from copy import deepcopy
 from typing import Any
 
@@ -11,7 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.tracking.attributes import Attributes
-from mpidl.nn.torch.tracking.walk import is_buffer
+from mpidl.nn.torch.tracking.walk import Path, Walk, is_buffer, is_mutable
 
 HALF = (torch.float16, torch.bfloat16)
 WIDE = (torch.float64, torch.complex128)
@@ -35,6 +35,7 @@ class ModuleFactory:
         converted: Names of the tensors whose dtype the last construction changed.
         first_pass: Runs a module once, which creates its lazy parameters.
         copies: `make` returns parts that exist already, so its result is copied.
+        shared: Entries that all instances have in common, such as a global tensor.
         is_lazy: The module is constructed with lazy parameters.
     """
 
@@ -45,11 +46,13 @@ class ModuleFactory:
         self.first_pass: Callable[[Any], Any] | None = None
         self.copies = False
         self.is_lazy = False
+        self.shared: Collection[Path] = ()
 
     def create(self, seed: int) -> Any:
         """Return a new module. Half-precision parameters become float32 master weights."""
         with PROCESSORS.seeded(seed, exact=True):
             module = deepcopy(self._make()) if self.copies else self._make()
+            separate(module, [path for path in self.shared if is_buffer(path)])
             self._convert(module)
             self.is_lazy = has_lazy_tensors(module)
             if self.first_pass is not None and self.is_lazy:
@@ -67,9 +70,46 @@ class ModuleFactory:
 
 
 def share_parts(first: Any, second: Any) -> bool:
-    """Return whether two modules are the same object or have a parameter in common."""
-    tensors = {id(tensor) for tensor in named_tensors(first).values()}
-    return first is second or any(id(tensor) in tensors for tensor in second.parameters())
+    """Return whether two modules have a parameter, or a submodule with buffers, in common."""
+    parts = {id(part) for part in first.modules() if part._buffers} | {id(first)}
+    parts |= set(map(id, first.parameters()))
+    return any(id(part) in parts for part in (*second.modules(), *second.parameters()))
+
+
+def shared_paths(first: Any, second: Any) -> list[Path]:
+    """Return the mutable values that two modules have in common, each in a holder of its own."""
+    others = Walk(second).entries
+    return [
+        path
+        for path, entry in Walk(first).entries.items()
+        if path in others
+        and entry.holder is not others[path].holder
+        and isinstance(entry.holder, dict | list)
+        and is_mutable(entry.value)
+        and _identity(entry.value) == _identity(others[path].value)
+    ]
+
+
+def _identity(value: Any) -> int:
+    is_dense = type(value) is torch.Tensor and value.layout == torch.strided
+    return (value.data_ptr() if is_dense else 0) or id(value)
+
+
+def separate(module: Any, paths: Collection[Path]) -> None:
+    """Give a module its own copies of data that it shares with the program."""
+    entries = Walk(module).entries if paths else {}
+    values = [entries[path] for path in paths if path in entries and entries[path].kind == "value"]
+    copies = {id(entry.value): _copy(entry.value) for entry in values}
+    for path, entry in entries.items():
+        if (path in paths or entry.first in paths) and isinstance(entry.holder, dict | list):
+            entry.holder[path[-1]] = copies.get(id(entry.value), entry.value)
+
+
+def _copy(value: Any) -> Any:
+    try:
+        return deepcopy(value)
+    except (TypeError, RuntimeError):  # it contains a lock, a file, or the result of autograd
+        return value
 
 
 def materialize(module: Any, first_pass: Callable[[Any], Any]) -> None:
