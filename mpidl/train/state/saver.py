@@ -58,7 +58,6 @@ class Saver:
         )
         self.say = say
         self._observers = observers
-        self._shared = parts.step.shared
         self.stateful: dict[str, Stateful] = {
             "strategy": parts.strategy,
             "scaler": parts.step.scaler,
@@ -70,8 +69,7 @@ class Saver:
         }
         self.output = Path(config.train.output)
         self.private = parts.private
-        self._epoch_steps = parts.steps
-        self._readers = parts.data.readers
+        self._parts = parts
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._is_proven = False
@@ -132,7 +130,7 @@ class Saver:
         if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
             return
         if ckpt.read_best_score(self.files.folder) != at.best_score or (
-            self._is_eligible(at, self._epoch_steps) and self._wins_tie(last.loss)
+            self._is_eligible(at, self._parts.steps) and self._wins_tie(last.loss)
         ):
             ckpt.link_best(saved)
 
@@ -205,7 +203,7 @@ class Saver:
         if self.context.is_root:
             guarantee = self.private.guarantee(position.step) if self.private else None
             meta = replace_fields(meta, origins=self._all_origins(), privacy=guarantee)
-        state = self._shared.complete(state)
+        state = self._parts.step.shared.complete(state)
         selected = ckpt.select(meta, self.arrays.collect(), state, self.context)
         self.arrays.refuse_nonfinite(selected.pieces, position.step)
         return selected
@@ -319,7 +317,7 @@ class Saver:
     @cached_property
     def origin(self) -> JobOrigin:
         """What this job is made of."""
-        return JobOrigin.of(self._readers, self.model.ops, self.context)
+        return JobOrigin.of(self._parts.data.readers, self.model.ops, self.context)
 
     def _all_origins(self) -> tuple[JobOrigin, ...]:
         """What the jobs before were made of, and this one unless it is of the same."""
