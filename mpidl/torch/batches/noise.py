@@ -43,9 +43,11 @@ class WorkerInit:
 
 
 def _digests() -> dict[str, str]:
+    with np.printoptions(threshold=0, edgeitems=4):  # formatting all 624 words takes milliseconds
+        numpy_state = repr(np.random.get_state(legacy=False))  # noqa: NPY002
     states = {
         "torch": torch.get_rng_state().numpy().tobytes(),
-        "numpy": repr(np.random.get_state(legacy=False)).encode(),  # noqa: NPY002
+        "numpy": numpy_state.encode(),
         "random": repr(random.getstate()).encode(),
     }
     return {name: hashlib.sha256(state).hexdigest() for name, state in states.items()}

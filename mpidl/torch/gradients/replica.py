@@ -9,7 +9,10 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
@@ -18,9 +21,11 @@ from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.backward import BackwardExchange
+from mpidl.torch.gradients.losses import loss_problem
 from mpidl.torch.gradients.tracking import optimized_tensors, owner_of
 
 _replicas: dict[int, ReplicaExchange] = {}  # by the `id` of the module, which the value keeps alive
+_stepping: dict[int, list[ReplicaExchange]] = {}  # by the `id` of an optimizer inside its step
 _unknown_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -30,6 +35,8 @@ class ReplicaExchange(BackwardExchange):
     def __init__(self, module: Any, settings: SyncConfig) -> None:
         super().__init__(module, settings, None)
         self._differing: set[str] = set()
+        # The `id`s of the optimizers that have stepped since the last backward pass, if any ran.
+        self._stepped: set[int] | None = None
 
     def _on_layers_changed(self) -> None:
         super()._on_layers_changed()
@@ -37,11 +44,11 @@ class ReplicaExchange(BackwardExchange):
             synchronize_module(self.tracked.module)
 
     def attach(self, optimizer: Any) -> None:
-        """Track an optimizer, and give it the methods of Horovod's, which have nothing to do."""
+        """Track an optimizer, and give it the additional methods of Horovod's."""
         self.tracked.add_optimizer(optimizer)
         if not hasattr(optimizer, "skip_synchronize"):
             # Instance attributes are not part of an optimizer's pickled state.
-            optimizer.synchronize = lambda: None
+            optimizer.synchronize = partial(self._synchronize, id(optimizer))
             optimizer.skip_synchronize = nullcontext
             optimizer.set_backward_passes_per_step = lambda passes: None
             optimizer.add_param_group = partial(self._add_param_group, weakref.ref(optimizer))
@@ -50,6 +57,38 @@ class ReplicaExchange(BackwardExchange):
         optimizer: Any = reference()
         type(optimizer).add_param_group(optimizer, param_group)
         self.broadcast_new()
+
+    def finish(self, *, everything: bool = False) -> None:
+        """Average the new gradients, and check the loss of early passes. Collective."""
+        if not everything:
+            self._stepped = set()
+            if guard.is_check_due(self._exchanges + 1) and (problem := loss_problem()):
+                self.warn(problem)
+        super().finish(everything=everything)
+
+    def _is_unaveraged(self, key: int) -> bool:
+        return self._stepped is None or key in self._stepped
+
+    def _synchronize(self, key: int) -> None:
+        if self._is_unaveraged(key):
+            self.finish(everything=True)
+            self._stepped = set()
+
+    def prepare_update(self, optimizer: Any) -> None:
+        """Average gradients that the loop has assigned without a backward pass. Collective."""
+        if self._is_unaveraged(id(optimizer)):
+            self.finish(everything=True)
+            tensors = [tensor for tensor in optimized_tensors(optimizer) if tensor.grad is not None]
+            if self in map(owner_of, tensors):
+                self.warn(
+                    "an optimizer steps without a new backward(), so its gradients are averaged "
+                    "only in step(); call optimizer.synchronize() before clipping them"
+                )
+
+    def record_update(self, optimizer: Any) -> None:
+        """Record that an optimizer has used the gradients of the last backward pass."""
+        if self._stepped is not None:
+            self._stepped.add(id(optimizer))
 
     def adopt(self, optimizer: Any) -> None:
         """Attach an optimizer in its step, and average the gradients of untracked parameters."""
@@ -72,8 +111,8 @@ class ReplicaExchange(BackwardExchange):
             return
         self.warn_of_differences(
             self.tracked.buffers(),
-            "forward updates such a buffer from local samples only, and checkpoints keep rank "
-            "0's; average the update with hvd.allreduce",
+            "such a buffer is updated from local samples only, and a saved model has rank 0's; "
+            "average the update with hvd.allreduce",
         )
         hooked = [name for name, tensor in self.tracked.named.items() if tensor._backward_hooks]
         if hooked:
@@ -97,7 +136,7 @@ def replicate(module: Any, optimizer: Any, settings: SyncConfig) -> ReplicaExcha
     exchange.attach(optimizer)
     exchange.start()
     exchange.allow_join()
-    _install_step_hook()
+    _install_step_hooks()
     attributes = {
         f"{prefix}.{name}".lstrip("."): value
         for prefix, layer in module.named_modules()
@@ -111,29 +150,56 @@ def replicate(module: Any, optimizer: Any, settings: SyncConfig) -> ReplicaExcha
 
 
 @cache
-def _install_step_hook() -> None:
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+def _install_step_hooks() -> None:
+    register_optimizer_step_pre_hook(_eager(_before_step))
+    register_optimizer_step_post_hook(_eager(_after_step))
+
+
+def _eager(hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep a hook out of torch.compile, without the cost of doing so in eager steps."""
+    disabled = torch.compiler.disable(hook)
+    return lambda *arguments: (disabled if torch.compiler.is_compiling() else hook)(*arguments)
 
 
 def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Prepare the step of any optimizer, including one that `use_all_ranks` was never given."""
     owners = dict.fromkeys(map(owner_of, optimized_tensors(optimizer)))
-    exchange = next((owner for owner in owners if isinstance(owner, ReplicaExchange)), None)
-    if exchange is None:
+    exchanges = [owner for owner in owners if isinstance(owner, ReplicaExchange)]
+    if not exchanges:
         if list(owners) == [None] and batch_weights.in_loop:
             _warn_of_unknown(optimizer)
         return None
     if None in owners or not hasattr(optimizer, "skip_synchronize"):
-        exchange.adopt(optimizer)
+        exchanges[0].adopt(optimizer)
     if callable(kwargs.get("closure")):
-        return args, kwargs | {"closure": _with_global_loss(kwargs["closure"], exchange)}
+        return args, kwargs | {"closure": _synchronized(kwargs["closure"], optimizer, exchanges)}
     if len(args) > 1 and callable(args[1]):
-        return (args[0], _with_global_loss(args[1], exchange), *args[2:]), kwargs
+        return (args[0], _synchronized(args[1], optimizer, exchanges), *args[2:]), kwargs
+    for exchange in exchanges:
+        exchange.prepare_update(optimizer)
+    _stepping[id(optimizer)] = exchanges
     return None
 
 
-def _with_global_loss(closure: Callable[[], Any], exchange: ReplicaExchange) -> Callable[[], Any]:
-    return lambda: exchange.reduce_loss(closure())
+def _after_step(optimizer: Any, *_: Any) -> None:
+    # Not done before the step, whose hooks run twice if it calls the step of a base class.
+    for exchange in _stepping.pop(id(optimizer), ()):
+        exchange.record_update(optimizer)
+
+
+def _synchronized(closure: Any, optimizer: Any, exchanges: list[ReplicaExchange]) -> Any:
+    if isinstance(closure, partial) and closure.func is _evaluate:
+        return closure
+    return partial(_evaluate, closure, optimizer, exchanges)
+
+
+def _evaluate(closure: Callable[[], Any], optimizer: Any, exchanges: list[ReplicaExchange]) -> Any:
+    """Call a closure and return the loss of the global batch."""
+    loss = closure()
+    for exchange in exchanges:
+        exchange.prepare_update(optimizer)
+        exchange.record_update(optimizer)
+    return exchanges[0].reduce_loss(loss)
 
 
 def _warn_of_unknown(optimizer: Any) -> None:

@@ -231,6 +231,16 @@ def horovod_calls(share):
     return model
 
 
+def assigned_gradients(share):
+    model, optimizer, loader = shared(share, mlp())
+    for x, y in loader:
+        gradients = torch.autograd.grad(mse_loss(model(x), y), list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+    return model
+
+
 IN_BOTH = [gan, reentrant_checkpoints, staged_freezing, sparse_gradients, horovod_calls]
 
 
@@ -325,6 +335,11 @@ def cached_uneven_batches():
     epoch(model, optimizer, list(loader))
 
 
+def one_pass(loss):
+    model, _, _ = shared(on_all_ranks(), mlp())
+    loss(model(torch.ones(2, 4).double()), torch.tensor([0, 1])).backward()
+
+
 def unknown_optimizer():
     model, _, loader = shared(on_all_ranks(), mlp())
     head = nn.Linear(4, 4).double()
@@ -337,6 +352,10 @@ def unknown_optimizer():
         (local_running_mean, "center"),
         (cached_uneven_batches, "cached"),
         (unknown_optimizer, "AdamW"),
+        (lambda: assert_like_one_process(assigned_gradients, on_all_ranks()), "synchronize"),
+        (lambda: one_pass(nn.CrossEntropyLoss(reduction="sum")), "hvd.size"),
+        (lambda: one_pass(nn.CrossEntropyLoss(torch.ones(4).double())), "ignore_index"),
+        (lambda: one_pass(nn.CrossEntropyLoss(ignore_index=0)), "ignore_index"),
         (lambda: epoch(*shared(like_horovod(), mlp(), batches(7))), "divisible"),
         (lambda: hvd.share_batches(DataLoader(Subset(range(9), [hvd.rank()]))), "Subset"),
     ],
@@ -344,6 +363,11 @@ def unknown_optimizer():
 def test_inexact_loops_get_one_warning(loop, word, capsys):
     loop()
     assert capsys.readouterr().err.count(word) == (hvd.rank() == 0)
+
+
+def test_a_plain_cross_entropy_gets_no_warning(capsys):
+    one_pass(nn.CrossEntropyLoss())
+    assert not capsys.readouterr().err
 
 
 def test_replicated_objects_can_be_copied_and_saved():
