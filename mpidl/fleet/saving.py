@@ -111,6 +111,7 @@ class LoopCheckpoints:
         """
         state.set_numbers(own=True, **{STEPS: taken})
         state.add(VALUES, self._pack(values))
+        state = self.shared.complete(state)
         selected = ckpt.select(self._meta(step), self.arrays.collect(), state, self.context)
         self.arrays.refuse_nonfinite(selected.pieces, step)
         on_host = self.model.ops.name == "numpy"
