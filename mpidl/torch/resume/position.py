@@ -9,6 +9,7 @@ from operator import length_hint
 from typing import Any, TypeVar
 
 from mpidl.nn.torch.snapshot import generators
+from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.resume import sources
 
 T = TypeVar("T")
@@ -66,6 +67,7 @@ class Epochs:
             batches = iter(loader)
             for _ in islice(batches, position.batches):
                 pass
+            batch_weights.consume(is_mean=True, is_applied=True)  # no gradient comes from these
             for path, state in committed.items():
                 generators.load_state(found[path], state)
         outer, self.current = self.current, position

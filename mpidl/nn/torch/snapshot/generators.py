@@ -96,25 +96,3 @@ def _checked_seeds(seeds: dict[str, Any]) -> dict[str, Any]:
     if seeds["pool_size"] > 1024:
         raise ValueError("the entropy pool of a NumPy generator is too large")
     return seeds
-
-
-def global_state() -> dict[str, Any]:
-    """Return the states of the global generators, including that of the current CUDA device."""
-    state = {
-        "torch": torch.get_rng_state(),
-        "numpy": np.random.get_state(legacy=False),  # noqa: NPY002
-        "python": random.getstate(),
-    }
-    if torch.cuda.is_initialized():
-        state["cuda"] = torch.cuda.get_rng_state()
-    return state
-
-
-def load_global_state(state: dict[str, Any]) -> None:
-    """Set the global generators to the result of `global_state`."""
-    torch.set_rng_state(state["torch"])
-    _check_position(state["numpy"])
-    np.random.set_state(state["numpy"])  # noqa: NPY002
-    random.setstate(state["python"])
-    if "cuda" in state and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state["cuda"])
