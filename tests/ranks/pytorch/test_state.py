@@ -51,7 +51,8 @@ class Stateful(nn.Module):
         self.queue = torch.cat([self.queue, x[:1]])
         self.late = x[0] if self.late is None else self.late
         self.average.value += x.sum().item() / 10
-        self.extra["sum"] += self.noise.random() + random.random() + np.random.rand()  # noqa: NPY002
+        self.extra["sum"] += self.noise.random() + random.random()
+        self.extra["sum"] += np.random.rand()  # noqa: NPY002
         shift = self.mean + self.queue.mean(0) + self.late + self.average.value + self.extra["sum"]
         x = (x + shift / self.calls) * self.mask * self.projection * self.scale * self.phase.abs()
         return self.last(nn.functional.dropout(self.extra["activation"](self.first(x)), 0.2))
