@@ -36,6 +36,7 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
     """
     from mpidl.models.weights import instance
     from mpidl.nn.torch.tensors import channels_second
+    from mpidl.nn.verify.attributes import find_gradient_hooks
 
     data, context = config.data.folders[0], single_rank()
     with open_signed(data, context, config.security, driver="posix", verify=False) as reader:
@@ -55,7 +56,7 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         warning = rebuilt.verify(lambda batch: model.forward(batch["x"])[0], training=True)
     if warning:
         notice(warning, "warning")
-    if hooked := instance.find_gradient_hooks(module):
+    if hooked := find_gradient_hooks(module):
         notice(
             f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}", "warning"
         )

@@ -20,7 +20,7 @@ from mpidl.nn import Model
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.state_dict import find_aliases, to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
-from mpidl.nn.verify.attributes import find_differences, is_from, list_causes, take_snapshot
+from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
 from mpidl.nn.verify.sandbox import sandbox
 
@@ -155,13 +155,3 @@ def _export_state(layer: Any, reference: Any) -> bytes:
                 path, _, key = name.rpartition(".")
                 module.get_submodule(path)._non_persistent_buffers_set.add(key)
         return bytes(layer.export_state(module).data)
-
-
-def find_gradient_hooks(module: Any) -> list[str]:
-    """Return the names of the parameters on which the user has registered a hook."""
-    return [
-        name
-        for name, parameter in module.named_parameters()
-        if not is_lazy(parameter)
-        and any(not is_from(hook, "mpidl") for hook in (parameter._backward_hooks or {}).values())
-    ]

@@ -9,10 +9,13 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+
+from mpidl.own.local import is_installed
 
 HOOKS = {
     "_forward_pre_hooks": "forward pre-hook",
@@ -44,6 +47,16 @@ def user_hooks(module: Any, kind: str) -> dict[int, Any]:
     """Return one kind of hooks of a module by their ids, without those that mpidl has added."""
     hooks = getattr(module, kind, {})
     return {key: hook for key, hook in hooks.items() if not is_from(hook, "mpidl")}
+
+
+def find_gradient_hooks(module: Any) -> list[str]:
+    """Return the names of the parameters on which the user has registered a hook."""
+    return [
+        name
+        for name, parameter in module.named_parameters()
+        if not torch.nn.parameter.is_lazy(parameter)
+        and any(not is_from(hook, "mpidl") for hook in (parameter._backward_hooks or {}).values())
+    ]
 
 
 def user_attributes(module: Any) -> dict[str, Any]:
@@ -187,16 +200,30 @@ def find_variables(module: Any) -> dict[str, Any]:
             continue
         seen.add(id(function))
         names = list(_global_names(function.__code__))
-        used = {name: function.__globals__[name] for name in names if name in function.__globals__}
-        used |= _closure(function)
+        used = _used_values(function, names)
         variables |= {f"the variable {k!r} of {function.__qualname__}": v for k, v in used.items()}
         methods = [vars(kind).get(name) for kind in classes for name in names]
-        pending += [
-            value
-            for value in (*used.values(), *methods)
-            if callable(value) and getattr(value, "__module__", None) == function.__module__
-        ]
+        pending += [value for value in (*used.values(), *methods) if _is_related(value, function)]
     return {name: value for name, value in variables.items() if not callable(value)}
+
+
+def _used_values(function: types.FunctionType, names: list[str]) -> dict[str, Any]:
+    """Return the globals, closure variables and defaults of a function that mentions `names`."""
+    used = {name: function.__globals__[name] for name in names if name in function.__globals__}
+    for alias, value in list(used.items()):
+        file = vars(value).get("__file__") if isinstance(value, types.ModuleType) else None
+        if file and not is_installed(Path(file)):
+            used |= {f"{alias}.{name}": vars(value)[name] for name in names if name in vars(value)}
+    return used | _closure(function) | {"defaults": function.__defaults__}
+
+
+def _is_related(value: Any, function: types.FunctionType) -> bool:
+    """Return whether a value is a function of the same file or of the user's own code."""
+    value = getattr(value, "__func__", value)
+    if not isinstance(value, types.FunctionType) or is_from(value, "mpidl"):
+        return False
+    is_sibling = value.__module__ == function.__module__
+    return is_sibling or not is_installed(Path(value.__code__.co_filename))
 
 
 def _global_names(code: types.CodeType) -> Iterator[str]:

@@ -11,6 +11,7 @@ import pytest
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.models import build_layers
+from mpidl.models.own import as_stored
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model, SelfAttention
 from mpidl.parallel.layers.heads import DividedHeads
@@ -58,6 +59,11 @@ def test_what_keeps_a_module_in_pytorch_is_said(tmp_path: Path) -> None:
     assert len(notes) == 1 and "net.py:12" in notes[0] and " erf " in notes[0]
     with pytest.raises(ConfigError, match=r"net\.py:12.* erf\b"):
         build(tmp_path, kernels="mpidl", odd=True)
+
+
+def test_a_checkpoint_decides_which_kernels_it_is_loaded_with(tmp_path: Path) -> None:
+    with as_stored(["torch1.inner.weight"]):
+        assert [layer.kind for layer in build(tmp_path, kernels="auto")[0].layers] == ["torch"]
 
 
 def test_ranks_that_divide_heads_begin_with_their_part() -> None:

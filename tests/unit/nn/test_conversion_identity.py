@@ -137,6 +137,19 @@ def test_assertions_and_real_samples_are_accepted():
     assert Conversion(Dynamic(DYNAMIC["attribute"][0]), (4,), check=False).make().layers
 
 
+def with_noise():
+    module = nn.Linear(4, 4)
+    module.register_buffer("noise", torch.rand(4))
+    return module
+
+
+def test_a_run_does_not_convert_what_its_checkpoints_would_lose():
+    with raises(ConfigError, match="'noise'"):
+        OwnCounterpart(with_noise, (4,), "Net")
+    with raises(ConfigError, match="float64"):
+        OwnCounterpart(lambda: nn.Linear(4, 4).double(), (4,), "Net")
+
+
 class Tied(nn.Module):
     """Calls its third layer "dense1", which is also mpidl's name for its first dense layer."""
 

@@ -19,6 +19,7 @@ from mpidl.nn.torch.convert.graph import Nest
 from mpidl.nn.torch.convert.layout import arrange, last, plain
 from mpidl.nn.torch.convert.made import Counterpart
 from mpidl.nn.torch.convert.operations import make_all, rewrite_calls
+from mpidl.nn.torch.convert.static import check_tensor_hooks
 from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module
 from mpidl.nn.torch.convert.weights import (
     ConvertedWeights,
@@ -91,6 +92,8 @@ class Conversion:
         check: bool = True,
     ) -> None:
         _check_layers(module, title)
+        if check:
+            check_tensor_hooks(module, title)
         self._module, self._title, self._synchronized = module, title, synchronized
         batches = _batches(shape, arguments or Arguments())
         record = trace_module(module, batches, title, check=check)
@@ -132,8 +135,7 @@ def _check_layers(module: Any, title: str) -> None:
                 remedy="choose a momentum, or train the module in PyTorch",
             )
     for name, one in module.named_modules():
-        tensor_hooks = (tensor._backward_hooks for tensor in one.parameters(recurse=False))
-        if any(user_hooks(one, kind) for kind in HOOKS) or any(tensor_hooks):
+        if any(user_hooks(one, kind) for kind in HOOKS):
             raise ConfigError(
                 "it has hooks, which no layer of ours runs",
                 where=", ".join(filter(None, (title, name))),

@@ -12,7 +12,9 @@ from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.check import check_agreement
 from mpidl.nn.torch.convert.conversion import Conversion
+from mpidl.nn.torch.convert.static import check_construction
 from mpidl.nn.torch.convert.weights import ConvertedWeights, WeightOrigin
+from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.module import TorchModule
 
 
@@ -41,6 +43,9 @@ class OwnCounterpart:
     ) -> None:
         self._module = TorchModule(make, title, arguments, synchronized=synchronized)
         module = self._module.module
+        if check:
+            with PROCESSORS.seeded(1, exact=True):
+                check_construction(module, make(), title)
         self._conversion = Conversion(
             module, shape, title, synchronized=synchronized, arguments=arguments, check=check
         )

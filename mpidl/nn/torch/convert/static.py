@@ -6,9 +6,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
+
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.arguments import Arguments
-from mpidl.nn.verify.attributes import list_causes
+from mpidl.nn.verify.attributes import (
+    find_differences,
+    find_gradient_hooks,
+    fingerprint,
+    list_causes,
+    take_snapshot,
+)
 from mpidl.nn.verify.sandbox import sandbox
 from mpidl.nn.verify.watch import BATCH, Findings, watch_pass
 
@@ -58,6 +66,33 @@ def _compare_modes(training: Findings, evaluation: Findings) -> str:
             line = min(set(first) ^ set(second) or first)
             return f"{key[0]} differs between training and evaluation ({line})"
     return ""
+
+
+def check_tensor_hooks(module: Any, title: str) -> None:
+    """Reject hooks on parameters, which the recorded operations do not show."""
+    if hooked := find_gradient_hooks(module):
+        what = f"the parameter {hooked[0]} has a gradient hook"
+        raise ConfigError(what, where=title, remedy=IN_PYTORCH)
+
+
+def check_construction(module: Any, other: Any, title: str) -> None:
+    """Reject a module whose dtypes or constants a run of converted layers would not keep.
+
+    Args:
+        other: Another instance, constructed with another seed.
+    """
+    for name, parameter in module.named_parameters():
+        if parameter.dtype != torch.float32:
+            what = f"the parameter {name} is {parameter.dtype}, but converted layers use float32"
+            raise ConfigError(what, where=title, remedy=IN_PYTORCH)
+    first, second = (
+        take_snapshot(instance)
+        | {f"the buffer {name!r}": fingerprint(value) for name, value in instance.named_buffers()}
+        for instance in (module, other)
+    )
+    if drawn := find_differences(first, second):
+        what = f"__init__ draws {list_causes(drawn)} at random, which converted layers do not save"
+        raise ConfigError(what, where=title, remedy=IN_PYTORCH)
 
 
 def check_views(graph: Any, locate: Callable[[Any], str]) -> None:
