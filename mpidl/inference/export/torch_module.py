@@ -50,6 +50,15 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
         else:
             self.float()
 
+    def state_dict(self, *args: Any, **options: Any) -> dict[str, Any]:
+        """Omit extra state and other entries that the exporter would take for tensors."""
+        state = super().state_dict(*args, **options)
+        return {
+            name: value
+            for name, value in state.items()
+            if isinstance(value, torch.Tensor) and not name.endswith("_extra_state")
+        }
+
     def run(self, x: Any) -> Any:
         """(n, ..., channels) -> (n, ..., channels)."""
         x = channels_second(x).to(self.dtype) if x.is_floating_point() else x

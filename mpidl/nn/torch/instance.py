@@ -65,7 +65,7 @@ def write_module(module: Any) -> str:
         f"the model is an object of the class {kind}, and cannot be made again: {reason}",
         where="mpidl.fit",
         remedy="write a function that returns it, def net(): return ..., and say model=net; or "
-        f"name the class: model={kind}",
+        f'name the class, model={kind}, or model={{"name": {kind}, ...}} with its arguments',
     ) from reason
 
 

@@ -167,12 +167,17 @@ def test_a_difference_is_named_and_leaves_no_file():
         hvd.save_model("runs/saved", Net(lambda x: x * x), X, Y)
     with raises(CheckpointError, match="weight_orig"):
         hvd.save_model("runs/saved", MODULES["pruned"](), X, Y, model=Net)
-    with raises(ConfigError, match="hook 'double_output'"):
-        mpidl.fit(X.numpy(), Y.numpy(), model=hooked(), **FAST)
     assert not list(Path().iterdir())
     hvd.save_model("runs/saved", hooked(), X, Y, model=hooked)
 
 
+def test_fit_rejects_a_module_that_it_cannot_rebuild():
+    with raises(ConfigError, match="hook 'double_output'"):
+        mpidl.fit(X.numpy(), Y.numpy(), model=hooked(), **FAST)
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.full
 def test_a_difference_that_the_samples_do_not_show_is_a_warning(capfd):
     module = changed(Net(), lambda net: net.head.register_forward_hook(lambda *given: None))
     hvd.save_model("saved", module, X, Y)
@@ -218,6 +223,20 @@ def test_onnx_exports_are_verified_on_given_samples_with_either_runtime(monkeypa
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
     assert main(["export", "saved", "model.onnx", "--samples", "x.npy"]) == 0
     assert main(["export", "saved", "other.onnx", "--samples", "missing.npy"]) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["state", "float64"])
+def test_an_onnx_model_has_all_state_of_the_module(name, capfd):
+    module = MODULES[name]()
+    hvd.save_model("saved", module, X, Y)
+    assert main(["export", "saved", "model.onnx"]) == 0
+    session = pytest.importorskip("onnxruntime").InferenceSession("model.onnx")
+    np.testing.assert_allclose(
+        session.run(["raw"], {"x": X.numpy()})[0], predict(module), atol=1e-5
+    )
+    assert main(["export", "saved", "weights.safetensors"]) == 0
+    assert ("_extra_state" in capfd.readouterr().err) == (name == "state")
 
 
 class Typed(Net):
