@@ -19,6 +19,7 @@ from mpidl.assembly.build import (
 from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.assembly.own_rows import find_own_rows
 from mpidl.assembly.rank_samples import RankSamples
+from mpidl.assembly.samples import verify_conversion
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
@@ -189,6 +190,7 @@ def _build_model(
         reader.select(task.spec.field_names)
         part = None if division is None else division.divide
         model = build_for_data(config.model, task, ops, config.train.precision, part)
+        verify_conversion(reader, task, model)
         say_remarks(model, say)
         _note_rounded_fields(model, task, reader.fields, say)
         if division is not None:

@@ -40,7 +40,7 @@ def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any
     if find_converted(model) is not None:
         return lost
     layer: Any = model.layers[0]
-    new = layer.new_module()
+    new = layer.new_module(other_seed=True)
     shapes = {name: tensor.shape for name, tensor in new.named_buffers(remove_duplicate=False)}
     for name, buffer in layer.module.named_buffers(remove_duplicate=False):
         if name in tensors and shapes.get(name) != buffer.shape:

@@ -31,6 +31,7 @@ from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.state import BufferState, stored
+from mpidl.nn.torch.state_dict import from_numpy
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes
@@ -110,9 +111,9 @@ class TorchModule(Layer, PythonState):
         """How the module takes a batch."""
         return self._blueprint.arguments
 
-    def new_module(self) -> Any:
-        """Return a new, unbound instance with the same constants as `module`."""
-        return self._blueprint.factory.create(self._blueprint.seed)
+    def new_module(self, *, other_seed: bool = False) -> Any:
+        """Return a new, unbound instance; unless `other_seed`, with the constants of `module`."""
+        return self._blueprint.factory.create(self._blueprint.seed + other_seed)
 
     # --- what it is ---
     def output_shape(self, shape: Shape) -> Shape:
@@ -193,7 +194,7 @@ class TorchModule(Layer, PythonState):
         flat = _flat_tensors(self.module)
         adopted = {}
         for name in [name for name in tensors if name in flat]:
-            tensor = torch.from_numpy(np.array(tensors[name]))
+            tensor = from_numpy(tensors[name])
             adopted[f"{self.name}.{name}"] = stored(tensor)
             buffer = self._state.buffers.get(f"{self.name}.{name}")
             if buffer is not None and buffer.is_rounded and tensor.shape == flat[name].shape:
