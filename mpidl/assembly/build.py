@@ -286,7 +286,19 @@ def build_optimizer(config: OptimConfig, parameters: Parameters, ops: Ops) -> Op
 def build_strategy(
     config: SyncConfig, parameters: FlatParameters, context: Context, run: RunInfo
 ) -> AnyStrategy:
-    """The strategy. Collective."""
+    """Return the strategy. Collective.
+
+    Raises:
+        ConfigError: It would compress float64 gradients; on all ranks.
+    """
+    compressor = getattr(getattr(config.options, "compression", None), "name", "none")
+    if compressor != "none" and parameters.dtype == np.float64:
+        raise ConfigError(
+            f"the compressor {compressor!r} takes float32 gradients, but the model is float64",
+            setting="sync.compression",
+            remedy="remove sync.compression, or convert the module with .float()",
+            agreed=True,
+        )
     strategy: AnyStrategy = config.chosen(parameters, context, config.options, run)
     return strategy
 

@@ -7,6 +7,8 @@ import pytest
 
 import mpidl
 from mpidl.checkpoint import read_checkpoint
+from mpidl.errors import ConfigError
+from tests.raising import raises
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.full, pytest.mark.ranks(2)]
@@ -113,3 +115,5 @@ def test_a_float64_module_keeps_the_digits_of_its_data(fit):
     y = X.sum(1, keepdims=True) / 3 + 1e6 / 3
     predictions = fit("wide", "run", y, epochs=1, sync={"strategy": "zero"}).predict(X)
     np.testing.assert_allclose(predictions.reshape(y.shape), y, rtol=1e-14)
+    with raises(ConfigError, setting="sync.compression"):
+        fit("wide", "compressed", sync={"compression": "topk"})
