@@ -27,6 +27,7 @@ from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.security.section import site_security
 from mpidl.sync import AnyStrategy
+from mpidl.train.step.shared_state import SharedState
 
 VALUES, STEPS = "values", "steps"  # sections of the run state
 SUFFIX = ".h5"
@@ -111,7 +112,9 @@ class LoopCheckpoints:
         """
         state.set_numbers(own=True, **{STEPS: taken})
         state.add(VALUES, self._pack(values))
-        state = self.shared.complete(state)
+        for part in self.stateful.values():
+            if isinstance(part, SharedState):
+                state = part.complete(state)
         selected = ckpt.select(self._meta(step), self.arrays.collect(), state, self.context)
         self.arrays.refuse_nonfinite(selected.pieces, step)
         on_host = self.model.ops.name == "numpy"
