@@ -11,6 +11,8 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from types import FrameType
 from typing import Any
@@ -35,6 +37,7 @@ _torch_verify_batch_size = functional._verify_batch_size
 # By the id of a module or activation checkpoint. An entry ends with it or with the reduction.
 _registered: weakref.WeakValueDictionary[int, NormReduction] = weakref.WeakValueDictionary()
 _reductions: weakref.WeakSet[NormReduction] = weakref.WeakSet()
+_is_local: ContextVar[bool] = ContextVar("is_local", default=False)
 
 
 def batch_norms(module: Any) -> Iterator[Any]:
@@ -65,6 +68,16 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
             )
     for layer in batch_norms(module):
         setattr(layer, COPY_MARK, True)
+
+
+@contextmanager
+def local_batch_norm() -> Iterator[None]:
+    """Use the statistics of the local batch within the block, which one rank may run alone."""
+    token = _is_local.set(True)
+    try:
+        yield
+    finally:
+        _is_local.reset(token)
 
 
 class BatchNormCalls(TorchFunctionMode):  # type: ignore[misc]
@@ -165,6 +178,8 @@ def _is_tracing() -> bool:
 
 def _find_reduction() -> NormReduction | None:
     """Return the reduction that applies to the calling operation, or None if it is local."""
+    if _is_local.get():
+        return None
     reduction, layer, checkpoints = None, None, []
     for caller in _callers():
         reduction = _registered.get(id(caller))

@@ -28,7 +28,6 @@ class NormReduction:
     absent = False
     weight = 1.0
     lockstep = False
-    apply: Any = None
 
 
 class _Call(NamedTuple):
