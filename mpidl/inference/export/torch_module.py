@@ -52,12 +52,11 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
 
     def state_dict(self, *args: Any, **options: Any) -> dict[str, Any]:
         """Omit extra state and other entries that the exporter would take for tensors."""
-        state = super().state_dict(*args, **options)
-        return {
-            name: value
-            for name, value in state.items()
-            if isinstance(value, torch.Tensor) and not name.endswith("_extra_state")
-        }
+        state: dict[str, Any] = super().state_dict(*args, **options)
+        for name, value in list(state.items()):  # in place: a parent module ignores the result
+            if not isinstance(value, torch.Tensor) or name.endswith("_extra_state"):
+                del state[name]
+        return state
 
     def run(self, x: Any) -> Any:
         """(n, ..., channels) -> (n, ..., channels)."""
