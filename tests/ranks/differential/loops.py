@@ -20,8 +20,10 @@ def train(recipe, context, folder, say):
     expected = reference.finish()
     loop = Loop(recipe, context.rank).distribute()
     if recipe.resume_at:
+        state = loop.state(folder)
         loop.train(0, recipe.resume_at)
-        loop.state(folder).commit()
+        state.commit()
+        del loop, state  # as the end of the process would
         loop = Loop(recipe, context.size + context.rank).distribute()
         if recipe.resume_at > STAGE_EPOCH:
             loop.begin_second_stage()
