@@ -211,7 +211,8 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
         folders: `sys.path` before the execution; it may lead to libraries in development.
     """
     home = code.location().absolute()
-    known = {code.module or home.stem, *(file.module for file in code.imports)}
+    # `multiprocessing` adds the script under a second name when it is first imported.
+    known = {"__mp_main__", code.module or home.stem, *(file.module for file in code.imports)}
     unsaved = []
     for name in sorted(imported):
         file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")

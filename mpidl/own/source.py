@@ -163,9 +163,9 @@ def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
     home = getattr(value, "__module__", None)
     for module in (home, *list(sys.modules)):
         held = sys.modules.get(str(module)) if module not in MAIN else None
-        if whole and _is_beside(held):
+        if held is None or vars(held).get(theirs) is not value:
             continue
-        if held is not None and vars(held).get(theirs) is value:
+        if not (whole and _is_beside(held)):  # last, because it queries the file system
             return f"from {public_name(str(module))} import {theirs}" + _renamed(theirs, name)
     return None
 

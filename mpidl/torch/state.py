@@ -21,8 +21,8 @@ from mpidl.fleet.stopping import stops
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
-from mpidl.torch.resume.contents import Contents, listed
-from mpidl.torch.resume.position import Epochs, Position
+from mpidl.torch.resume.contents import LoopContents, listed
+from mpidl.torch.resume.position import EpochPosition, Epochs
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
@@ -73,7 +73,7 @@ class State:
     def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
         self._folder, self._keep = Path(folder), keep
         self._warn = partial(_warn_once, set())
-        self._contents = Contents(parts, self._warn)
+        self._contents = LoopContents(parts, self._warn)
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
         self._commits = 0
         self._lock = lock = LoopLock()
@@ -269,6 +269,6 @@ class State:
                 "only this program has. To resume exactly, create them before restore()"
             )
         position = codec.decode_parts(entries[POSITION], POSITION)
-        self._epochs.restored = position and Position(
+        self._epochs.restored = position and EpochPosition(
             position["batches"], position["length"], for_this_rank(position["start"])
         )

@@ -17,8 +17,9 @@ from mpidl.nn.torch.snapshot import codec, generators
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.resume.files import Entries
-from mpidl.torch.resume.optimizers import OptimizerExtras, parameters_of
+from mpidl.torch.resume.optimizers import OptimizerExtras
 
 # Names of entries: the user's names are keyword arguments, which have no spaces
 HIDDEN, EXTRAS = " (buffers and attributes)", " (gradients and groups)"
@@ -32,7 +33,7 @@ def listed(names: Iterable[str]) -> str:
     return ", ".join(unique[:6]) + (f" and {len(unique) - 6} more" if len(unique) > 6 else "")
 
 
-class Contents:
+class LoopContents:
     """The objects and values that were given to a `State`.
 
     Attributes:
@@ -86,7 +87,7 @@ class Contents:
     def parameters(self) -> list[Any]:
         """Return the parameters of all modules and optimizers."""
         optimizers = self._parts_of(torch.optim.Optimizer).values()
-        optimized = [tensor for optimizer in optimizers for tensor in parameters_of(optimizer)]
+        optimized = [tensor for optimizer in optimizers for tensor in optimized_tensors(optimizer)]
         return [*optimized, *self._named_parameters().values()]
 
     def capture(self, current: dict[str, Any]) -> Entries:

@@ -9,17 +9,14 @@ from typing import Any
 
 import torch
 
-
-def parameters_of(optimizer: Any) -> list[Any]:
-    """Return the parameters of an optimizer in the order of its `state_dict`."""
-    return [tensor for group in optimizer.param_groups for tensor in group["params"]]
+from mpidl.torch.gradients.tracking import optimized_tensors
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:
     """Note the gradients that a step has used; they need not be saved."""
     used[:] = [
         (weakref.ref(gradient), gradient._version)
-        for tensor in parameters_of(optimizer)
+        for tensor in optimized_tensors(optimizer)
         if (gradient := tensor.grad) is not None
     ]
 
@@ -39,7 +36,7 @@ class OptimizerExtras:
         Args:
             names: The names of the parameters of all saved modules, by `id`.
         """
-        tensors = parameters_of(self._optimizer)
+        tensors = list(optimized_tensors(self._optimizer))
         used = {(id(reference()), version) for reference, version in self._used}
         return {
             "groups": [
@@ -65,7 +62,7 @@ class OptimizerExtras:
             if all(name in named for name in names):
                 optimizer.add_param_group({"params": [named[name] for name in names]})
         optimizer.load_state_dict(state_dict)
-        tensors = parameters_of(optimizer)
+        tensors = list(optimized_tensors(optimizer))
         for index, gradient in extras["gradients"].items():
             tensors[index].grad = gradient.to(tensors[index].device, tensors[index].dtype)
         if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:

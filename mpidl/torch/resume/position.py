@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Position:
+class EpochPosition:
     """A place within an epoch.
 
     Attributes:
@@ -40,8 +40,8 @@ class Epochs:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self.current: Position | None = None
-        self.restored: Position | None = None
+        self.current: EpochPosition | None = None
+        self.restored: EpochPosition | None = None
 
     def iterate(self, loader: Iterable[T], find: Callable[[], sources.Generators]) -> Iterator[T]:
         """Yield the batches of an epoch, or the batches after the restored position.
@@ -59,7 +59,7 @@ class Epochs:
             )
             position = None
         if position is None:
-            position, batches = Position(0, length, sources.capture(found)), iter(loader)
+            position, batches = EpochPosition(0, length, sources.capture(found)), iter(loader)
         else:
             # Replaying the epoch's start reproduces its order and the seeds of worker processes.
             committed = sources.capture(found)

@@ -9,7 +9,6 @@ import sys
 import types
 import weakref
 from collections import Counter, deque
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -43,7 +42,7 @@ def registered_loaders() -> dict[str, Any]:
     return loaders
 
 
-def find(roots: Mapping[str, Any]) -> Generators:
+def find(roots: dict[str, Any]) -> Generators:
     """Return the global generators and those that can be reached from some objects, by path."""
     found: Generators = {
         "torch": torch.default_generator,

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import nodes
-from mpidl.nn.torch.snapshot.decoder import Decoder
-from mpidl.nn.torch.snapshot.encoder import Encoder
+from mpidl.nn.torch.snapshot.decoder import NodeDecoder
+from mpidl.nn.torch.snapshot.encoder import NodeEncoder
 from mpidl.nn.torch.snapshot.known import KnownCode
 
 Bytes = NDArray[np.uint8]
@@ -41,7 +41,7 @@ def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[
     Raises:
         CheckpointError: A part of the value could not be restored; `where` is its path.
     """
-    encoder = Encoder(known or KnownCode())
+    encoder = NodeEncoder(known or KnownCode())
     tree = msgspec.msgpack.encode(encoder.encode(value, path))
     return [np.frombuffer(tree, np.uint8), *encoder.arrays]
 
@@ -61,7 +61,7 @@ def decode_parts(
     """
     try:
         tree: nodes.Node = msgspec.msgpack.decode(parts[0].tobytes(), type=nodes.Node)
-        return Decoder(parts[1:], known or KnownCode(), device).decode(tree)
+        return NodeDecoder(parts[1:], known or KnownCode(), device).decode(tree)
     except _MALFORMED as error:
         raise _unreadable(path, error) from error
 
@@ -79,7 +79,7 @@ def decode(raw: Bytes, path: str, known: KnownCode | None = None, device: Any = 
         packed = msgspec.msgpack.decode(raw.tobytes(), type=nodes.Packed)
     except UNDECODABLE as error:
         raise _unreadable(path, error) from error
-    parts = [np.frombuffer(part, np.uint8) for part in (packed.tree, *packed.arrays)]
+    parts = [np.frombuffer(part, np.uint8) for part in (memoryview(packed.tree), *packed.arrays)]
     return decode_parts(parts, path, known, device)
 
 

@@ -52,7 +52,7 @@ _ATOMS: dict[str, Callable[[bytes], Any]] = {
 }
 
 
-class Decoder:
+class NodeDecoder:
     """Decodes one value. Each byte array is used once, so memory is bounded by the input.
 
     Args:
@@ -66,12 +66,12 @@ class Decoder:
         self._builders: dict[type, Callable[[Any], Any]] = {
             nodes.Sequence: self._sequence,
             nodes.Mapping: self._mapping,
-            nodes.Array: self._array,
-            nodes.Tensor: self._tensor,
+            nodes.ArrayNode: self._array,
+            nodes.TensorNode: self._tensor,
             nodes.Sparse: self._sparse,
             nodes.Instance: self._instance,
             nodes.Generator: lambda node: generators.create(self.decode(node.state)),
-            nodes.Code: lambda node: known.resolve(node.name),
+            nodes.CodeNode: lambda node: known.resolve(node.name),
         }
 
     def decode(self, node: Node) -> Any:
@@ -137,7 +137,7 @@ class Decoder:
             raise ValueError(f"array {index} does not match the shape {tuple(shape)}")
         return raw
 
-    def _array(self, node: nodes.Array) -> Any:
+    def _array(self, node: nodes.ArrayNode) -> Any:
         dtype = _numpy_dtype(node.dtype)
         raw = self._bytes(node.index, node.shape, dtype.itemsize)
         array = raw.copy().view(dtype).reshape(node.shape)
@@ -145,7 +145,7 @@ class Decoder:
             return array[()]
         return array.T if node.transposed else array
 
-    def _tensor(self, node: nodes.Tensor) -> Any:
+    def _tensor(self, node: nodes.TensorNode) -> Any:
         dtype = _torch_constant(node.dtype, torch.dtype)
         if node.dtype.startswith(("qint", "quint")):
             raise ValueError("quantized tensors are not supported")

@@ -14,7 +14,13 @@ from numpy.typing import NDArray
 
 from mpidl.errors import CheckpointError
 from mpidl.nn.torch.snapshot import generators, nodes
-from mpidl.nn.torch.snapshot.known import KnownCode, attributes_of, base_of, is_code, loaded_class
+from mpidl.nn.torch.snapshot.known import (
+    KnownCode,
+    attributes_of,
+    base_of,
+    is_function_or_class,
+    loaded_class,
+)
 from mpidl.nn.torch.snapshot.nodes import Node
 
 MAX_DEPTH = 64
@@ -75,7 +81,7 @@ def _is_inline(value: Any) -> bool:
     return value is None or kind is bool or kind is float or (kind is str and value.isascii())
 
 
-class Encoder:
+class NodeEncoder:
     """Encodes one value.
 
     Attributes:
@@ -121,10 +127,10 @@ class Encoder:
                 return nodes.Generator(self.encode(generators.state_of(value), path))
             except TypeError as error:
                 raise _rejected(path, f"this generator: {error}") from error
-        if is_code(value):
+        if is_function_or_class(value):
             if not (name := self._known.name_of(value)):
                 raise _rejected(path, f"the function or class {value.__qualname__}", _AT_START)
-            return nodes.Code(name)
+            return nodes.CodeNode(name)
         return self._instance(value, path)
 
     def _sequence(self, value: Any, path: str) -> Node:
@@ -186,7 +192,7 @@ class Encoder:
         self.arrays.append(np.ascontiguousarray(stored).reshape(-1).view(np.uint8))
         scalar = isinstance(value, np.generic)
         dtype = dtype_name(array.dtype)
-        return nodes.Array(len(self.arrays) - 1, dtype, list(stored.shape), scalar, transposed)
+        return nodes.ArrayNode(len(self.arrays) - 1, dtype, list(stored.shape), scalar, transposed)
 
     def _tensor(self, value: Any, path: str) -> Node:
         if torch.nn.parameter.is_lazy(value):
@@ -209,7 +215,7 @@ class Encoder:
         encoded = [self._dense(part) for part in parts]
         return nodes.Sparse(torch_name(value.layout), list(value.shape), encoded, coalesced)
 
-    def _dense(self, value: Any) -> nodes.Tensor:
+    def _dense(self, value: Any) -> nodes.TensorNode:
         # Kernels sum in memory order, so a bitwise resume needs the memory format too.
         order = list(range(value.dim()))
         if not value.is_contiguous():
@@ -218,7 +224,7 @@ class Encoder:
         flat = stored.as_strided((stored.numel(),), (1,))
         # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
         self.arrays.append(np.from_dlpack(flat.view(torch.uint8)))
-        return nodes.Tensor(
+        return nodes.TensorNode(
             len(self.arrays) - 1,
             torch_name(value.dtype),
             list(stored.shape),

@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 
 from mpidl.errors import CheckpointError
 from mpidl.nn.torch.snapshot import nodes
-from mpidl.nn.torch.snapshot.encoder import Encoder
+from mpidl.nn.torch.snapshot.encoder import NodeEncoder
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.own.local import is_user_class
@@ -30,17 +30,17 @@ _WRAPPERS = ("mpidl.", "torch.nn.parallel.", "torch._dynamo.", "torch.jit.")
 _SETTINGS = (int, float, str, bytes, type(None), Path, torch.device, torch.dtype)
 
 
-class _Probe(Encoder):
+class _Probe(NodeEncoder):
     """Finds out whether a value can be encoded, without copying its tensors."""
 
     def __init__(self, registered: set[int]) -> None:
         super().__init__(KnownCode())
         self._registered = registered
 
-    def _dense(self, value: Any) -> nodes.Tensor:
+    def _dense(self, value: Any) -> nodes.TensorNode:
         if _memory_of(value) in self._registered:
             raise CheckpointError("is a view of a parameter or buffer")
-        return nodes.Tensor(0, "", [], [])
+        return nodes.TensorNode(0, "", [], [])
 
 
 def _memory_of(tensor: Any) -> int:

@@ -15,7 +15,7 @@ from mpidl.nn.torch.snapshot.nodes import BUILTIN_CLASSES
 _CODE = (type, types.FunctionType)
 
 
-def is_code(value: Any) -> bool:
+def is_function_or_class(value: Any) -> bool:
     """Return whether a value is a class, or a function that is not bound to an object."""
     if isinstance(value, types.BuiltinFunctionType):
         return value.__self__ is None or isinstance(value.__self__, types.ModuleType | type)
@@ -102,7 +102,7 @@ class KnownCode:
             return
         seen[id(value)] = value
         children: list[Any] = []
-        if is_code(value):
+        if is_function_or_class(value):
             self._add(value)
         elif base_of(type(value)) is enum.Enum:
             self._add(type(value))

@@ -62,7 +62,7 @@ class Mapping(_Node, tag="mapping"):
     attributes: dict[str, Node] = {}
 
 
-class Array(_Node, tag="array"):
+class ArrayNode(_Node, tag="array"):
     """A NumPy array or scalar whose elements are in the byte array `index`."""
 
     index: Index
@@ -72,7 +72,7 @@ class Array(_Node, tag="array"):
     transposed: bool = False
 
 
-class Tensor(_Node, tag="tensor"):
+class TensorNode(_Node, tag="tensor"):
     """A dense tensor whose elements are in the byte array `index`.
 
     Attributes:
@@ -95,7 +95,7 @@ class Sparse(_Node, tag="sparse"):
 
     layout: str
     shape: Shape
-    parts: list[Tensor]
+    parts: list[TensorNode]
     coalesced: bool = False
 
 
@@ -105,7 +105,7 @@ class Generator(_Node, tag="generator"):
     state: Node
 
 
-class Code(_Node, tag="code"):
+class CodeNode(_Node, tag="code"):
     """A function or class by its name in the `KnownCode` of the program."""
 
     name: str
@@ -139,11 +139,11 @@ Node: TypeAlias = (
     | Atom
     | Sequence
     | Mapping
-    | Array
-    | Tensor
+    | ArrayNode
+    | TensorNode
     | Sparse
     | Generator
-    | Code
+    | CodeNode
     | Instance
     | Alias
     | None

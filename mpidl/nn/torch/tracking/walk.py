@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from mpidl.nn.torch.snapshot import generators
-from mpidl.nn.torch.snapshot.known import attributes_of, is_code
+from mpidl.nn.torch.snapshot.known import attributes_of, is_function_or_class
 
 Path = tuple[str | int, ...]
 Kind = Literal["value", "stored", "alias", "structure"]
@@ -110,7 +110,7 @@ class Walk:
                 self._visit(holder, (*path, key), value, depth)
 
     def _visit(self, holder: Any, path: Path, value: Any, depth: int) -> None:
-        if type(value) in ATOMS or is_code(value):
+        if type(value) in ATOMS or is_function_or_class(value):
             self.entries[path] = Entry(holder, value, "value")
         elif id(value) in self._seen:
             self.entries[path] = Entry(holder, value, "alias", self._seen[id(value)])
@@ -132,7 +132,7 @@ class Walk:
 
     def _is_data(self, value: Any, depth: int) -> bool:
         """Return whether a value can be saved as a whole, without breaking any reference."""
-        if type(value) in ATOMS or is_code(value):
+        if type(value) in ATOMS or is_function_or_class(value):
             return True
         if id(value) in self._stored or depth > MAX_DEPTH:
             return False
@@ -155,7 +155,11 @@ def _is_open(value: Any) -> bool:
     """Return whether the contents of a value are searched; loggers, files and locks are not."""
     if isinstance(value, dict | list | tuple | torch.nn.Module):
         return True
-    if isinstance(value, torch.Tensor) or is_code(value) or hasattr(type(value), "__members__"):
+    if (
+        isinstance(value, torch.Tensor)
+        or is_function_or_class(value)
+        or hasattr(type(value), "__members__")
+    ):
         return False
     kind = type(value)
     is_closed = kind.__module__.partition(".")[0] in _CLOSED_PACKAGES
