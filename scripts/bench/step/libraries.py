@@ -48,7 +48,7 @@ MODELS: dict[str, dict[str, Any]] = {
     "timm/mobilevit_xxs": {},
     "timm/convnext_atto": {"drop_path_rate": 0.1},
     "timm/vit_tiny_patch16_224": {"img_size": 32, "depth": 2},
-    "timm/mixer_s16_224": {"img_size": 32, "num_blocks": 2},
+    "timm/edgenext_xx_small": {},
     "torchvision/resnet18": {},
     "torchvision/mobilenet_v2": {"width_mult": 0.5},
     "torchvision/shufflenet_v2_x0_5": {},
