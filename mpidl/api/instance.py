@@ -14,7 +14,7 @@ import numpy as np
 from mpidl.api.settings import WHERE
 from mpidl.assembly.build import build_for_data
 from mpidl.assembly.inputs import choose_task
-from mpidl.assembly.samples import read_model_inputs
+from mpidl.assembly.samples import read_first_inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm.context import single_rank
 from mpidl.config import Config
@@ -43,7 +43,7 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         task = choose_task(reader.manifest, config)
         model = build_for_data(config.model, task, NumpyOps())
         reader.select(task.spec.field_names)
-        probes = real_probes({"x": read_model_inputs(reader, task, model)})
+        probes = real_probes({"x": read_first_inputs(reader, task, model)})
     arguments = find_module_source(model).arguments
 
     def call(module: Any, batch: Batch) -> Any:

@@ -18,7 +18,7 @@ from mpidl.nn.verify.compare import count_samples
 from mpidl.task import Task
 
 
-def read_model_inputs(reader: Reader | Mixture, task: Task, model: Model) -> NDArray[Any]:
+def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> NDArray[Any]:
     """Return the first samples as normalized inputs of the model. Collective if the reader is."""
     pieces = [(0, count_samples(len(reader), math.prod(task.input_shape)))]
     arrays = reader.read(pieces)
@@ -34,4 +34,4 @@ def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> Non
     """
     converted = find_converted(model)
     if converted is not None and converted.verify is not None:
-        converted.verify(read_model_inputs(reader, task, model))
+        converted.verify(read_first_inputs(reader, task, model))

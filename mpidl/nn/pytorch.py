@@ -57,11 +57,11 @@ def from_torch(
 
 def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int]]) -> Any:
     """Return samples as one array, in the layout that the converted model takes."""
-    from mpidl.nn.torch.state_dict import to_numpy
+    from mpidl.nn.torch.state_dict import tensor_to_numpy
 
     shapes = shape if isinstance(shape, Mapping) else {"samples": shape}
     given = samples if isinstance(samples, Mapping) else {"samples": samples}
-    arrays = {name: to_numpy(value) for name, value in given.items()}
+    arrays = {name: tensor_to_numpy(value) for name, value in given.items()}
     expected = {name: tuple(size) for name, size in shapes.items()}
     actual = {name: array.shape[1:] for name, array in arrays.items()}
     if actual != expected or len({array.shape[:1] for array in arrays.values()}) > 1:

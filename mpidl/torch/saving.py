@@ -29,7 +29,7 @@ from mpidl.models.added import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
-from mpidl.nn.torch.state_dict import to_numpy
+from mpidl.nn.torch.state_dict import tensor_to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
 from mpidl.nn.verify.compare import Batch, real_probes
 from mpidl.nn.verify.sandbox import sandbox
@@ -88,7 +88,7 @@ def save_model(
     context, home = job.init(), Path(folder)
     path = home / ckpt.BEST
     samples = _Samples.of(x)
-    if not context.is_root and not samples.count:
+    if not context.is_root and not samples.size:
         return path
     try:
         if (home / "checkpoints").is_dir():
@@ -116,13 +116,13 @@ class _Samples(NamedTuple):
         given = x if isinstance(x, Mapping) else {} if x is None else {INPUTS: x}
         tensors = {name: torch.as_tensor(value) for name, value in given.items()}
         arrays = {
-            name: to_numpy(tensor.float() if tensor.dtype in HALF else tensor)
+            name: tensor_to_numpy(tensor.float() if tensor.dtype in HALF else tensor)
             for name, tensor in tensors.items()
         }
         return cls(arrays, isinstance(x, Mapping))
 
     @property
-    def count(self) -> int:
+    def size(self) -> int:
         return min((len(array) if array.ndim else 0 for array in self.arrays.values()), default=0)
 
     def call(self, module: Any, batch: Batch) -> Any:
@@ -155,7 +155,7 @@ def _rebuild(
     module: Any, samples: _Samples, y: Any, model: Any, task_name: str, statistics: Statistics
 ) -> _Saved:
     """Construct the model as the commands will, fill it, and compare it with the module."""
-    if not samples.count:
+    if not samples.size:
         raise ConfigError("x must have at least one sample", where=WHERE, remedy="pass a batch")
     with as_reference(module) as reference:
         fields = _describe(reference, samples, y, statistics)

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from mpidl.errors import notice
 from mpidl.models.weights.module import find_converted, refresh_module
 from mpidl.nn import Model
-from mpidl.nn.torch.state_dict import find_aliases, from_numpy, to_numpy
+from mpidl.nn.torch.state_dict import find_aliases, from_numpy, tensor_to_numpy
 from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 
 
@@ -21,7 +21,7 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
     """
     module = refresh_module(model)
     state, names = module.state_dict(), find_aliases(module)
-    tensors = {name: np.array(to_numpy(state[name].to_dense()), order="C") for name in names}
+    tensors = {name: np.array(tensor_to_numpy(state[name].to_dense()), order="C") for name in names}
     if lost := _find_lost_state(model, state, tensors):
         notice(
             f"a new module that loads these weights differs from the trained one in "

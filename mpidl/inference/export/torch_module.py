@@ -65,7 +65,7 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
 
     def forward(self, x: Any) -> Any:
         """Watch the traced pass itself: libraries skip their checks of values while tracing."""
-        with watch.Watch(x) as watcher:
+        with watch.ForwardWatch(x) as watcher:
             self.findings = watcher.findings
             return self.run(x)
 

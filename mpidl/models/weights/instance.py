@@ -18,7 +18,7 @@ from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.models.weights.safetensors import load_module_tensors
 from mpidl.nn import Model
 from mpidl.nn.torch.device import PROCESSORS
-from mpidl.nn.torch.state_dict import find_aliases, to_numpy
+from mpidl.nn.torch.state_dict import find_aliases, tensor_to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
 from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
@@ -75,7 +75,7 @@ class RebuiltModule:
             self._run(reference, self._probes[0].batch)
         state = reference.state_dict()
         names = [name for name in find_aliases(reference) if state[name].layout == torch.strided]
-        tensors = {name: np.array(to_numpy(state[name]), order="C") for name in names}
+        tensors = {name: np.array(tensor_to_numpy(state[name]), order="C") for name in names}
         is_converted = source is not self._model.layers[0]
         python_state = b"" if is_converted else _export_state(source, reference)
         try:
@@ -123,7 +123,7 @@ class RebuiltModule:
 
     def _run(self, module: Any, batch: Batch, seed: int = 0) -> Any:
         with PROCESSORS.seeded(seed), torch.enable_grad():  # forward may differentiate
-            return to_numpy(to_channels_last(self._call(module, batch)))
+            return tensor_to_numpy(to_channels_last(self._call(module, batch)))
 
     def _is_deterministic(self) -> bool:
         with sandbox(self._reference) as module:

@@ -30,7 +30,7 @@ def find_module_source(model: Model) -> Any:
 def refresh_module(model: Model) -> Any:
     """Give the module of a model the current weights of the model, and return it."""
     source = find_module_source(model)
-    if source is model.layers[0]:
+    if find_converted(model) is None:
         source.refresh()
     else:
         source.module.load_state_dict(source.state_dict(model))

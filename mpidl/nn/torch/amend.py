@@ -14,14 +14,14 @@ import torch
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.utils import parametrize
 
-from mpidl.nn.verify.attributes import fingerprint, user_attributes
+from mpidl.nn.verify.attributes import freeze_value, user_attributes
 from mpidl.own.source import Definitions, Unwritable, is_plain
 
 MAX_CONSTANT = 1000  # characters
 UTILS = "torch.nn.utils"
 
 
-def layers_of(module: Any) -> dict[str, Any]:
+def named_layers(module: Any) -> dict[str, Any]:
     """Return the submodules by path; a shared one appears under each of its paths."""
     return dict(module.named_modules(remove_duplicate=False))
 
@@ -77,8 +77,8 @@ def _spectral_options(norm: Any) -> str:
 
 def amend_layers(module: Any, new: Any) -> Iterator[str]:
     """Share layers, and apply weight norm, spectral norm and pruning."""
-    new_layers, first_paths = layers_of(new), dict[int, str]()
-    for path, layer in layers_of(module).items():
+    new_layers, first_paths = named_layers(new), dict[int, str]()
+    for path, layer in named_layers(module).items():
         first = first_paths.setdefault(id(layer), path)
         if path not in new_layers:
             continue
@@ -113,13 +113,13 @@ def amend_tensors(module: Any, new: Any) -> Iterator[str]:
 
 def amend_attributes(module: Any, new: Any, definitions: Definitions) -> Iterator[str]:
     """Set the attributes that are constants or named functions."""
-    new_layers = layers_of(new)
+    new_layers = named_layers(new)
     for path, layer in module.named_modules():
         other = new_layers.get(path)
         if other is None or isinstance(other, LazyModuleMixin):
             continue
         for name, value in user_attributes(layer).items():
-            if name in vars(other) and fingerprint(value) == fingerprint(vars(other)[name]):
+            if name in vars(other) and freeze_value(value) == freeze_value(vars(other)[name]):
                 continue
             if text := _spell(value, f"{path}.{name}", definitions):
                 yield f"vars({_layer(path)})[{name!r}] = {text}"

@@ -18,7 +18,7 @@ from mpidl.nn.torch.amend import (
     amend_attributes,
     amend_layers,
     amend_tensors,
-    layers_of,
+    named_layers,
     tensors_of,
 )
 from mpidl.nn.verify.attributes import find_differences, is_from, list_causes, user_attributes
@@ -201,14 +201,14 @@ def _compare(module: Any, new: Any) -> None:
 
 def _structure(module: Any, lazy: set[str]) -> dict[str, Any]:
     structure: dict[str, Any] = {}
-    for path, layer in layers_of(module).items():
+    for path, layer in named_layers(module).items():
         kind = getattr(layer, "cls_to_become", None) or _class_of(layer)
         structure[f"the layer {path!r}"] = kind.__name__
     first_names: dict[int, str] = {}
     for name, parameter in module.named_parameters(remove_duplicate=False):
         shape = None if name in lazy or is_lazy(parameter) else parameter.shape
         structure[f"the parameter {name!r}"] = shape, first_names.setdefault(id(parameter), name)
-    for path, layer in layers_of(module).items():
+    for path, layer in named_layers(module).items():
         for key in layer._buffers:  # its shape may have changed since the construction
             structure[f"the buffer {f'{path}.{key}'.lstrip('.')!r}"] = True
     return structure

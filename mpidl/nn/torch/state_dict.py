@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 
-def to_numpy(value: Any) -> NDArray[Any]:
+def tensor_to_numpy(value: Any) -> NDArray[Any]:
     """Return a tensor as an array of the same dtype; a tensor on the CPU is not copied."""
     if not isinstance(value, torch.Tensor):
         return np.asarray(value)

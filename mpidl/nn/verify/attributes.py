@@ -76,9 +76,9 @@ def take_snapshot(module: Any) -> Snapshot:
         snapshot[f"the class of {owner}"] = type(layer).__name__
         for name, value in user_attributes(layer).items():
             if value is not None:
-                snapshot[f"the attribute {prefix + name!r}"] = fingerprint(value)
+                snapshot[f"the attribute {prefix + name!r}"] = freeze_value(value)
         for name in getattr(layer, "_non_persistent_buffers_set", ()):
-            value = fingerprint(layer._buffers.get(name))
+            value = freeze_value(layer._buffers.get(name))
             snapshot[f"the non-persistent buffer {prefix + name!r}"] = value
         for kind, title in HOOKS.items():
             for hook in user_hooks(layer, kind).values():
@@ -100,21 +100,21 @@ def list_causes(causes: list[str], limit: int = 3) -> str:
     return ", ".join(causes[:limit]) + (f" and {rest} more" if rest > 0 else "")
 
 
-def fingerprint(value: Any, depth: int = 0) -> Any:
+def freeze_value(value: Any, depth: int = 0) -> Any:
     """Return a value that is equal for equal contents and does not change with `value`."""
     if isinstance(value, SCALARS + TORCH_VALUES):
         return repr(value)
     if isinstance(value, torch.Tensor | np.ndarray):
         return _hash_array(value)
     if isinstance(value, GENERATORS):
-        return fingerprint(get_generator_state(value))
+        return freeze_value(get_generator_state(value))
     if isinstance(value, type | types.ModuleType):
         return value.__name__
     if isinstance(value, torch.nn.Module) or depth == MAX_DEPTH:
         return type(value).__name__
     if isinstance(value, set | frozenset):
-        return sorted(repr(fingerprint(item, depth + 1)) for item in value)
-    return [fingerprint(part, depth + 1) for part in _contents(value)]
+        return sorted(repr(freeze_value(item, depth + 1)) for item in value)
+    return [freeze_value(part, depth + 1) for part in _contents(value)]
 
 
 def _contents(value: Any) -> list[Any]:

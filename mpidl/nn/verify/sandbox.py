@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.norm.intercept import local_batch_norm
 from mpidl.nn.verify.attributes import (
     GENERATORS,
     HOOKS,
@@ -60,7 +61,7 @@ def sandbox(module: Any) -> Iterator[Any]:
     try:
         for layer, attributes in zip(layers, copies, strict=True):
             object.__setattr__(layer, "__dict__", attributes)
-        with PROCESSORS.seeded(0, exact=True):
+        with PROCESSORS.seeded(0, exact=True), local_batch_norm():
             yield module.cpu()
     finally:
         for layer, kind, attributes in originals:

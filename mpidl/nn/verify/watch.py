@@ -22,7 +22,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from mpidl.nn.verify.attributes import find_differences, find_variables, fingerprint, take_snapshot
+from mpidl.nn.verify.attributes import find_differences, find_variables, freeze_value, take_snapshot
 
 BATCH = 5  # of a watched pass; the first axis of a tensor is the batch if it is a multiple
 LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[2]}/")
@@ -41,7 +41,7 @@ PIECEWISE = re.compile(
 )
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     """A line of the user's code."""
 
     file: str
@@ -66,12 +66,12 @@ class Findings:
         generators: Global generators from which it has drawn: "random" or "numpy.random".
     """
 
-    value_branches: list[Line] = field(default_factory=list)
-    value_reads: list[Line] = field(default_factory=list)
-    batch_branches: list[Line] = field(default_factory=list)
-    lengths: list[Line] = field(default_factory=list)
-    custom_gradients: list[Line] = field(default_factory=list)
-    piecewise: dict[tuple[Any, ...], list[Line]] = field(default_factory=dict)
+    value_branches: list[SourceLine] = field(default_factory=list)
+    value_reads: list[SourceLine] = field(default_factory=list)
+    batch_branches: list[SourceLine] = field(default_factory=list)
+    lengths: list[SourceLine] = field(default_factory=list)
+    custom_gradients: list[SourceLine] = field(default_factory=list)
+    piecewise: dict[tuple[Any, ...], list[SourceLine]] = field(default_factory=dict)
     changed: list[str] = field(default_factory=list)
     generators: list[str] = field(default_factory=list)
 
@@ -88,7 +88,7 @@ class Findings:
 
 def watch_pass(module: Any, run: Callable[[Any], Any], x: Any) -> Findings:
     """Call `run(x)`, a forward pass of `module` on `BATCH` samples, and report what it does."""
-    watch, before, states = Watch(x), _python_state(module), _global_generators()
+    watch, before, states = ForwardWatch(x), _python_state(module), _global_generators()
     discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: None)
     with torch.enable_grad(), discard, watch.tracking_len(), watch:
         run(x)
@@ -99,15 +99,15 @@ def watch_pass(module: Any, run: Callable[[Any], Any], x: Any) -> Findings:
 
 def _python_state(module: Any) -> dict[str, Any]:
     variables = find_variables(module).items()
-    return take_snapshot(module) | {name: fingerprint(value) for name, value in variables}
+    return take_snapshot(module) | {name: freeze_value(value) for name, value in variables}
 
 
 def _global_generators() -> dict[str, Any]:
     legacy = np.random.get_state(legacy=False)  # noqa: NPY002
-    return {"random": random.getstate(), "numpy.random": fingerprint(legacy)}
+    return {"random": random.getstate(), "numpy.random": freeze_value(legacy)}
 
 
-class Watch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Follows the tensors that depend on an input, and records how Python code uses them."""
 
     def __init__(self, x: Any) -> None:
@@ -178,11 +178,11 @@ class Watch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 class _BatchSize(int):
     """The batch size, or a number that is computed from it."""
 
-    branches: list[Line]
+    branches: list[SourceLine]
     is_size: bool  # else it may be zero or negative
 
     @classmethod
-    def tracked(cls, value: int, branches: list[Line], *, is_size: bool = True) -> _BatchSize:
+    def tracked(cls, value: int, branches: list[SourceLine], *, is_size: bool = True) -> _BatchSize:
         number = cls(value)
         number.branches, number.is_size = branches, is_size
         return number
@@ -228,15 +228,15 @@ def _is_user_branch(frame: types.FrameType) -> bool:
     )
 
 
-def find_user_line() -> Line:
+def find_user_line() -> SourceLine:
     """Return the innermost line on the stack that belongs to neither PyTorch nor mpidl."""
     frame = sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(LIBRARIES):
         frame = frame.f_back
-    return Line(frame.f_code.co_filename, frame.f_lineno)
+    return SourceLine(frame.f_code.co_filename, frame.f_lineno)
 
 
-def _role(line: Line) -> str:
+def _role(line: SourceLine) -> str:
     """Return "check" if a line can only raise or log, "branch" for other conditions, else ""."""
     return _find_roles("".join(linecache.getlines(line.file))).get(line.number, "")
 

@@ -13,7 +13,7 @@ from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.verify.attributes import (
     find_differences,
     find_gradient_hooks,
-    fingerprint,
+    freeze_value,
     list_causes,
     take_snapshot,
 )
@@ -87,7 +87,7 @@ def check_construction(module: Any, other: Any, title: str) -> None:
             raise ConfigError(what, where=title, remedy=IN_PYTORCH)
     first, second = (
         take_snapshot(instance)
-        | {f"the buffer {name!r}": fingerprint(value) for name, value in instance.named_buffers()}
+        | {f"the buffer {name!r}": freeze_value(value) for name, value in instance.named_buffers()}
         for instance in (module, other)
     )
     if drawn := find_differences(first, second):

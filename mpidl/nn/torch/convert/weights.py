@@ -20,7 +20,7 @@ from mpidl.nn.model import Model
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.trace import Tensor
-from mpidl.nn.torch.state_dict import find_aliases, to_numpy
+from mpidl.nn.torch.state_dict import find_aliases, tensor_to_numpy
 
 Values = NDArray[Any]
 Draw = Callable[["WeightOrigin", int], Values]
@@ -107,7 +107,7 @@ def by_name(weighted: Iterable[Weighted]) -> Sources:
 def state_of(module: Any) -> dict[str, Values]:
     """Return the tensors of a module by name, without copying those on the CPU."""
     state = module.state_dict()
-    return {name: to_numpy(state[name]) for name in find_aliases(module)}
+    return {name: tensor_to_numpy(state[name]) for name in find_aliases(module)}
 
 
 class ConvertedWeights:
