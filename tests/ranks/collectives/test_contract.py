@@ -98,6 +98,8 @@ def test_what_is_no_array_of_numbers_is_refused(context: Any) -> None:
                 continue
             if kind == "every second" and not what.startswith("collectives."):
                 continue  # mpidl.distributed takes it
+            if kind == "truth values" and what.startswith("broadcast"):
+                continue  # its broadcasts copy booleans
             with pytest.raises(CollectiveError) as caught:
                 call(value)
             assert caught.value.remedy, (what, kind)
