@@ -73,14 +73,15 @@ assert model.module.weight.grad.item() == 0.5
 
 
 @pytest.mark.full
-@checks(PAGE, loop="hvd.State(", loader="use_all_ranks", save="save_model", commands="loop.onnx")
-@checks(PAGE, group="init_process_group()", conversion="from_torch(net")
-def test_custom_loop(terminal, loop, loader, save, commands, group, conversion):
+@checks(PAGE, loop='hvd.State("runs/loop"', loader="use_all_ranks", save="save_model", commands="loop.onnx")
+@checks(PAGE, group="init_process_group()", conversion="from_torch(net", limit="should_stop()")
+def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""
     folder = terminal.folder
     terminal.python(
         *(group, DDP, loop, SAME_ON_ALL_RANKS, AS_IF_KILLED_AFTER_EPOCH_3, loop, RESUMED),
-        *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS, save, NEW_SAMPLES),
+        *(loader, "assert len(x) == 8", limit, "assert state.epoch == 2", SAME_ON_ALL_RANKS),
+        *(save, NEW_SAMPLES),
         *("if hvd.rank() != 0: raise SystemExit", conversion, CONVERTED),
         ranks=2,
     )
