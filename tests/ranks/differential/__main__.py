@@ -5,10 +5,12 @@ mpirun -n 3 python -m tests.ranks.differential 0 500
 
 import argparse
 import faulthandler
+import gc
 import os
 import sys
 import tempfile
 from collections import Counter
+from importlib import import_module
 from pathlib import Path
 
 import mpidl.torch as hvd
@@ -21,12 +23,14 @@ CASE_SECONDS = 300  # after which a case counts as hung
 
 def run_seeds(seeds, context, folder):
     """Yield the outcome of each seed; a case that hangs ends the job with its stack."""
-    for seed in seeds:
+    for count, seed in enumerate(seeds, 1):
         faulthandler.dump_traceback_later(CASE_SECONDS, exit=True)
         outcome = run_case(draw(seed), context, folder)
         faulthandler.cancel_dump_traceback_later()
         if context.is_root and outcome.verdict != "equal":
             print("expected:" if outcome.is_acceptable else "FAILED:", outcome, flush=True)
+        if context.is_root and count % 50 == 0:
+            print(f"{count} of {len(seeds)} cases done", flush=True)
         yield outcome
 
 
@@ -37,6 +41,8 @@ def main():
     parser.add_argument("step", type=int, nargs="?", default=1)
     arguments = parser.parse_args()
     hvd.init()
+    import_module("torch._dynamo")
+    gc.freeze()  # or each full collection would visit all of PyTorch
     context = init()
     with tempfile.TemporaryDirectory() as local:
         folder = Path(context.bcast_object(local, str))

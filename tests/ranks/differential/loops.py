@@ -1,5 +1,7 @@
 """Trains a recipe in a loop for one process, with and without `use_all_ranks`."""
 
+import io
+
 import numpy as np
 import torch
 from torch.nn.functional import mse_loss
@@ -15,21 +17,30 @@ EPOCHS, STAGE_EPOCH = 3, 1
 
 def train(recipe, context, folder, say):
     """Return this rank's result and that of the reference."""
-    reference = Loop(recipe, 0)
-    reference.train(0, EPOCHS)
-    expected = reference.finish()
+    saved = context.on_root(lambda: _train_reference(recipe), "training the reference", bytes)
+    expected = torch.load(io.BytesIO(saved), weights_only=True)
     loop = Loop(recipe, context.rank).distribute()
     if recipe.resume_at:
         state = loop.state(folder)
         loop.train(0, recipe.resume_at)
         state.commit()
-        del loop, state  # as the end of the process would
+        loop.end()
+        del state  # it locks the folder
         loop = Loop(recipe, context.size + context.rank).distribute()
         if recipe.resume_at > STAGE_EPOCH:
             loop.begin_second_stage()
         assert loop.state(folder).restore()
     loop.train(recipe.resume_at, EPOCHS)
-    return loop.finish(), expected
+    actual = loop.finish()
+    loop.end()
+    return actual, expected
+
+
+def _train_reference(recipe):
+    loop, file = Loop(recipe, 0), io.BytesIO()
+    loop.train(0, EPOCHS)
+    torch.save(loop.finish(), file)
+    return file.getvalue()
 
 
 class Loop:
@@ -57,6 +68,7 @@ class Loop:
         dataset = TensorDataset(self.x, y.double() if recipe.double else y)
         generator = torch.Generator().manual_seed(recipe.seed)
         self.loader = DataLoader(dataset, recipe.batch, recipe.shuffle, generator=generator)
+        self.original = self.loader
 
     def distribute(self):
         overlap = self.recipe.overlap
@@ -85,6 +97,10 @@ class Loop:
                 self._take_batch(x, y, epoch, index)
             if self.recipe.evaluates:
                 training.predict(self.module, self.x)
+
+    def end(self):
+        """Drop the loader's generator as the end of the process would; `State` would find it."""
+        self.original.generator = self.original.sampler.generator = None
 
     def finish(self):
         if "update_bn" in self.recipe.extras:

@@ -49,7 +49,7 @@ def _dataset(samples, context, folder):
 
 def _settings(recipe, ranks, dataset, output):
     data = {"train": dataset, "mean": 0.0, "std": 1.0, "shuffle": recipe.shuffle}
-    model = {"name": f"{modules.__name__}:Net", **recipe.module_options()}
+    model = {"name": f"{modules.__file__}:Net", **recipe.module_options()}
     optim = {"name": recipe.optimizer, "lr": training.RATES[recipe.optimizer]}
     optim |= {"momentum": training.MOMENTUM} if recipe.optimizer == "sgd" else {"eps": training.EPS}
     optim["clip_norm"] = training.CLIP if recipe.gradients == "clip norm" else 0
