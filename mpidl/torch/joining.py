@@ -17,7 +17,7 @@ from mpidl.distributed import joining
 from mpidl.distributed.groups import world
 
 
-class Member(Protocol):
+class JoinableExchange(Protocol):
     """A gradient exchange in which a joined rank can take part."""
 
     def stand_in(self) -> None:
@@ -36,13 +36,15 @@ class Members:
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        self._exchanges: weakref.WeakValueDictionary[int, Member] = weakref.WeakValueDictionary()
+        self._exchanges: weakref.WeakValueDictionary[int, JoinableExchange] = (
+            weakref.WeakValueDictionary()
+        )
         self._next: dict[int, int] = {}  # the exchange that last followed each exchange
         self._latest = -1
         self._until_all_have = False  # the world is joinable
         self.stepped: set[int] = set()
 
-    def add(self, exchange: Member) -> int:
+    def add(self, exchange: JoinableExchange) -> int:
         """Register an exchange and return its id, which is the same on all ranks."""
         number = next(self._numbers)
         self._exchanges[number] = exchange

@@ -104,10 +104,11 @@ def share_batches(loader: Any) -> Any:
         )
     _warn_if_subsets_differ(loader.dataset)
     batch_weights.forget_ended_epochs()
-    base, shared_type = type(loader), SharedLoader
+    base = type(loader)
+    shared_type: type = SharedLoader
     if base is not DataLoader and isinstance(loader, DataLoader):
         shared_type = type(base.__name__, (SharedLoader, base), {})
-    shared = object.__new__(shared_type)
+    shared: Any = object.__new__(shared_type)
     # DataLoader forbids assigning its batch sampler after construction.
     vars(shared).update(vars(loader), batch_sampler=RankBatches(loader.batch_sampler))
     vars(shared).update(_iterator=None, in_order=True, epoch_callbacks=[])

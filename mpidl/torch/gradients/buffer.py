@@ -17,7 +17,7 @@ from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
-from mpidl.torch.gradients.slots import GradientSlot, describe, view_like
+from mpidl.torch.gradients.slots import GradientSlot, parameter_spec, view_like
 
 WIDE = (torch.float64, torch.complex128)
 
@@ -55,7 +55,7 @@ class GradientBuffer:
         device = tensors[0].device
         ops = create_ops("numpy" if device.type == "cpu" else "cupy", device.index or 0)
         self.parameters = parameters = FlatParameters(
-            [describe(name, tensor) for name, tensor in named.items()],
+            [parameter_spec(name, tensor) for name, tensor in named.items()],
             ops,
             "float64" if any(tensor.dtype in WIDE for tensor in tensors) else "float32",
             spare=StepScalars.NUMBER + 2 + 2 * len(tensors),

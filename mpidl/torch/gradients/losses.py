@@ -15,11 +15,13 @@ _ADDITIVE = ("AddBackward0", "SubBackward0", "NegBackward0")
 _SEARCH_DEPTH = 6
 _SUMMED = (
     "the loss is a sum over the samples, but gradients are averaged over the ranks, so they are "
-    "too small by the number of ranks; use a mean, or multiply the loss by hvd.size()"
+    "too small by the number of ranks; use a mean, or, if the number of ranks divides every "
+    "batch, multiply the loss by hvd.size()"
 )
 _NORMALIZED_LOCALLY = (
     "a loss with class weights or ignore_index is normalized over each rank's targets, not over "
-    'the global batch; use reduction="sum" and divide by hvd.allreduce(the local sum of weights)'
+    "the global batch; if the number of ranks divides every batch, it is exact to use "
+    'reduction="sum" and divide by hvd.allreduce(the local sum of weights)'
 )
 
 

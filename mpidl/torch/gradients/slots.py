@@ -14,7 +14,7 @@ _CAN_LEND = hasattr(torch.UntypedStorage, "_swap_data_ptr_") and hasattr(
 )
 
 
-def describe(name: str, tensor: Any) -> ParameterSpec:
+def parameter_spec(name: str, tensor: Any) -> ParameterSpec:
     """Return a tensor's shape in the buffer: in memory order, with complex numbers as pairs."""
     shape = tuple(tensor.shape[axis] for axis in _memory_order(tensor))
     return ParameterSpec(name, (*shape, 2) if tensor.is_complex() else shape)
@@ -22,7 +22,7 @@ def describe(name: str, tensor: Any) -> ParameterSpec:
 
 def view_like(memory: Any, tensor: Any) -> Any:
     """Return a one-dimensional NumPy or CuPy array as a tensor with the layout of `tensor`."""
-    view = torch.from_dlpack(memory).view(describe("", tensor).shape)
+    view = torch.from_dlpack(memory).view(parameter_spec("", tensor).shape)
     if tensor.is_complex():
         view = torch.view_as_complex(view)
     order = _memory_order(tensor)

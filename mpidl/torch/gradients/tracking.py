@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
-from torch.nn.parameter import UninitializedTensorMixin
+
+_LAZY = (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)
 
 
 class Listener(Protocol):
@@ -38,7 +39,7 @@ def owner_of(tensor: Any) -> Any:
 
 def is_lazy(tensor: Any) -> bool:
     """Return whether a tensor belongs to a lazy layer that has not run yet."""
-    return isinstance(tensor, UninitializedTensorMixin)
+    return isinstance(tensor, _LAZY)
 
 
 def optimized_tensors(optimizer: Any) -> Iterator[Any]:
