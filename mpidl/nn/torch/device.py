@@ -12,6 +12,8 @@ import torch
 
 from mpidl.backend import Array, Ops
 
+_NUMPY: Any = np.random  # its type stubs omit the functions that exchange the bit generator
+
 
 class TorchDevice:
     """The processors.
@@ -88,11 +90,11 @@ class Seeding:
             self._python = random.getstate()
             random.seed(self.seed)
         self._legacy = np.random.get_state(legacy=False) if self._exact else None  # noqa: NPY002
-        self._numpy = np.random.get_bit_generator()
+        self._numpy = _NUMPY.get_bit_generator()
         self._own = self._unused.pop() if self._unused else np.random.MT19937(0)
         for generator in self._generators:
             generator.manual_seed(self.seed)
-        np.random.set_bit_generator(self._own)
+        _NUMPY.set_bit_generator(self._own)
         np.random.seed(self.seed >> 31)  # noqa: NPY002  (other bits than PyTorch's MT19937 uses)
 
     def __exit__(self, *error: object) -> None:
@@ -100,7 +102,7 @@ class Seeding:
             generator.set_state(state)
         if self._includes_python:
             random.setstate(self._python)
-        np.random.set_bit_generator(self._numpy)
+        _NUMPY.set_bit_generator(self._numpy)
         if self._legacy is not None:
             np.random.set_state(self._legacy)  # noqa: NPY002
         self._unused.append(self._own)

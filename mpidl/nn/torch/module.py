@@ -35,7 +35,7 @@ from mpidl.nn.torch.state_dict import from_numpy
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes
-from mpidl.nn.torch.tracking.blueprint import Blueprint
+from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.factory import WIDE, named_tensors
 from mpidl.nn.torch.tracking.saved import decode_state, export_state
 from mpidl.nn.torch.trial import ModuleTrial
@@ -89,7 +89,7 @@ class TorchModule(Layer, PythonState):
         _follow_threads()
         keep_memory()
         self.title = title
-        self._blueprint = Blueprint(make, title, arguments or Arguments())
+        self._blueprint = ModuleBlueprint(make, title, arguments or Arguments())
         self._initial: dict[str, NDArray[Any]] = {}  # drawn, but not asked for yet
         self._initial_seed = 0
         self._reduction = NormReduction()

@@ -22,7 +22,7 @@ from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.nn.torch.tracking.walk import EXTRA_STATE, Entry, Path, Walk, display_name, is_mutable
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True):
+class EntryRecord(msgspec.Struct, frozen=True, array_like=True):
     """The saved form of one entry; equal values have equal records.
 
     Attributes:
@@ -43,12 +43,12 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     """
 
     path: tuple[str | int, ...]
-    record: Record
+    record: EntryRecord
     in_place: bool = False
 
 
-DELETED = Record("deleted")
-Records = dict[Path, Record]
+DELETED = EntryRecord("deleted")
+Records = dict[Path, EntryRecord]
 
 
 class Attributes:
@@ -77,19 +77,19 @@ class Attributes:
         """Return the records of entries."""
         return {path: self._record(entry) for path, entry in entries.items()}
 
-    def _record(self, entry: Entry) -> Record:
+    def _record(self, entry: Entry) -> EntryRecord:
         value = entry.value
         if entry.kind == "stored":
-            return Record("stored")
+            return EntryRecord("stored")
         if entry.kind == "alias":
-            return Record("alias", first=entry.first)
+            return EntryRecord("alias", first=entry.first)
         if entry.kind == "value":
             try:
-                return Record("value", codec.encode(value, "", self._known).tobytes())
+                return EntryRecord("value", codec.encode(value, "", self._known).tobytes())
             except CheckpointError:
                 pass
         size = len(value) if isinstance(value, dict | list | tuple | deque | set) else ""
-        return Record("opaque", f"{type(value).__qualname__}{size}".encode())
+        return EntryRecord("opaque", f"{type(value).__qualname__}{size}".encode())
 
     def changes(self, stored: Collection[int] = (), root: Any = None) -> list[Change]:
         """Return the entries that differ from their initial values.

@@ -22,7 +22,7 @@ from mpidl.nn.torch.trial import ModuleTrial, Shape, try_module
 from mpidl.own.python_state import list_names
 
 
-class Blueprint:
+class ModuleBlueprint:
     """Constructs a module, and tries other instances of it so that the module stays untouched.
 
     Args:

@@ -123,7 +123,7 @@ def _have_same_values(first: Any, second: Any) -> bool:
         return True
     if second is None or (first.shape, first.dtype) != (second.shape, second.dtype):
         return False
-    return torch.equal(first, second) or torch.allclose(first, second, 0, 0, equal_nan=True)
+    return bool(torch.equal(first, second) or torch.allclose(first, second, 0, 0, equal_nan=True))
 
 
 def overlapping_tensors(module: Any) -> list[str]:

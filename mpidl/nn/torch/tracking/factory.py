@@ -101,7 +101,7 @@ def separate(module: Any, paths: Collection[Path]) -> None:
     values = [entries[path] for path in paths if path in entries and entries[path].kind == "value"]
     copies = {id(entry.value): _copy(entry.value) for entry in values}
     for path, entry in entries.items():
-        if (path in paths or entry.first in paths) and isinstance(entry.holder, dict | list):
+        if (path in paths or entry.first in paths) and hasattr(entry.holder, "__setitem__"):
             entry.holder[path[-1]] = copies.get(id(entry.value), entry.value)
 
 
