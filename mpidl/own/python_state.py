@@ -32,6 +32,8 @@ class PythonState(ABC):
         has_trained: Whether it has run a training pass on this rank.
         is_reproducible: Whether its construction gives the same values on every rank.
         advancing: Names of the state that a trial found to change in each training pass.
+        counts_passes: Whether that state ignores the samples. A rank without samples then runs
+            its pass too, so that the state stays the same on all ranks.
         harmless: Names of the state whose changes need no warning.
     """
 
@@ -39,6 +41,7 @@ class PythonState(ABC):
     has_trained = False
     is_reproducible = True
     advancing: tuple[str, ...] = ()
+    counts_passes = False
     harmless: frozenset[str] = frozenset()
 
     @abstractmethod

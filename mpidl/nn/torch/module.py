@@ -139,6 +139,7 @@ class TorchModule(Layer, PythonState):
             self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
             self._input_dtype = getattr(torch, trial.input.dtype)
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
+            self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics
             self.needs_collective = self._synchronized and self.has_batch_statistics
@@ -303,7 +304,8 @@ class TorchModule(Layer, PythonState):
 
     def warnings(self, ranks: int) -> Iterator[str]:
         yield from self._blueprint.warnings()
-        if ranks > 1 and (generators := self._trial.effects.generators):
+        generators = self._trial.effects.generators
+        if ranks > 1 and generators and not self.counts_passes:  # else one process draws the same
             yield (
                 f"every rank draws the same numbers from {list_names(generators)}; the "
                 "global generators of torch, NumPy and random differ in each micro-batch"

@@ -46,9 +46,9 @@ class TrialInput:
         """Whether the batch consists of integers."""
         return self.dtype == "int64"
 
-    def call(self, module: Any, number: int = 0) -> Any:
+    def call(self, module: Any, number: int = 0, samples: int = SAMPLES) -> Any:
         """Run the module on the batch with this number, always with the same random numbers."""
-        size = (SAMPLES, *self.shape)
+        size = (samples, *self.shape)
         # Integers are 0, the only index that is always valid; so are integer fields, by truncation.
         batch = np.random.default_rng(number).random(size, np.float32).astype(self.dtype)
         return self.arguments.call(module, to_tensor(batch))

@@ -10,6 +10,7 @@ from mpidl.assembly.inputs import Inputs
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
 from mpidl.data.staging.garbage import COLLECTOR
+from mpidl.own.python_state import PythonState
 from mpidl.train.feed.augmentation import AugmentedInputs
 from mpidl.train.step.engine import MicroBatch, StepBatch
 
@@ -50,6 +51,12 @@ class Feed:
         """Whether micro-batches without samples need passes too: other ranks wait in theirs."""
         model = self.inputs.model
         return model.needs_collective or model.parameters.gathers_in_passes
+
+    @property
+    def _counts_passes(self) -> bool:
+        """Whether the model has state that must advance once per step on every rank."""
+        holders = (layer for layer in self.inputs.model.walk() if isinstance(layer, PythonState))
+        return self.own_micro_batches == 1 and any(layer.counts_passes for layer in holders)
 
     def divide(self, borders: tuple[int, ...]) -> None:
         """Give the ranks other shares of the batches, from the next call of `epoch` on.
@@ -93,7 +100,7 @@ class Feed:
     def _stage(self, batch: Batch) -> Iterator[MicroBatch | None]:
         cuts = self.sampler.cuts(batch.step, self.micro_batches, batch.epoch)
         for low, high in pairwise(cuts):
-            if low == high and not self.stages_empty:
+            if low == high and not (self.stages_empty or self._counts_passes):
                 yield None
             elif self.augmented is not None:
                 yield self.augmented.stage(batch, low, high)

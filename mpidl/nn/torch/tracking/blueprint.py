@@ -9,6 +9,8 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.tracking.attributes import Attributes, differing
 from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
 from mpidl.nn.torch.tracking.factory import (
     ModuleFactory,
@@ -18,7 +20,7 @@ from mpidl.nn.torch.tracking.factory import (
     shared_paths,
 )
 from mpidl.nn.torch.tracking.walk import Path, display_name, is_buffer, is_mutable
-from mpidl.nn.torch.trial import ModuleTrial, Shape, try_module
+from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, Shape, try_module
 from mpidl.own.python_state import list_names
 
 
@@ -33,6 +35,8 @@ class ModuleBlueprint:
         module: The instance to train, constructed with `seed`.
         trials: By the shape of a sample.
         unstable: Entries that differ between two constructions with the same seed.
+        ignores_samples: Whether it has state that advances in each training pass regardless of the
+            samples, such as a counter, and no other advancing state.
     """
 
     def __init__(self, make: Callable[[], Any], title: str, arguments: Arguments) -> None:
@@ -43,6 +47,7 @@ class ModuleBlueprint:
         self.module = self.factory.create(0)
         self.trials: dict[Shape, ModuleTrial] = {}
         self.unstable: frozenset[Path] = frozenset()
+        self.ignores_samples = False
         self._unseeded: list[str] = []
         self._overlapping: list[str] = []
 
@@ -78,7 +83,25 @@ class ModuleBlueprint:
         factory.first_pass = trial.input.first_pass
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(0)
+        if trial.effects.advancing and not trial.input.takes_ids:  # made-up ids are all equal
+            self.ignores_samples = self._ignores_samples(trial)
         return trial
+
+    def _ignores_samples(self, trial: ModuleTrial) -> bool:
+        """Return whether batches of other values and sizes advance the state in the same way."""
+        records = []
+        for index in range(2):
+            module = self.factory.create(0)
+            separate(module, self.factory.shared)
+            try:
+                with PROCESSORS.seeded(index, exact=True), torch.enable_grad():
+                    for number in range(2):
+                        trial.input.call(module.train(), 2 * index + number, SAMPLES + index)
+            except Exception:
+                return False
+            trainable = {id(tensor) for tensor in module.parameters() if tensor.requires_grad}
+            records.append(Attributes(module, trainable).initial)
+        return not {*map(display_name, differing(*records))} & {*trial.effects.advancing}
 
     def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
         """Try a module whose own dtypes fail; earlier releases converted every module."""
