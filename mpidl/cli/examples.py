@@ -19,6 +19,10 @@ EXAMPLES: dict[str, tuple[str, str]] = {
         "mpidl look samples.csv --label species --write plan.toml",
     ),
     "init": ("mpidl init data/mine", "mpidl init data/mine --out mine.toml"),
+    "check": (
+        "mpirun -n 4 mpidl check run.toml",
+        "mpirun -n 4 mpidl check run.toml --set train.micro_batches=1 --steps 8 --json",
+    ),
     "submit": (
         "mpidl submit run.toml --nodes 2 --time 04:00:00",
         "mpidl submit run.toml --nodes 2 --array sweep.toml --dry-run",
@@ -32,10 +36,6 @@ EXAMPLES: dict[str, tuple[str, str]] = {
     "runs": ("mpidl runs runs/*", "mpidl runs runs/a runs/b --plot both.png"),
     "top": ("mpidl top runs/mine", "mpidl top runs/mine --once"),
     "report": ("mpidl report runs/mine", "mpidl report runs/a runs/b --output both.html"),
-    "check": (
-        "mpirun -n 2 mpidl check run.toml",
-        "mpirun -n 4 mpidl check run.toml --set train.micro_batches=1 --steps 8 --json",
-    ),
     "compare": (
         "mpirun -n 4 mpidl compare run.toml --strategies allreduce,local_sgd",
         "mpirun -n 4 mpidl compare run.toml --strategies allreduce,hogwild --slow 1:5",
