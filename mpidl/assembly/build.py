@@ -273,7 +273,7 @@ def say_small_statistics(
         say(
             f"note: batch norm takes its statistics over micro-batches of {size} samples on each "
             "rank, so that the number of ranks changes the result; train.micro_batches = "
-            f"{1 << (context.size - 1).bit_length()} takes the whole batch, or choose group norm"
+            "1 takes the whole batch, or choose group norm"
         )
 
 

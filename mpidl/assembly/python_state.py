@@ -208,6 +208,18 @@ class PythonReplicas:
         return [key for part in context.allgather_object(keys, list[str]) for key in part]
 
     # --- warnings ---
+    def check_evaluation(self, *, is_needed: bool) -> None:
+        """Report modules that failed in evaluation mode in their trial. Collective.
+
+        Raises:
+            ConfigError: There is one, and the run will evaluate it; on all ranks.
+        """
+        errors = [e for holder in self._holders.values() if (e := holder.evaluation_error)]
+        if is_needed and self.has_modules:
+            self._context.raise_on_all(errors[0] if errors else None, "trying the module")
+        for error in errors if self._context.is_root else ():
+            notice(f"predictions will probably fail: {error}", "warning")
+
     def warn_at_start(self, micro_batches: int) -> None:
         """Warn of what the trial has found.
 
@@ -239,10 +251,7 @@ class PythonReplicas:
         if self.is_private:
             self._warn(name, "private", names, _PRIVATE)
         elif self._micro_batches > 1:
-            ranks = 1 << (self._context.size - 1).bit_length()
-            self._warn(
-                name, "advances", names, _ADVANCES.format(count=self._micro_batches, to=ranks)
-            )
+            self._warn(name, "advances", names, _ADVANCES.format(count=self._micro_batches))
 
     def _warn(self, holder: str, topic: str, names: Iterable[str], text: str) -> None:
         """Warn on rank 0 of the names that no warning on this topic has had yet."""
@@ -257,7 +266,7 @@ class PythonReplicas:
 _ADVANCES = (
     "this state changes in the forward pass, which runs once per micro-batch ({count} times per "
     "step on each rank), so the result depends on the number of ranks and differs from one pass "
-    "over the whole batch; train.micro_batches = {to} runs one pass per step and rank"
+    "over the whole batch; train.micro_batches = 1 runs one pass per step and rank"
 )
 _RANKS = (
     "this state depends on the samples of each rank, so the result depends on the number of ranks. "

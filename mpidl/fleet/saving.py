@@ -13,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import modules_of
+from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, keep_usable, say_dropped
@@ -148,7 +150,7 @@ class LoopCheckpoints:
         config, inputs = describe_loop(self.model, self.loss, self.arrays.optimizer, self.sync)
         config["model"] = shorten(config["model"])
         return ckpt.Meta(
-            version=ckpt.VERSION,
+            version=ckpt.VERSION if modules_of(self.model) else version_for(config),
             step=step,
             epoch=0,
             epoch_step=0,

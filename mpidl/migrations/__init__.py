@@ -23,6 +23,7 @@ STEPS = {
     ("data set", 1): "mpidl.migrations.data_set_1",
     ("data set", 3): "mpidl.migrations.data_set_3",
     ("checkpoint", 1): "mpidl.migrations.checkpoint_1",
+    ("checkpoint", 4): "mpidl.migrations.checkpoint_4",
 }
 
 

@@ -30,7 +30,9 @@ FORMATS = {
     "data set": Format(
         "`manifest.json` and the shards beside it", {1: "0.1.0", 3: "0.2.0", 4: "0.3.0"}
     ),
-    "checkpoint": Format("`checkpoints/*.h5` of a run, quantized models", {1: "0.1.0", 4: "0.2.0"}),
+    "checkpoint": Format(
+        "`checkpoints/*.h5` of a run, quantized models", {1: "0.1.0", 4: "0.2.0", 5: "0.4.0"}
+    ),
     "sealed file": Format("files for recipients, see docs/how-to/protection.md", {1: "0.2.0"}),
     "tuning table": Format("`tune.json` of `mpidl tune`", {1: "0.1.0"}),
 }

@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from mpidl.errors import ConfigError
+
 MAX_NAMES = 5  # in a message
 
 
@@ -34,6 +36,7 @@ class PythonState(ABC):
         advancing: Names of the state that a trial found to change in each training pass.
         counts_passes: Whether that state ignores the samples. A rank without samples then runs
             its pass too, so that the state stays the same on all ranks.
+        evaluation_error: Why its trial failed in evaluation mode, if it did.
         harmless: Names of the state whose changes need no warning.
     """
 
@@ -42,6 +45,7 @@ class PythonState(ABC):
     is_reproducible = True
     advancing: tuple[str, ...] = ()
     counts_passes = False
+    evaluation_error: ConfigError | None = None
     harmless: frozenset[str] = frozenset()
 
     @abstractmethod

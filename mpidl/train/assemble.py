@@ -158,6 +158,7 @@ def _track_python_state(
     replicas = step.shared.python
     replicas.unfrozen = step.dynamic.unfrozen.optimizers
     replicas.is_private = is_private
+    replicas.check_evaluation(is_needed=evaluator is not None)
     replicas.add_loss(loss)
     replicas.warn_at_start(step.micro_batches)
     if evaluator is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -21,10 +22,12 @@ from numpy.typing import NDArray
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import RunState
+from mpidl.own.code import is_code
 from mpidl.privacy.accounting import Guarantee
 from mpidl.task import InputSpec
 
-VERSION = 4  # earlier ones: see mpidl.migrations
+VERSION = 5  # earlier ones: see mpidl.migrations
+BUILT_IN_VERSION = 4  # written for models and losses without custom code
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
 META = "meta"
@@ -153,6 +156,16 @@ class DamagedCheckpoint(CheckpointError):
 
 class NotAdmitted(SecurityError):
     """Nobody who is trusted has signed a checkpoint, or it has changed since."""
+
+
+def version_for(config: Mapping[str, Any]) -> int:
+    """Return the version of a checkpoint with these settings.
+
+    Version 5 adds the state of custom code, which earlier releases would silently ignore. They can
+    still read the checkpoints of built-in models and losses.
+    """
+    names = (config.get(section, {}).get("name") for section in ("model", "loss"))
+    return VERSION if any(map(is_code, names)) else BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

@@ -15,6 +15,7 @@ import numpy as np
 
 from mpidl.checkpoint.file.format import (
     BEST,
+    BUILT_IN_VERSION,
     META,
     OWN,
     SHARED,
@@ -205,7 +206,7 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
         CheckpointError: It is of another version, or none.
     """
     try:
-        if msgspec.json.decode(encoded, type=_Version).version == VERSION:
+        if msgspec.json.decode(encoded, type=_Version).version in (BUILT_IN_VERSION, VERSION):
             return _completed(msgspec.json.decode(encoded, type=Meta))
         from mpidl.migrations.opening import open_tree
 

@@ -139,6 +139,7 @@ class TorchModule(Layer, PythonState):
             self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
             self._input_dtype = getattr(torch, trial.input.dtype)
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
+            self.evaluation_error = trial.evaluation_error
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics

@@ -80,6 +80,7 @@ class ModuleTrial:
         kept: Elements that autograd keeps for a sample.
         flops: Floating-point operations of the forward pass for a sample.
         effects: What the passes did to its state.
+        evaluation_error: Why it failed in evaluation mode, which only matters to some runs.
         is_repeatable: False if equal passes gave different outputs without a change of state.
     """
 
@@ -92,6 +93,7 @@ class ModuleTrial:
     kept: int
     flops: float
     effects: Effects
+    evaluation_error: ConfigError | None
     is_repeatable: bool = True
 
 
@@ -168,7 +170,7 @@ class _Trial:
         layers = [norm._buffers.get("num_batches_tracked") for norm in batch_norms(module)]
         statistics = {id(buffer) for buffer in (*norms.buffers, *layers) if buffer is not None}
         effects = probe.classify(self._pass_or(y), statistics)
-        self._evaluate(y.shape)
+        evaluation_error = self._evaluate(y.shape)
         output = tuple(y.shape[1:])
         trial = ModuleTrial(
             input=self._input,
@@ -180,6 +182,7 @@ class _Trial:
             kept=math.ceil(y.numel() / SAMPLES),
             flops=0.0,
             effects=effects,
+            evaluation_error=evaluation_error,
         )
         return self._measure(trial, y)
 
@@ -200,7 +203,7 @@ class _Trial:
 
         return run
 
-    def _evaluate(self, shape: Any) -> None:
+    def _evaluate(self, shape: Any) -> ConfigError | None:
         """Evaluate without autograd, or with it if the module differentiates in `forward`."""
         try:
             try:
@@ -213,13 +216,15 @@ class _Trial:
                 raise
             what = f"the module fails in evaluation mode on a batch {self._input}"
             remedy = "make it run after module.eval(), which validation and prediction need"
-            raise _failure(what, error, self._module, self._where, remedy) from error
+            self._needs_autograd = False
+            return _failure(what, error, self._module, self._where, remedy)
         if getattr(y, "shape", None) != shape:
-            raise self._rejected(
+            return self._rejected(
                 f"the module must return the shape {tuple(shape)} in evaluation mode as it does in "
                 f"training mode, but returns {_describe(y)}",
                 "return one tensor of the same shape in both modes",
             )
+        return None
 
     def _measure(self, trial: ModuleTrial, first: Any) -> ModuleTrial:
         """Count operations and activations, unless the module rejects hooks (`torch.func`)."""

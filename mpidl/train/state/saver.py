@@ -15,6 +15,7 @@ from msgspec.structs import replace as replace_fields
 
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.python_state import SECTION, is_python_state, load_python_state
+from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, say_dropped
@@ -299,12 +300,13 @@ class Saver:
         if position.last is not None:
             metrics = position.last.record() | {"step": position.evaluated}
             metrics |= {"stalled": position.stalled} if position.stalled else {}
+        config = _describe(self.config)
         return ckpt.Meta(
-            version=ckpt.VERSION,
+            version=version_for(config),
             step=position.step,
             epoch=position.step // steps,
             epoch_step=position.step % steps,
-            config=_describe(self.config),
+            config=config,
             inputs=msgspec.to_builtins(self.spec),
             parameters=self.arrays.layout(),
             metrics=metrics,

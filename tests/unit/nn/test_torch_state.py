@@ -8,7 +8,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from mpidl.assembly.python_state import PythonReplicas
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint.file.format import version_for
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.nn import Model
 from tests.raising import raises
@@ -314,10 +316,27 @@ def only_training(net, h):
     return h if net.training else h.missing
 
 
-@pytest.mark.parametrize("between", [misspelled, only_training])
-def test_an_error_of_the_trial_shows_the_users_line(between):
-    with raises(ConfigError, rf"(?s)AttributeError.*{between.__name__}\n", setting="model.name"):
-        build(lambda: nn.Sequential(Net(None, between)))
+def test_an_error_of_the_trial_shows_the_users_line():
+    with raises(ConfigError, r"(?s)AttributeError.*misspelled\n", setting="model.name"):
+        build(lambda: nn.Sequential(Net(None, misspelled)))
+
+
+def test_a_failure_in_evaluation_mode_rejects_only_runs_that_evaluate(context, capsys):
+    _, model = build(lambda: Net(None, only_training))
+    replicas = PythonReplicas(model, context, None)
+    replicas.check_evaluation(is_needed=False)
+    assert "only_training" in capsys.readouterr().err and train(model, range(1))
+    with raises(ConfigError, "only_training", setting="model.name"):
+        replicas.check_evaluation(is_needed=True)
+
+
+def test_only_custom_code_needs_the_newest_checkpoint_version():
+    configs = (
+        {"model": {"name": "mlp"}},
+        {"model": {"name": "a.py:A"}},
+        {"loss": {"name": "a.py:f"}},
+    )
+    assert [version_for(config) for config in configs] == [4, 5, 5]
 
 
 def test_an_error_in_training_names_the_layer():
