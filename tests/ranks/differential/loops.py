@@ -68,7 +68,7 @@ class Loop:
         dataset = TensorDataset(self.x, y.double() if recipe.double else y)
         generator = torch.Generator().manual_seed(recipe.seed)
         self.loader = DataLoader(dataset, recipe.batch, recipe.shuffle, generator=generator)
-        self.original = self.loader
+        self.sampler = self.loader.sampler
 
     def distribute(self):
         overlap = self.recipe.overlap
@@ -100,7 +100,7 @@ class Loop:
 
     def end(self):
         """Drop the loader's generator as the end of the process would; `State` would find it."""
-        self.original.generator = self.original.sampler.generator = None
+        self.loader.generator = self.sampler.generator = None
 
     def finish(self):
         if "update_bn" in self.recipe.extras:
