@@ -43,9 +43,15 @@ class Members:
         self._latest = -1
         self._until_all_have = False  # the world is joinable
         self.stepped: set[int] = set()
+        self._world: object = None
 
     def add(self, exchange: JoinableExchange) -> int:
         """Register an exchange and return its id, which is the same on all ranks."""
+        if self._world is not world():  # `shutdown` has freed the communicators of earlier ones
+            self._world = world()
+            self._exchanges.clear()
+            self.stepped.clear()
+            self._next.clear()
         number = next(self._numbers)
         self._exchanges[number] = exchange
         return number

@@ -14,7 +14,6 @@ from mpidl import distributed as dist
 from mpidl.fleet import DistributedStrategy
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
-from mpidl.torch.batches.norm import SyncBatchNorm as SyncBatchNorm
 from mpidl.torch.compression import settings_of
 from mpidl.torch.gradients.backward import BackwardExchange
 from mpidl.torch.gradients.replica import replicate
@@ -116,18 +115,6 @@ class _ModuleExchange(BackwardExchange):
                 for buffer in layer._buffers.values():
                     if buffer is not None and not is_lazy(buffer) and not buffer.is_sparse:
                         dist.broadcast(buffer.detach(), 0, group=group_of(self.process_set))
-
-
-def replace_norms(module: Any, old: Any, new: Any) -> None:
-    """Let batch norms of a class within a module be of another, with the parameters they have."""
-    for name, part in module.named_children():
-        if not isinstance(part, old):
-            replace_norms(part, old, new)
-        elif not isinstance(part, new):
-            options = part.eps, part.momentum, part.affine, part.track_running_stats
-            norm = new(part.num_features, *options)
-            norm._parameters, norm._buffers = part._parameters, part._buffers
-            setattr(module, name, norm.train(part.training))
 
 
 def use_all_ranks(

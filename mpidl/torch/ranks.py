@@ -15,6 +15,7 @@ from mpidl.distributed import ProcessGroup
 from mpidl.distributed.groups import resolve_group
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.memory import keep_memory
+from mpidl.torch.batches.weights import batch_weights
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -129,6 +130,7 @@ def _choose(ranks: list[int]) -> Any:
 def shutdown() -> None:
     """End. Collective. MPI ends with the process."""
     if dist.is_initialized():
+        batch_weights.forget_ended_epochs()
         dist.shutdown()
 
 
