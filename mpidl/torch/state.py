@@ -215,9 +215,9 @@ class State:
         trees = files.read_version_1(first)
         self._contents.check_names(trees, str(self._folder))
         for name, part in self._contents.parts.items():
-            part.load_state_dict(trees[name])
+            part.load_state_dict(files.with_counters(trees[name], part.state_dict()))
         for name in self._contents.values:
-            setattr(self, name, trees[name])
+            setattr(self, name, files.with_counters(trees[name], getattr(self, name)))
         torch.set_rng_state(torch.from_numpy(local["random"]))
 
     def _load(self, first: files.Arrays, local: files.Arrays, path: Path, ranks: int) -> None:

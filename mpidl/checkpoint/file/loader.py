@@ -15,12 +15,11 @@ import msgspec
 import numpy as np
 
 from mpidl.checkpoint.file.format import META, Meta, NotAdmitted, PartChecksum, compute_digest
-from mpidl.checkpoint.file.reader import damaged, open_checkpoint, read_meta
+from mpidl.checkpoint.file.reader import damaged, open_array, open_checkpoint, read_meta
 from mpidl.checkpoint.retention import list_checkpoints, newest_intact
 from mpidl.checkpoint.snapshot.snapshot import Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
-from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.security.sealing.reader import is_sealed
 
@@ -104,7 +103,7 @@ def _read_head(path: Path) -> _Head:
                 file=path,
                 remedy="name a checkpoint of the run that it was made from",
             )
-        found = {name: hdf5.trusted_dataset(file, name, path) for name in file if name != META}
+        found = {name: open_array(file, name, path) for name in file if name != META}
         datasets = {name: Dataset(one.size, one.dtype.str) for name, one in found.items()}
     covered = dict.fromkeys(datasets, 0)
     for part in sorted(meta.parts, key=lambda part: (part.dataset, part.start)):
@@ -148,7 +147,7 @@ def _fill(path: Path, made: Snapshot, parts: Sequence[PartChecksum]) -> None:
     with open_checkpoint(path) as file:
         both = zip(parts, made.pieces, strict=True)
         for name, group in groupby(both, key=lambda pair: pair[0].dataset):
-            dataset = hdf5.trusted_dataset(file, name, path)
+            dataset = open_array(file, name, path)
             for part, piece in group:
                 if part.stop > part.start:
                     dataset.read_direct(piece.values, np.s_[part.start : part.stop])

@@ -68,7 +68,7 @@ def read_checkpoint(path: Path, *, inference: bool = False) -> Checkpoint:
                 remedy="name a checkpoint of the run that it was made from",
             )
         own = {f"{OWN}{name}" for name in meta.own}
-        datasets = {name: hdf5.trusted_dataset(file, name, path) for name in file if name != META}
+        datasets = {name: open_array(file, name, path) for name in file if name != META}
         buffers = {
             name: np.asarray(dataset[...]) for name, dataset in datasets.items() if name not in own
         }
@@ -185,6 +185,11 @@ def damaged(path: Path, what: str) -> DamagedCheckpoint:
 
 class _Version(msgspec.Struct):
     version: int
+
+
+def open_array(file: Any, name: str, path: Path) -> Any:
+    """Return an HDF5 dataset of a checkpoint. State files of 0.3.0 can hold complex ones."""
+    return hdf5.trusted_dataset(file, name, path, allow_complex=True)
 
 
 def read_meta(file: Any, path: Path) -> Meta:

@@ -273,7 +273,9 @@ def early_allocation() -> Any:
     return properties
 
 
-def trusted_dataset(file: Any, name: str, path: Path | str, *, records: bool = False) -> Any:
+def trusted_dataset(
+    file: Any, name: str, path: Path | str, *, records: bool = False, allow_complex: bool = False
+) -> Any:
     """A dataset that reads no other file and holds no more data than its file.
 
     External storage, external links and virtual datasets can read any file of the user (compare
@@ -284,6 +286,7 @@ def trusted_dataset(file: Any, name: str, path: Path | str, *, records: bool = F
         name: Name of the dataset, or its path through groups.
         path: Path of the file, for its size and for messages.
         records: Whether it may hold records, whose members the caller has looked at.
+        allow_complex: Whether it may hold complex numbers.
 
     Raises:
         DataError: There is no such dataset, or it cannot be trusted.
@@ -292,7 +295,8 @@ def trusted_dataset(file: Any, name: str, path: Path | str, *, records: bool = F
     if not isinstance(dataset, h5py.Dataset):
         remedy = "name a dataset, or put it at the top of the file"
         raise _refused(path, name, f"{name!r} is not a dataset", remedy)
-    if kind_of(dataset.id) == "other" and not records:
+    allowed = records or (allow_complex and _is_complex(dataset.id.get_type()))
+    if kind_of(dataset.id) == "other" and not allowed:
         raise _refused(path, name, f"{name!r} does not hold numbers", "store numbers")
     if dataset.is_virtual or dataset.external:
         what = f"{name!r} keeps its data in other files, which is not allowed"
@@ -330,6 +334,11 @@ def kind_of(item: Any) -> str:
     if code == h5py.h5t.ENUM and max(kind.get_size(), kind.get_super().get_size()) <= 8:
         return "numbers"
     return "numbers" if code in (h5py.h5t.INTEGER, h5py.h5t.FLOAT) else "other"
+
+
+def _is_complex(datatype: Any) -> bool:
+    """Check whether an HDF5 datatype is exactly what h5py writes for complex64 or complex128."""
+    return any(datatype == h5py.h5t.py_create(np.dtype(code)) for code in ("<c8", "<c16"))
 
 
 def stored_dtype(dataset: Any) -> str:

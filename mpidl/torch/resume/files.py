@@ -8,6 +8,7 @@ The run state holds the `Index` of each rank as "torch", and its arrays as "torc
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -130,6 +131,17 @@ def read_version_1(first: Arrays) -> Any:
     """Return rank 0's state dicts and values by name; "random" is PyTorch's CPU generator."""
     tensors = [first[f"{ckpt.TORCH}.{index}"] for index in range(len(first) - 2)]
     return join_tensors(plain.decode(first[ckpt.TORCH].tobytes()), tensors)
+
+
+def with_counters(stored: Any, current: Any) -> Any:
+    """Turn dicts of a version 1 file back into Counters, where the current state has them."""
+    if isinstance(stored, dict) and isinstance(current, Counter):
+        return Counter(stored)
+    if isinstance(stored, dict) and isinstance(current, dict):
+        return {key: with_counters(value, current.get(key)) for key, value in stored.items()}
+    if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
+        return list(map(with_counters, stored, current))
+    return stored
 
 
 def read(first: Arrays, local: Arrays, path: Path) -> Stored:

@@ -3,6 +3,7 @@
 import random
 import signal
 import threading
+from collections import Counter
 from types import SimpleNamespace
 
 import numpy as np
@@ -223,15 +224,17 @@ def test_new_ranks_get_the_values_of_rank_0_and_their_own_random_numbers(
 
 
 def test_a_file_of_version_1_is_restored(shared_folder, context, monkeypatch):
-    model, arrays = nn.Linear(2, 1), []
-    tree = values.encode(split_tensors({"model": model.state_dict(), "epoch": 3}, arrays))
+    model, arrays, phase = nn.Linear(2, 1), [], torch.tensor([1 + 2j])
+    saved = {"model": model.state_dict(), "epoch": 3, "more": [phase, {4: 2}]}
+    tree = values.encode(split_tensors(saved, arrays))
     stored = {f"torch.{index}": array for index, array in enumerate(arrays)}
     stored = stored | {"torch": np.frombuffer(tree, np.uint8)} if context.is_root else {}
     stored["random"] = torch.Generator().manual_seed(hvd.rank()).get_state().numpy()
     monkeypatch.setattr(files, "_deduplicate", lambda *_: RunState(own=stored))
     hvd.State(shared_folder).commit()
-    state = hvd.State(shared_folder, model=nn.Linear(2, 1), epoch=0)
+    state = hvd.State(shared_folder, model=nn.Linear(2, 1), epoch=0, more=[None, Counter()])
     assert state.restore() and (state.epoch, torch.initial_seed()) == (3, hvd.rank())
+    assert torch.equal(state.more[0], phase) and list(state.more[1].elements()) == [4, 4]
     assert parameters_of(state.model) == hvd.broadcast_object(parameters_of(model))
 
 
