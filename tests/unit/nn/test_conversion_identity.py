@@ -194,3 +194,22 @@ def test_weights_load_under_both_kinds_of_names(counterpart, tmp_path):
         save_tensors(state | {name: state[name] + 1}, path, {})
         with raises(CheckpointError, match=name, file=path):
             load_weights(model, path)
+
+
+class Attention(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.q, self.k, self.v, self.out = (nn.Linear(4, 4) for _ in range(4))
+
+    def forward(self, x):
+        heads = (part(x).view(-1, 3, 2, 2).transpose(1, 2) for part in (self.q, self.k, self.v))
+        return self.out(F.scaled_dot_product_attention(*heads).transpose(1, 2).flatten(2))
+
+
+@pytest.mark.full
+def test_fused_projections_are_frozen_together():
+    make_layers = OwnCounterpart(Attention, (3, 4), "Attention").make_layers
+    model = Model(make_layers(), (3, 4), NumpyOps(), frozen=["[qkv]"])
+    assert [name.split(".")[1] for name in model.parameters.slots] == ["out", "out"]
+    with raises(ConfigError, match=r"k\.weight", setting="model.frozen"):
+        Model(make_layers(), (3, 4), NumpyOps(), frozen=["q"])
