@@ -23,8 +23,7 @@ class ExportCommand(Command, frozen=True):
             stored, or float32 where they are not at hand).
         overwrite: Replace an existing file.
         names: Tensor names in a .safetensors file: "module" for the `state_dict` of a PyTorch
-            module, or "mpidl" for the parameter names of checkpoints (default: "module" if the
-            model is a PyTorch module).
+            module, or "mpidl" for the parameter names of checkpoints (default).
         samples: Dataset or file on which an ONNX model is compared with the trained model
             (default: the data of the run, if it is available). Random inputs are always tried.
     """

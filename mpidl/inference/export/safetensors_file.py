@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, notice
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.predict import Predictor
 from mpidl.models.added import shorten
@@ -34,13 +34,15 @@ class Safetensors(Exporter):
                 option="--names",
                 remedy="omit the option",
             )
-        if has_module and self.names != "mpidl":
+        if self.names == "module":
             from mpidl.inference.export.state_dict import collect_state_dict
 
             tensors = collect_state_dict(predictor.model)
             about = {"format": "pt", "model": json.dumps(shorten(settings))}
             save_tensors(tensors, self.path, about)
             return f"{len(tensors)} tensors of the module's state_dict"
+        if has_module and self.names == AUTO:
+            notice("the tensors have mpidl's names; for load_state_dict, add --names module")
         save_weights(predictor.model, self.path, shorten(settings))
         parameters = predictor.model.parameters
         return f"{len(parameters.slots) + len(parameters.state_slots)} tensors"

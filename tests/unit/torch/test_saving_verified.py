@@ -235,7 +235,7 @@ def test_an_onnx_model_has_all_state_of_the_module(name, capfd):
     np.testing.assert_allclose(
         session.run(["raw"], {"x": X.numpy()})[0], predict(module), atol=1e-5
     )
-    assert main(["export", "saved", "weights.safetensors"]) == 0
+    assert main(["export", "saved", "weights.safetensors", "--names", "module"]) == 0
     assert ("_extra_state" in capfd.readouterr().err) == (name == "state")
 
 
@@ -258,11 +258,11 @@ def test_exported_weights_are_the_state_dict(kernels):
     make = Typed if kernels == "pytorch" else converted
     module = make()
     hvd.save_model("saved", module, X, Y, model={"name": make, "kernels": kernels})
-    assert main(["export", "saved", "module.safetensors"]) == 0
+    assert main(["export", "saved", "module.safetensors", "--names", "module"]) == 0
     tensors = load_file("module.safetensors")
     torch.testing.assert_close(tensors, dict(module.state_dict()), rtol=0, atol=0)
     make().load_state_dict(tensors, strict=True)
-    assert main(["export", "saved", "own.safetensors", "--names", "mpidl"]) == 0
+    assert main(["export", "saved", "own.safetensors"]) == 0
     flat = mpidl.load("saved").predictor.model.parameters
     assert load_file("own.safetensors").keys() == {*flat.slots, *flat.state_slots}
     for name in ("module", "own"):
