@@ -25,7 +25,7 @@ _REMEDY = (
 )
 
 
-def checksum(array: Array) -> int:
+def tensor_checksum(array: Array) -> int:
     """Return a 32-bit checksum of the bits of a NumPy or CuPy array of any dtype.
 
     Large arrays are folded where they reside, by wrapping integer column sums, which run at memory
@@ -42,6 +42,9 @@ def checksum(array: Array) -> int:
         raw = raw.copy()
     folded = raw[:split].view(np.uint32).reshape(rows, _COLUMNS).sum(axis=0, dtype=np.uint32)
     return zlib.crc32(_on_host(raw[split:]), zlib.crc32(_on_host(folded)))
+
+
+checksum = tensor_checksum
 
 
 def require_identical(
@@ -68,7 +71,7 @@ def require_identical(
     """
     if group.size == 1:
         return
-    checksums = [(name, checksum(array)) for name, array in arrays.items()]
+    checksums = [(name, tensor_checksum(array)) for name, array in arrays.items()]
     total = zlib.crc32(objects.pack(checksums))
     extremes = np.array([total, -total], np.int64)
     all_reduce(extremes, comm=group, op="max", name="parameter checksums")

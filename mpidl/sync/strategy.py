@@ -258,8 +258,8 @@ class Strategy(ABC):
                 "the model has batch norm over all ranks, or divides its experts: they must then "
                 "take each pass together; with this strategy they do not",
                 setting="sync.strategy",
-                remedy="use allreduce or zero (stage 1 or 2); with batch norm also local_sgd or "
-                "gossip, or set synchronized = false in the model",
+                remedy="use allreduce or zero (stage 1 or 2 with [parallel]); with batch norm "
+                "also local_sgd or gossip, or set synchronized = false in the model",
             )
 
         if run.private and not cls.sums_gradients(options):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -63,7 +64,8 @@ class Zero(SynchronousStrategy):
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
         """Also refuse 16-bit copies of parameters that each layer gathers: CPUs have none."""
-        super().check(options, run)
+        # Whole replicas gather parameters and batch statistics in the same order on every rank.
+        super().check(options, run if run.parts > 1 else replace(run, needs_collective=False))
         has_copies = run.precision == "float16" or not run.host_memory
         if options.stage == 3 and run.precision != "float32" and has_copies:
             raise ConfigError(
