@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from mpidl.check.causes import Cause
 from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
 from mpidl.check.evaluation import FirstSamples
-from mpidl.check.findings import Difference, Finding
+from mpidl.check.findings import CheckResult, Difference
 from mpidl.check.steps import StepCapture, split_flat
 from mpidl.check.trials import Trial, Trials
 from mpidl.data.admission import readers_of
@@ -23,11 +23,11 @@ SAMPLES = 8  # on which the outputs of the reloaded model are compared
 NONDETERMINISTIC = 1e-5  # a first difference up to this size is the rounding of such kernels
 
 
-def check_resume(trials: Trials) -> Finding:
+def check_resume(trials: Trials) -> CheckResult:
     """Stop the job halfway, resume it, and compare it with the uninterrupted job. Collective."""
     if trials.steps < 2:
         remedy = "raise train.epochs or train.max_steps"
-        return Finding("not checked", "the job has only one step", remedy=remedy)
+        return CheckResult("not checked", "the job has only one step", remedy=remedy)
     stop, config, uninterrupted = trials.steps // 2, trials.new_run({}), trials.record({})
     with trials.train(config, stop) as first:
         steps = first.steps
@@ -37,18 +37,18 @@ def check_resume(trials: Trials) -> Finding:
         lambda: compare_exactly(steps, uninterrupted), "comparing steps", Difference | None
     )
     if difference is None:
-        return Finding("passed", f"bit for bit; stopped after step {stop}")
+        return CheckResult("passed", f"bit for bit; stopped after step {stop}")
     is_repeatable = difference.step > stop
     if not is_repeatable and difference.error <= NONDETERMINISTIC:
         reason = f"two runs differ in their last bits even without a stop ({difference.describe()})"
         remedy = "call torch.use_deterministic_algorithms(True) in the model's file"
-        return Finding("not checked", reason, difference, remedy=remedy)
+        return CheckResult("not checked", reason, difference, remedy=remedy)
     cause = Cause.of("unsaved" if is_repeatable else "unseeded")
     detail = f"{difference.describe()}; stopped after step {stop}"
-    return Finding("failed", detail, difference, cause.text, cause.remedy)
+    return CheckResult("failed", detail, difference, cause.text, cause.remedy)
 
 
-def check_reload(trials: Trials, trial: Trial) -> Finding:
+def check_reload(trials: Trials, trial: Trial) -> CheckResult:
     """Load the last checkpoint as `mpidl predict` does, and compare the two models. Collective."""
     trainer, context = trial.trainer, trials.context
     parts, step = trainer.parts, trainer.at.step
@@ -83,8 +83,8 @@ def check_reload(trials: Trials, trial: Trial) -> Finding:
     difference: Difference | None = trials.on_root(compare, "reloading", Difference | None)
     if difference is not None:
         cause = Cause.of("reloaded")
-        return Finding("failed", difference.describe(), difference, cause.text, cause.remedy)
-    return Finding("passed", "same parameters" if is_split else "same parameters and outputs")
+        return CheckResult("failed", difference.describe(), difference, cause.text, cause.remedy)
+    return CheckResult("passed", "same parameters" if is_split else "same parameters and outputs")
 
 
 def _predict(parts: Parts, arrays: Arrays) -> NDArray[Any]:

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.check.findings import Difference
-from mpidl.check.steps import Step, StepInput, Tensors, l2_norm
+from mpidl.check.steps import StepInput, TakenStep, Tensors, l2_norm
 
 FLOAT32_EPSILON = 2.0**-23
 NOISE_FACTOR = 4.0  # a difference may be this multiple of the measured rounding error
@@ -33,7 +33,7 @@ Key = tuple[int, str, str]  # step, quantity, tensor
 class Reference(Protocol):
     """Another implementation of a job's training steps."""
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Take the job's first steps from fresh state, each from the parameters of its input."""
 
 
@@ -95,7 +95,7 @@ class _Deviation:
 
 
 def compare_with_reference(
-    run: Sequence[Step], reference: Reference, rounding: Rounding
+    run: Sequence[TakenStep], reference: Reference, rounding: Rounding
 ) -> Comparison:
     """Replay the steps of a run in a reference, and find the first significant difference."""
     inputs = [step.input for step in run]
@@ -119,7 +119,7 @@ def compare_with_reference(
     return Comparison(first, max(errors, default=0.0), len(errors))
 
 
-def compare_exactly(run: Sequence[Step], other: Sequence[Step]) -> Difference | None:
+def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Difference | None:
     """Return the first difference in any bit between two runs."""
     for number, (step, repeated) in enumerate(zip(run, other, strict=True), 1):
         quantities = {
@@ -155,7 +155,7 @@ def _perturb(start: StepInput, size: float, seed: int) -> StepInput:
 
 
 def _measure(
-    run: Sequence[Step], expected: Sequence[Step], tolerance: float
+    run: Sequence[TakenStep], expected: Sequence[TakenStep], tolerance: float
 ) -> Iterator[tuple[Key, _Deviation]]:
     """Yield the deviation of each tensor of each step, in the order in which they are reported."""
     agreeing: Tensors = {}
@@ -172,11 +172,11 @@ def _measure(
                 yield (number, quantity, name), deviation
 
 
-def _loss(step: Step) -> Tensors:
+def _loss(step: TakenStep) -> Tensors:
     return {"": np.array([step.loss])}
 
 
-def _overflowed(step: Step) -> bool:
+def _overflowed(step: TakenStep) -> bool:
     """Check whether loss scaling has skipped the update."""
     scaled = step.input.loss_scale != 1
     return scaled and not all(np.isfinite(values).all() for values in step.gradients.values())
@@ -202,7 +202,7 @@ def _deviations(
 
 
 def _update_deviations(
-    step: Step, wanted: Step, agreeing: Tensors
+    step: TakenStep, wanted: TakenStep, agreeing: Tensors
 ) -> Iterator[tuple[str, _Deviation]]:
     """Compare updates; `agreeing` has the masks of elements to compare, and is narrowed."""
     for name, after in wanted.parameters.items():

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from mpidl.check.causes import Cause, Experiment, Randomness, list_experiments
 from mpidl.check.compare import ROUNDING, Comparison, Rounding, compare_with_reference
 from mpidl.check.facts import JobFacts
-from mpidl.check.findings import Finding
+from mpidl.check.findings import CheckResult
 from mpidl.check.one_rank import OneRank, open_on_one_rank
 from mpidl.check.trials import Settings, Trials, is_asynchronous, with_settings
 from mpidl.errors import MpidlError
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mpidl.check.pytorch.reference import PlainPyTorch
 
 CONCLUSIVE = 0.05  # larger rounding errors of the gradients could hide a fault
-ASYNCHRONOUS = Finding(
+ASYNCHRONOUS = CheckResult(
     "not checked",
     "the ranks of an asynchronous strategy take their steps in an order that depends on timing",
     remedy="check the model with --set sync.strategy=allreduce",
@@ -45,7 +45,7 @@ class Equivalence:
         self._facts = facts
         self._is_repeatable = is_repeatable
 
-    def check_pytorch(self) -> Finding:
+    def check_pytorch(self) -> CheckResult:
         """Compare the job with plain PyTorch in one process."""
         from mpidl.check.pytorch.counterparts import LOSSES, OPTIMIZERS
 
@@ -54,20 +54,20 @@ class Equivalence:
             return ASYNCHRONOUS
         if not facts.is_plain or config.privacy.is_on:
             reason = "rollouts, distillation and differential privacy have no PyTorch reference"
-            return Finding("not checked", reason)
+            return CheckResult("not checked", reason)
         if facts.loss not in LOSSES and not hasattr(config.loss.chosen, "function"):
-            return Finding("not checked", f"the loss {facts.loss} has no PyTorch reference")
+            return CheckResult("not checked", f"the loss {facts.loss} has no PyTorch reference")
         finding = self._judge(self._compare_with_pytorch)
         if finding.status != "passed" or config.optim.name in OPTIMIZERS:
             return finding
         reason = f"loss and gradients agree, but {config.optim.name} has no PyTorch reference"
-        return Finding("not checked", reason)
+        return CheckResult("not checked", reason)
 
-    def check_ranks(self) -> Finding:
+    def check_ranks(self) -> CheckResult:
         """Compare the job on all ranks with the job on one rank."""
         if self._trials.context.size == 1:
             remedy = "start the check on several ranks: mpirun -n 2 mpidl check ..."
-            return Finding("not checked", "the job has only one rank", remedy=remedy)
+            return CheckResult("not checked", "the job has only one rank", remedy=remedy)
         if is_asynchronous(self._config):
             return ASYNCHRONOUS
         return self._judge(self._compare_with_one_rank)
@@ -117,34 +117,34 @@ class Equivalence:
             return comparison, ""
         return comparison, f"random numbers {'disabled' if disabled else 'replayed'}"
 
-    def _judge(self, compare: Compare) -> Finding:
+    def _judge(self, compare: Compare) -> CheckResult:
         try:
             comparison, treatment = compare({})
         except MpidlError as error:
             if not error.agreed:
                 raise
-            return Finding.of_error("not checked", error)
+            return CheckResult.of_error("not checked", error)
         suffix = f"; {treatment}" if treatment else ""
         if (difference := comparison.difference) is not None:
-            finding = Finding("failed", difference.describe() + suffix, difference)
+            finding = CheckResult("failed", difference.describe() + suffix, difference)
             return self._diagnose(finding, compare)
         if not self._is_repeatable:
             cause = Cause.of("unseeded")
-            return Finding("not checked", cause.text, remedy=cause.remedy)
+            return CheckResult("not checked", cause.text, remedy=cause.remedy)
         if not comparison.steps:
             reason = "float16 gradients overflowed in all steps"
-            return Finding("not checked", reason, remedy="raise --steps")
+            return CheckResult("not checked", reason, remedy="raise --steps")
         if comparison.error > CONCLUSIVE:
-            return Finding(
+            return CheckResult(
                 "not checked",
                 f"the model amplifies rounding errors to {comparison.error:.0%} of its gradients, "
                 "which could hide a fault",
                 remedy="check in float32, or with a larger train.global_batch",
             )
         agreement = f"within {comparison.error:.0e}" if comparison.error else "identical"
-        return Finding("passed", f"gradients {agreement}{suffix}")
+        return CheckResult("passed", f"gradients {agreement}{suffix}")
 
-    def _diagnose(self, finding: Finding, compare: Compare) -> Finding:
+    def _diagnose(self, finding: CheckResult, compare: Compare) -> CheckResult:
         """Add the cause of a difference, and the fewest settings that remove it."""
         if not self._is_repeatable:
             cause = Cause.of("unseeded")

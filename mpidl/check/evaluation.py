@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 from mpidl.assembly.evaluate import CheckedReader
-from mpidl.check.findings import Finding
+from mpidl.check.findings import CheckResult
 from mpidl.check.trials import Trial
 from mpidl.comm.monitoring import phases
 from mpidl.data.storage.reader import Reader
@@ -27,11 +27,13 @@ class FirstSamples(CheckedReader):
         return min(super().__len__(), self._limit)
 
 
-def check_evaluation(trial: Trial) -> Finding:
+def check_evaluation(trial: Trial) -> CheckResult:
     """Evaluate the first samples of each held-out dataset. Collective."""
     validation = trial.trainer.parts.evaluator
     if validation is None:
-        return Finding("not checked", "the job has no held-out data", remedy="set data.validation")
+        return CheckResult(
+            "not checked", "the job has no held-out data", remedy="set data.validation"
+        )
     limit = BATCHES * trial.trainer.config.train.global_batch
     phases.enter("evaluate")
     results = []
@@ -40,10 +42,10 @@ def check_evaluation(trial: Trial) -> Finding:
         shortened.reader = FirstSamples(evaluator.reader, evaluator.inputs.task, limit)
         results.append(shortened.run())
         if not math.isfinite(results[-1].loss):
-            return Finding(
+            return CheckResult(
                 "failed",
                 f"the loss on {evaluator.reader.folder} is {results[-1].loss}",
                 cause="the model's outputs or the loss are not finite in evaluation mode",
                 remedy="look at the code that runs only in evaluation, and at 'mpidl look DATA'",
             )
-    return Finding("passed", f"{results[0].describe()} on {results[0].samples:,} samples")
+    return CheckResult("passed", f"{results[0].describe()} on {results[0].samples:,} samples")

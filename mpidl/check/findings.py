@@ -38,7 +38,7 @@ class Difference(msgspec.Struct, frozen=True):
         return f"step {self.step}: {subject} differs by {self.error:.1e} (relative)"
 
 
-class Finding(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """The result of one check.
 
     Attributes:
@@ -56,13 +56,13 @@ class Finding(msgspec.Struct, frozen=True):
     settings: tuple[str, ...] = ()
 
     @classmethod
-    def of_error(cls, status: Status, error: MpidlError) -> Finding:
+    def of_error(cls, status: Status, error: MpidlError) -> CheckResult:
         """Return the finding of a check that an error has ended."""
         detail = f"{error.location}: {error.what}" if error.location else error.what
         return cls(status, str(detail), remedy=str(error.remedy))
 
 
-class Row(msgspec.Struct, frozen=True):
+class CheckRow(msgspec.Struct, frozen=True):
     """A row of the table.
 
     Attributes:
@@ -72,10 +72,10 @@ class Row(msgspec.Struct, frozen=True):
 
     name: str
     title: str
-    finding: Finding
+    finding: CheckResult
 
 
-def format_table(rows: Sequence[Row]) -> str:
+def format_table(rows: Sequence[CheckRow]) -> str:
     """Return one line per check, followed by the explanation of each check that did not pass."""
     width = max(len(row.title) for row in rows)
     lines, explanations = [], []

@@ -11,7 +11,7 @@ from mpidl.check.checkpoints import check_reload, check_resume
 from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence
 from mpidl.check.evaluation import check_evaluation
 from mpidl.check.facts import JobFacts
-from mpidl.check.findings import Finding, Row
+from mpidl.check.findings import CheckResult, CheckRow
 from mpidl.check.scratch import scratch_directory
 from mpidl.check.trials import Trials, is_asynchronous
 from mpidl.comm.context import Context
@@ -20,10 +20,10 @@ from mpidl.errors import MpidlError, SecurityError, muted_warnings
 
 
 @dataclass(frozen=True)
-class Report:
+class CheckReport:
     """The results of all checks, and the number of steps that were compared."""
 
-    rows: list[Row]
+    rows: list[CheckRow]
     steps: int
 
     @property
@@ -39,7 +39,7 @@ def check_job(
     steps: int = 4,
     scratch: Path | None = None,
     say: Callable[[str], None] = lambda text: None,
-) -> Report:
+) -> CheckReport:
     """Check the first steps of a job, without touching its run directory. Collective.
 
     Args:
@@ -56,13 +56,13 @@ def check_job(
         with muted_warnings():
             rows = _repeat_job(trials, facts)
     rows += [
-        Row("reload", "equal after reload", reload),
-        Row("evaluation", "evaluation works", evaluation),
+        CheckRow("reload", "equal after reload", reload),
+        CheckRow("evaluation", "evaluation works", evaluation),
     ]
-    return Report(rows, trials.steps)
+    return CheckReport(rows, trials.steps)
 
 
-def _repeat_job(trials: Trials, facts: JobFacts) -> list[Row]:
+def _repeat_job(trials: Trials, facts: JobFacts) -> list[CheckRow]:
     """Run the checks that take the steps of the first trial again."""
     resume = ASYNCHRONOUS
     if not is_asynchronous(trials.config):
@@ -71,15 +71,15 @@ def _repeat_job(trials: Trials, facts: JobFacts) -> list[Row]:
     equivalence = Equivalence(trials, facts, is_repeatable=is_repeatable)
     rows = []
     if facts.is_pytorch:
-        rows.append(Row("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
+        rows.append(CheckRow("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
     ranks = trials.context.size if trials.context.size > 1 else "N"
-    rows.append(Row("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()))
-    return [*rows, Row("resume", "equal after stop and resume", resume)]
+    rows.append(CheckRow("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()))
+    return [*rows, CheckRow("resume", "equal after stop and resume", resume)]
 
 
 def _check_first_trial(
     trials: Trials, say: Callable[[str], None]
-) -> tuple[JobFacts, Finding, Finding]:
+) -> tuple[JobFacts, CheckResult, CheckResult]:
     """Train the unchanged job, and check reloading and evaluation on its model."""
     with trials.train(trials.new_run({}), trials.steps, say=say) as trial:
         trials.keep(trial)
@@ -89,7 +89,7 @@ def _check_first_trial(
     return facts, reload, evaluation
 
 
-def _attempt(check: Callable[[], Finding]) -> Finding:
+def _attempt(check: Callable[[], CheckResult]) -> CheckResult:
     """Run a check, and turn an error that all ranks share into its finding."""
     try:
         return check()
@@ -98,4 +98,4 @@ def _attempt(check: Callable[[], Finding]) -> Finding:
             raise
         # A job may lack the key or the right to read its own checkpoints.
         is_denied = isinstance(error, SecurityError)
-        return Finding.of_error("not checked" if is_denied else "failed", error)
+        return CheckResult.of_error("not checked" if is_denied else "failed", error)

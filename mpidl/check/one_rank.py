@@ -9,7 +9,7 @@ from itertools import count
 import numpy as np
 
 from mpidl.assembly.build import fill_model
-from mpidl.check.steps import Step, StepCapture, StepInput, Tensors, split_flat
+from mpidl.check.steps import StepCapture, StepInput, TakenStep, Tensors, split_flat
 from mpidl.check.trials import random_numbers, with_settings
 from mpidl.comm.context import Context
 from mpidl.config import Config
@@ -52,7 +52,7 @@ class OneRank:
         self._context = context
         self._constant = constant
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Take the job's first steps; see `Reference`."""
         steps = []
         with open_on_one_rank(self._config, self._context) as parts:

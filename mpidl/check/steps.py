@@ -35,7 +35,7 @@ class StepInput:
 
 
 @dataclass(frozen=True)
-class Step:
+class TakenStep:
     """A finished training step.
 
     Attributes:
@@ -96,14 +96,14 @@ class StepCapture:
             return {}
         return split_flat(model, self._gather(model.parameters.state, of_state=True), slots)
 
-    def finish(self, start: StepInput, loss: float) -> Step:
+    def finish(self, start: StepInput, loss: float) -> TakenStep:
         """Return the step that has just been taken."""
         strategy = self._parts.strategy
         gradients = self._gather(strategy.gather_full(strategy.shard.gradients))
         # A GPU applies the clipping factor inside the optimizer kernel, not to the buffer.
         if self._clip_norm and self._clip_norm < (norm := l2_norm(gradients)) < math.inf:
             gradients *= self._clip_norm / norm
-        return Step(start, loss, self._split(gradients), self.parameters(), self.buffers())
+        return TakenStep(start, loss, self._split(gradients), self.parameters(), self.buffers())
 
     def _split(self, flat: NDArray[Any]) -> Tensors:
         model = self._parts.model

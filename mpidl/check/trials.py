@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from mpidl.check.steps import Step, StepCapture, StepInput
+from mpidl.check.steps import StepCapture, StepInput, TakenStep
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.config import Config
@@ -55,7 +55,7 @@ class _Recorder(Observer):
     """Keeps the steps of a trainer on rank 0."""
 
     def __init__(self, trainer: Trainer) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[TakenStep] = []
         self._trainer = trainer
         self._capture = StepCapture(trainer.parts, trainer.config.optim.clip_norm, trainer.saver)
 
@@ -82,7 +82,7 @@ class Trial:
     """
 
     trainer: Trainer
-    steps: list[Step]
+    steps: list[TakenStep]
 
 
 class Trials:
@@ -100,7 +100,7 @@ class Trials:
         self.steps = steps
         self._scratch = scratch
         self._runs = 0
-        self._recorded: dict[tuple[str, bool], list[Step]] = {}
+        self._recorded: dict[tuple[str, bool], list[TakenStep]] = {}
         settings: dict[str, Any] = {
             "checkpoint": {"mode": config.checkpoint.mode},
             "fault": {},
@@ -160,7 +160,7 @@ class Trials:
         self._recorded[repr({}), False] = trial.steps
         self.steps = trial.trainer.at.step
 
-    def record(self, settings: Settings, *, constant: bool = False) -> list[Step]:
+    def record(self, settings: Settings, *, constant: bool = False) -> list[TakenStep]:
         """Return the steps of the job with other settings; see `train`."""
         key = repr(dict(settings)), constant
         if key in self._recorded:

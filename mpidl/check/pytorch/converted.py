@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from mpidl.check.compare import Reference
-from mpidl.check.steps import Step, StepInput, Tensors
+from mpidl.check.steps import StepInput, TakenStep, Tensors
 from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
-def to_module_layout(step: Step, origins: Mapping[str, WeightOrigin]) -> Step:
+def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> TakenStep:
     """Return a step of the converted model with the tensor names and shapes of the module."""
 
     def convert(tensors: Tensors) -> Tensors:
@@ -23,7 +23,7 @@ def to_module_layout(step: Step, origins: Mapping[str, WeightOrigin]) -> Step:
 
     start = replace(step.input, parameters=convert(step.input.parameters))
     tensors = map(convert, (step.gradients, step.parameters, step.buffers))
-    return Step(start, step.loss, *tensors)
+    return TakenStep(start, step.loss, *tensors)
 
 
 class SelectedBuffers:
@@ -33,7 +33,7 @@ class SelectedBuffers:
         self._reference = reference
         self._names = names
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Take the job's first steps; see `Reference`."""
         return [
             replace(step, buffers={n: v for n, v in step.buffers.items() if n in self._names})

@@ -15,7 +15,7 @@ from mpidl.check.one_rank import read_batches
 from mpidl.check.pytorch.counterparts import make_criterion, make_optimizer, set_schedule
 from mpidl.check.pytorch.randomness import ConstantRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host, widen
-from mpidl.check.steps import Step, StepInput, find_module_layer
+from mpidl.check.steps import StepInput, TakenStep, find_module_layer
 from mpidl.config import Config
 from mpidl.nn.torch.tensors import channels_second
 from mpidl.task import AUTO
@@ -84,7 +84,7 @@ class PlainPyTorch:
         with torch.autocast(self._device.type, dtype, enabled=mixed):
             return widen(self._layer.arguments.call(module, inputs.clone()))
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[Step]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Take the job's first steps; see `Reference`."""
         module, criterion = self.new_module(), self.new_criterion()
         named = dict(module.named_parameters())
@@ -109,7 +109,7 @@ class PlainPyTorch:
                 set_schedule(optimizer, start.lr, start.momentum)
                 optimizer.step()
                 updated = {name: copy_to_host(parameter) for name, parameter in trained.items()}
-            steps.append(Step(start, loss.item(), gradients, updated, copy_buffers(module)))
+            steps.append(TakenStep(start, loss.item(), gradients, updated, copy_buffers(module)))
         return steps
 
     def _finish_gradients(self, parameters: list[Any], loss_scale: float) -> bool:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from mpidl.check.compare import ROUNDING, compare_tensors, compare_with_reference
-from mpidl.check.steps import Step, StepInput
+from mpidl.check.steps import StepInput, TakenStep
 
 WEIGHTS = np.linspace(1, 2, 64, dtype=np.float32)
 
@@ -20,7 +20,7 @@ class Amplifying:
 
 
 def step(start, gradient):
-    return Step(start, 1.0, {"w": gradient}, {"w": start.parameters["w"] - 0.1 * gradient}, {})
+    return TakenStep(start, 1.0, {"w": gradient}, {"w": start.parameters["w"] - 0.1 * gradient}, {})
 
 
 @pytest.mark.parametrize(
