@@ -18,7 +18,7 @@ from mpidl.errors import notice
 from mpidl.nn import Loss, Model
 from mpidl.optim import RunState
 from mpidl.own.python_state import Export, PythonState, list_names
-from mpidl.sync.consistency import checksum
+from mpidl.sync.consistency import tensor_checksum
 
 SECTION = "statistics"  # of the run state
 PREFIX = "python:"
@@ -128,7 +128,7 @@ class PythonReplicas:
             self._loaded = {name: holder.export_state() for name, holder in self._holders.items()}
 
     def _checksums(self) -> dict[str, int]:
-        return {name: checksum(self._model.parameters.value(name)) for name in self._buffers}
+        return {name: tensor_checksum(self._model.parameters.value(name)) for name in self._buffers}
 
     # --- checkpoints ---
     def state(self) -> RunState:

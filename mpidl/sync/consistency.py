@@ -44,9 +44,6 @@ def tensor_checksum(array: Array) -> int:
     return zlib.crc32(_on_host(raw[split:]), zlib.crc32(_on_host(folded)))
 
 
-checksum = tensor_checksum
-
-
 def require_identical(
     group: Group,
     arrays: Mapping[str, Array],
