@@ -14,6 +14,7 @@ from mpidl.errors import ConfigError, notice
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
+from mpidl.torch.gradients.losses import batch_problem
 from mpidl.torch.resume import sources
 
 
@@ -58,6 +59,7 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
 
     epoch_callbacks: list[Callable[[], None]]
     in_epoch = False
+    _batches_to_inspect = 8
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's batches, and keep the weight of its loss up to date. Collective."""
@@ -74,10 +76,21 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
             for index, batch in enumerate(batches):
                 sizes = epoch.sizes = epoch.sizes or self.batch_sampler.sizes
                 batch_weights.start_batch(epoch, sizes[index % len(sizes)] if sizes else 0)
+                self._warn_if_masked(batch, epoch)
                 yield batch
         finally:
             self.in_epoch = False
             batch_weights.end_epoch(epoch)
+
+    def _warn_if_masked(self, batch: Any, epoch: Epoch) -> None:
+        """Warn once, on rank 0, if one of the first batches has ignored targets."""
+        if not (self._batches_to_inspect and epoch.is_weighted):
+            return
+        if dist.rank() == 0 and dist.size() > 1:
+            self._batches_to_inspect -= 1
+            if problem := batch_problem(batch):
+                self._batches_to_inspect = 0
+                notice(problem, "warning")
 
 
 def share_batches(loader: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
@@ -35,6 +36,19 @@ def loss_problem() -> str:
         if any(map(_is_weighted_mean, nodes)):
             return _NORMALIZED_LOCALLY
         nodes = {successor for node in nodes for successor in _successors(node)}
+    return ""
+
+
+def batch_problem(batch: Any) -> str:
+    """Return a warning if a batch has targets that cross entropy ignores by default, or ''."""
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, list | tuple):
+        return next(filter(None, map(batch_problem, batch)), "")
+    if not torch.is_tensor(batch) or batch.dtype != torch.int64 or batch.layout != torch.strided:
+        return ""
+    if batch.numel() and batch.min() == _DEFAULT_IGNORE_INDEX:
+        return f"a batch has targets of {_DEFAULT_IGNORE_INDEX}: {_NORMALIZED_LOCALLY}"
     return ""
 
 

@@ -340,6 +340,11 @@ def one_pass(loss):
     loss(model(torch.ones(2, 4).double()), torch.tensor([0, 1])).backward()
 
 
+def masked_targets():
+    samples = [{"labels": torch.tensor([1, -100])}] * 12
+    list(shared(on_all_ranks(), mlp(), DataLoader(samples, 6))[2])
+
+
 def unknown_optimizer():
     model, _, loader = shared(on_all_ranks(), mlp())
     head = nn.Linear(4, 4).double()
@@ -352,6 +357,7 @@ def unknown_optimizer():
         (local_running_mean, "center"),
         (cached_uneven_batches, "cached"),
         (unknown_optimizer, "AdamW"),
+        (masked_targets, "-100"),
         (lambda: assert_like_one_process(assigned_gradients, on_all_ranks()), "synchronize"),
         (lambda: one_pass(nn.CrossEntropyLoss(reduction="sum")), "hvd.size"),
         (lambda: one_pass(nn.CrossEntropyLoss(torch.ones(4).double())), "ignore_index"),
