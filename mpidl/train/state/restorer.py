@@ -199,6 +199,7 @@ class Restorer:
             raise _mismatch(what, "model.frozen", where, remedy)
         inputs = ckpt.read_input_spec(meta, where).named_as(self.task.spec)
         is_same_model = meta.parameters == self.arrays.layout()
+        self._check_kernels(meta, where)
         if not is_same_model or inputs != self.task.spec:
             remedy = (
                 "resume with the configuration it was made with, or choose another train.output"
@@ -214,6 +215,22 @@ class Restorer:
         for section in (self.config.model, self.config.loss):
             section.check_same(meta.config.get(section.SECTION, {}), where)
         self._check_training(meta, datasets, where)
+
+    def _check_kernels(self, meta: ckpt.Meta, where: str) -> None:
+        """Reject a checkpoint whose module was converted while this one is not, or the reverse."""
+        before, now = (
+            any(name.startswith("torch1.") for name in names)
+            for names in (meta.parameters, self.arrays.layout())
+        )
+        if before != now and meta.config.get("model", {}).get("name") == self.config.model.name:
+            kernels = {True: "PyTorch's kernels", False: "mpidl's kernels"}
+            what = f"the run was trained with {kernels[before]}, but now uses {kernels[now]}"
+            remedy = (
+                "if model.kernels has changed, restore it. Otherwise this release converts other "
+                f"modules: run 'mpidl export {where} w.safetensors --names module', and start a "
+                'new run with model.weights = "w.safetensors"'
+            )
+            raise _mismatch(what, "model.kernels", where, remedy)
 
     def _check_training(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
         """Reject a checkpoint with another data order, teacher, privacy budget or optimizer."""

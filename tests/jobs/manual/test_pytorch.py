@@ -171,4 +171,5 @@ def test_mistakes_have_one_message(
         (folder / file).write_text(text)
     assert job.status == 1 and re.search(message, job.err), job.err
     assert "step 1" not in job.err
-    assert job.err.count("mpidl: error") == 1 and "Traceback" not in job.err
+    assert job.err.count("mpidl: error") == 1
+    assert job.err.count("Traceback") == ("NameError" in message)  # the user's own
