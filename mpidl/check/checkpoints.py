@@ -69,7 +69,8 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
         predictor = Predictor(path, context.alone(), backend=trainer.config.backend.name)
         model = predictor.model
         flat = np.asarray(model.ops.to_host(model.parameters.values))
-        loaded = split_flat(model, flat, model.parameters.slots)
+        every = split_flat(model, flat, model.parameters.slots)  # also those that were frozen
+        loaded = {name: values for name, values in every.items() if name in parameters}
         difference = compare_tensors(step, "parameter", loaded, parameters)
         if difference is not None or outputs is None:
             return difference

@@ -89,17 +89,17 @@ class PlainPyTorch:
         module, criterion = self.new_module(), self.new_criterion()
         named = dict(module.named_parameters())
         trained = {name: named[name] for name in inputs[0].parameters}
-        optimizer = make_optimizer(self._config.optim, list(trained.values()))
+        optimizer = make_optimizer(self._config.optim, list(named.values()))
         steps = []
         for start, (x, targets) in zip(inputs, self.batches, strict=False):
             for name, parameter in trained.items():
                 copy_from_host(start.parameters[name], parameter)
-                parameter.grad = None
+            module.zero_grad()
             with ConstantRandomness():
                 loss = criterion(self.forward(module, x), targets)
                 if loss.requires_grad:
                     (loss * start.loss_scale).backward()
-            is_finite = self._finish_gradients(list(trained.values()), start.loss_scale)
+            is_finite = self._finish_gradients(list(named.values()), start.loss_scale)
             gradients = {
                 name: copy_to_host(torch.zeros_like(p) if p.grad is None else p.grad)
                 for name, p in trained.items()

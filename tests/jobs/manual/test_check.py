@@ -13,18 +13,27 @@ pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not ins
 PAGE = "docs/how-to/check.md"
 
 
-@checks(PAGE, exact="--set train.micro_batches=1", table="4 step(s)")
-@checks(PAGE, inexact="check run.toml\n", failure="FAILED")
-def test_example_module(terminal, monkeypatch, exact, table, inexact, failure):
+@pytest.fixture
+def example(terminal):
     for name, excerpt in zip(NAMES, FILES.values(), strict=True):
         terminal.save(name, find_block(EXAMPLE, excerpt))
     terminal.run("python data.py")
     terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
-    terminal.assert_shown(table, terminal.run_pooled(exact))
 
-    monkeypatch.chdir(terminal.folder)
-    job = mpidl(2, *terminal.text(inexact).split()[4:])
-    assert job.status == 1
-    terminal.assert_shown(failure, job.out)
+
+@pytest.mark.usefixtures("example")
+@checks(PAGE, command="--set train.micro_batches=1", table="4 step(s)")
+def test_exact_job(terminal, command, table):
+    terminal.assert_shown(table, terminal.run_pooled(command))
     assert not list(terminal.folder.glob("mpidl-check-*"))
     assert not (terminal.folder / "runs").exists()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("example")
+@checks(PAGE, command="check run.toml\n", failure="FAILED")
+def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):
+    monkeypatch.chdir(terminal.folder)
+    job = mpidl(2, *terminal.text(command).split()[4:])
+    assert job.status == 1
+    terminal.assert_shown(failure, job.out)

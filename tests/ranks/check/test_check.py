@@ -83,11 +83,15 @@ def test_asynchronous_strategy_is_not_shown_as_passed(check):
     assert statuses(findings) == EXACT | {"ranks": "not checked", "resume": "not checked"}
 
 
-@pytest.mark.quick
 def test_module_with_dropout_passes(check):
     findings = check("model.dropout=0.3", "optim.weight_decay=0.01", "optim.clip_norm=0.5")
     assert statuses(findings) == EXACT | {"pytorch": "passed"}
     assert "disabled" in findings["pytorch"].detail and "replayed" in findings["ranks"].detail
+
+
+def test_frozen_parameters_with_zero_stage_3_pass(check):
+    findings = check('model.frozen=["conv"]', "sync.strategy=zero", "sync.stage=3")
+    assert statuses(findings) == EXACT | {"pytorch": "passed"}
 
 
 def test_rounding_in_a_deep_batch_norm_network_is_no_difference(check):
