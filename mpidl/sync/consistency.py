@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 
@@ -25,7 +26,7 @@ _REMEDY = (
 )
 
 
-def tensor_checksum(array: Array) -> int:
+def tensor_checksum(array: Any) -> int:
     """Return a 32-bit checksum of the bits of a NumPy or CuPy array of any dtype.
 
     Large arrays are folded where they reside, by wrapping integer column sums, which run at memory
@@ -97,5 +98,5 @@ def _first_difference(group: Group, checksums: list[tuple[str, int]]) -> tuple[s
     return objects.bcast(group.comm, names[0] if names else "", str, root=rank), rank
 
 
-def _on_host(array: Array) -> Array:
+def _on_host(array: Any) -> Any:
     return array.get() if is_device(array) else array

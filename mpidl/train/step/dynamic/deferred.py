@@ -24,13 +24,13 @@ class DeferredGradients:
 
     def exchange(self, skipped: Set[str]) -> None:
         """Store the reduced gradients of skipped parameters, and release those of the others."""
-        parameters = self._parameters
+        parameters, xp = self._parameters, self._parameters.ops.xp
         for name in self._sums.keys() - skipped:
             parameters.gradient(name)[...] += self._sums.pop(name)
         for name in skipped:
             gradient = parameters.gradient(name)
             # A float16 overflow elsewhere in the bucket may have spoiled it.
-            if bool(gradient.any()) and bool(parameters.ops.xp.isfinite(gradient).all()):
+            if bool(xp.any(gradient)) and bool(xp.isfinite(gradient).all()):
                 self._sums[name] = gradient + self._sums.get(name, 0)
 
     def state(self) -> RunState:

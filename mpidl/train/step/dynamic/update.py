@@ -214,7 +214,7 @@ class DynamicParameters:
         parts = {name: message[a:b] for name, (a, b) in zip(names, pairwise(edges), strict=True)}
         for name, gradient in local.items():
             parts[name][...] = gradient
-        message *= parameters.dtype.type(1 / loss_scale)
+        message *= 1 / loss_scale
         all_reduce(message, comm=group, exact=self._strategy.run.exact, name="extra gradients")
         self._strategy.count_all_reduce(message, group)
         for name, slot in zip(names, slots, strict=True):
