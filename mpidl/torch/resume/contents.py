@@ -130,7 +130,8 @@ class LoopContents:
         def decode(name: str, device: Any = device) -> Any:
             return codec.decode_parts(entries[name], name, self._known, device)
 
-        for name, part in self.parts.items():
+        # Modules come first: loading gives lazy parameters the shapes that optimizers need.
+        for name, part in (self._modules | self.parts).items():
             if name in self._hidden and name + HIDDEN in entries:
                 self._restore_hidden(name, decode(name + HIDDEN), same_ranks)
             if name in self.optimizers and name + EXTRAS in entries:
