@@ -16,7 +16,7 @@ DROPOUT_ARGUMENTS = ("dropout_p", "dropout")  # of fused attention and recurrent
 CONSTANTS = {"bernoulli": 1, "rand": 0.5, "randn": 0.5, "exponential": 1.0}
 
 
-class ConstantRandomness(TorchDispatchMode):
+class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
     """A block in which dropout drops nothing and noise is a constant.
 
     Attributes:
@@ -25,7 +25,7 @@ class ConstantRandomness(TorchDispatchMode):
     """
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.replaced: set[str] = set()
         self.unsupported: set[str] = set()
 
