@@ -58,7 +58,8 @@ class CheckResult(msgspec.Struct, frozen=True):
     @classmethod
     def of_error(cls, status: Status, error: MpidlError) -> CheckResult:
         """Return the finding of a check that an error has ended."""
-        detail = f"{error.location}: {error.what}" if error.location else error.what
+        where = error.where if error.rank else error.location
+        detail = f"{where}: {error.what}" if where else error.what
         return cls(status, str(detail), remedy=str(error.remedy))
 
 

@@ -67,7 +67,7 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
     if isinstance(chosen := config.chosen if loss.is_own else None, OwnLoss):
         options = {k: v for k, v in asdict(config.options).items() if v is not msgspec.UNSET}
         if inspect.isclass(chosen.function):
-            return CustomCriterion(chosen._construct(options))
+            return CustomCriterion(chosen.construct(options))
         return CustomCriterion(partial(chosen.function, **options))
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)

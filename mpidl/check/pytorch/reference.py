@@ -59,7 +59,7 @@ class PlainPyTorch:
             torch.from_numpy(np.concatenate(arrays)).to(self._device)
             for arrays in zip(*pieces, strict=True)
         )
-        inputs = inputs.to(self._layer._input_dtype)
+        inputs = inputs.to(self._layer.input_dtype)
         return channels_second(inputs) if inputs.is_floating_point() else inputs, targets
 
     def new_module(self) -> Any:

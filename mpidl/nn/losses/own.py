@@ -57,12 +57,12 @@ class OwnLoss:
 
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         if self._is_class:
-            construct = partial(self._construct, given)
+            construct = partial(self.construct, given)
             return TorchLoss(ops, construct(), self.code.name, construct)
         function = partial(self.function, **given) if given else self.function
         return TorchLoss(ops, function, self.code.name)
 
-    def _construct(self, options: dict[str, Any]) -> Any:
+    def construct(self, options: dict[str, Any]) -> Any:
         """Return an object of the class, with the same random constants on every rank."""
         from mpidl.nn.torch.device import PROCESSORS
         from mpidl.nn.torch.tracking.failures import describe_failure

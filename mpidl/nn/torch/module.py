@@ -70,6 +70,7 @@ class TorchModule(Layer, PythonState):
 
     Attributes:
         unused: Its parameters that have no part in its outputs.
+        input_dtype: The dtype in which it takes a batch.
     """
 
     kind = "torch"
@@ -137,7 +138,7 @@ class TorchModule(Layer, PythonState):
         if is_first:
             self._trial = trial
             self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
-            self._input_dtype = getattr(torch, trial.input.dtype)
+            self.input_dtype = getattr(torch, trial.input.dtype)
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
             self.evaluation_error = trial.evaluation_error
             self.counts_passes = self._blueprint.ignores_samples
@@ -211,7 +212,7 @@ class TorchModule(Layer, PythonState):
         module = self.module
         if parameters.dtype != self.parameter_dtype(self._trial.input.shape):
             self._blueprint.factory.cast = self._dtype  # as the model's author has asked for
-            self._input_dtype = self._input_dtype if self.takes_ids else self._dtype
+            self.input_dtype = self.input_dtype if self.takes_ids else self._dtype
             module = self._construct(0)
         self._attach(module, 0)
         self._is_bound = True
@@ -324,8 +325,8 @@ class TorchModule(Layer, PythonState):
             self._prepare(train)
             inputs = to_tensor(x, self._device)
             # A module that keeps its input would see the next batch in the same memory.
-            if inputs.dtype != self._input_dtype or self._trial.effects.has_changes:
-                inputs = inputs.to(self._input_dtype, copy=True)
+            if inputs.dtype != self.input_dtype or self._trial.effects.has_changes:
+                inputs = inputs.to(self.input_dtype, copy=True)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
             this = _Pass(self._device.seeded(*self.runtime.key, self.number), absent, inputs)
