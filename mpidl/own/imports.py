@@ -123,9 +123,10 @@ class Folders:
         depth = module.count(".") + (entry.name == INIT and bool(module))
         home = entry.parents[min(depth, len(entry.parents) - 1)]
         searched = [folder for folder in sys.path if folder not in added_folders]
-        self._all = [Path(folder).absolute() for folder in (*searched, home, ".")]
+        self._all = [Path(folder).absolute() for folder in (*searched, str(home), ".")]
         listed = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-        self._local = {Path(folder).absolute() for folder in (home, ".", *sys.path[:1], *listed)}
+        local = (str(home), ".", *sys.path[:1], *listed)
+        self._local = {Path(folder).absolute() for folder in local}
 
     def locate(self, top: str) -> list[Path]:
         """Return the user's file or folders that provide a top-level name; none for a library."""

@@ -223,7 +223,7 @@ class NodeEncoder:
         stored = value.detach().resolve_conj().resolve_neg().permute(order).contiguous().cpu()
         flat = stored.as_strided((stored.numel(),), (1,))
         # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
-        self.arrays.append(np.from_dlpack(flat.view(torch.uint8)))
+        self.arrays.append(np.from_dlpack(flat.view(torch.uint8)).view(np.uint8))
         return nodes.TensorNode(
             len(self.arrays) - 1,
             torch_name(value.dtype),

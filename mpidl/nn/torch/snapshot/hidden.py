@@ -93,7 +93,7 @@ class _Scan:
         self._seen.add(id(owner))
         self.owners[path] = owner
         for key, value in owner.items() if isinstance(owner, dict) else enumerate(owner):
-            is_internal = depth == 0 and (key in _BOOKKEEPING or key.startswith("_mpidl"))
+            is_internal = depth == 0 and (key in _BOOKKEEPING or str(key).startswith("_mpidl"))
             if is_internal or type(key) not in (str, int) or isinstance(value, torch.nn.Module):
                 continue
             if _can_encode(value, self._registered):
@@ -111,7 +111,8 @@ def _is_helper(value: Any) -> bool:
     elsewhere = (torch.utils.data.Dataset, torch.optim.Optimizer, type)
     if isinstance(value, elsewhere) or not hasattr(value, "__dict__"):
         return False
-    return is_user_class(type(value))
+    kind: type = type(value)
+    return is_user_class(kind)
 
 
 def _can_encode(value: Any, registered: set[int]) -> bool:
