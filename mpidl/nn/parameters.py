@@ -94,7 +94,7 @@ class FlatParameters:
         ranges: As of a `ParameterShard`.
         whole: Layout of the whole model.
         untouched: Nobody has initialized them, as far as is known.
-        bindings: Of the layers that use or change their parameters dynamically, by layer name.
+        bindings: Parameter bindings of layers that use or change parameters, by layer name.
     """
 
     def __init__(

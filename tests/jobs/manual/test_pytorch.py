@@ -73,7 +73,8 @@ assert model.module.weight.grad.item() == 0.5
 
 
 @pytest.mark.full
-@checks(PAGE, loop='hvd.State("runs/loop"', loader="use_all_ranks", save="save_model", commands="loop.onnx")
+@checks(PAGE, loop='hvd.State("runs/loop"', loader="use_all_ranks")
+@checks(PAGE, save="save_model", commands="loop.onnx")
 @checks(PAGE, group="init_process_group()", conversion="from_torch(net", limit="should_stop()")
 def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""

@@ -1,7 +1,7 @@
 """Whether models of timm, torchvision, neuraloperator and transformers train exactly on 2 ranks.
 
-    mpirun -n 2 python scripts/bench/step/libraries.py             # all installed libraries
-    mpirun -n 2 python scripts/bench/step/libraries.py densenet    # models with this in their name
+    mpirun -n 2 python scripts/bench/libraries.py             # all installed libraries
+    mpirun -n 2 python scripts/bench/libraries.py densenet    # models with this in their name
 
 Each model, with random weights and tiny inputs, goes through `mpidl check` and through a
 `use_all_ranks` loop that is compared with the same loop in one process. The exit status is 1 if
