@@ -24,10 +24,12 @@ int NAME(adam_step)(REAL *p, const REAL *g, REAL *m, REAL *v, long n, double rat
                coupled = decoupled ? 0 : (REAL)decay;
     const REAL shrink = decoupled ? (REAL)(1 - rate * decay) : 1, size = (REAL)(rate / fix1),
                root = (REAL)(1 / sqrt(fix2));
+    /* In float, 1 - 0.999 is off by 1e-5, which the bias corrections would not match. */
+    const REAL rest1 = (REAL)(1 - beta1), rest2 = (REAL)(1 - beta2);
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i++) {
         const REAL grad = g[i] + coupled * p[i];
-        const REAL first = b1 * m[i] + (1 - b1) * grad, second = b2 * v[i] + (1 - b2) * grad * grad;
+        const REAL first = b1 * m[i] + rest1 * grad, second = b2 * v[i] + rest2 * grad * grad;
         m[i] = first;
         v[i] = second;
         p[i] = shrink * p[i] -
@@ -45,9 +47,10 @@ int NAME(adam_direction)(const REAL *p, const REAL *g, REAL *m, REAL *v, REAL *u
                          double fix2) {
     const REAL b1 = (REAL)beta1, b2 = (REAL)beta2, e = (REAL)eps, wd = (REAL)decay,
                f1 = (REAL)(1 / fix1), root = (REAL)(1 / sqrt(fix2));
+    const REAL rest1 = (REAL)(1 - beta1), rest2 = (REAL)(1 - beta2);
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i++) {
-        const REAL first = b1 * m[i] + (1 - b1) * g[i], second = b2 * v[i] + (1 - b2) * g[i] * g[i];
+        const REAL first = b1 * m[i] + rest1 * g[i], second = b2 * v[i] + rest2 * g[i] * g[i];
         m[i] = first;
         v[i] = second;
         u[i] = first * f1 /
