@@ -22,8 +22,7 @@ import torch.nn.functional as functional
 import torch.utils.checkpoint
 from torch.overrides import TorchFunctionMode
 
-from mpidl.errors import notice
-from mpidl.nn.torch.norm.operation import NormReduction, global_batch_norm
+from mpidl.nn.torch.norm.operation import NormReduction, global_batch_norm, warn_once
 
 COPY_MARK = "_has_synchronized_original"  # a plain attribute, which copies of a layer inherit
 ARGUMENTS = (
@@ -62,7 +61,7 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
     for part in module.modules():
         _register(part, reduction)
         if part.training and "aten::batch_norm" in _script_of(part):
-            _warn(
+            warn_once(
                 f"the batch norm in the TorchScript module {part.original_name} cannot be "
                 "synchronized and uses the statistics of each rank; train the unscripted module"
             )
@@ -228,13 +227,8 @@ def _reduction_of_copy(layer: Any) -> NormReduction | None:
             if hasattr(layer, COPY_MARK):
                 return reduction
             name = "F.batch_norm" if layer is None else type(layer).__name__
-            _warn(
+            warn_once(
                 f"a batch norm ({name}) outside the synchronized module uses the statistics of "
                 "each rank; make it a submodule of the module that use_all_ranks gets"
             )
     return None
-
-
-@cache
-def _warn(text: str) -> None:
-    notice(text, "warning")

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
+
+from mpidl.errors import notice
 
 Reduce = Callable[[Any], Any]
 
@@ -40,6 +43,12 @@ class _Call(NamedTuple):
     running_var: Any
     momentum: float
     eps: float
+
+
+@cache
+def warn_once(text: str) -> None:
+    """Print a warning the first time that it applies."""
+    notice(text, "warning")
 
 
 def global_batch_norm(
@@ -109,6 +118,10 @@ class _AllReduce(torch.autograd.Function):  # type: ignore[misc]
     def backward(ctx: Any, gradient: Any) -> Any:
         """Return the sum of the gradients of all ranks."""
         if torch.is_grad_enabled():
+            warn_once(
+                "third derivatives of batch norm differ from those of one process: PyTorch's "
+                "operation holds the batch statistics constant in them, and mpidl does not"
+            )
             return _differentiable_sum(gradient, ctx.call), None
         return _weighted_sum(gradient, ctx.call), None
 
