@@ -9,11 +9,14 @@ from dataclasses import dataclass
 import torch
 
 from mpidl.errors import MpidlError
+from mpidl.nn.torch.norm.operation import warn_once
 from tests.ranks.differential import loops, runs
 from tests.ranks.differential.recipes import Recipe
 
 TOLERANCE = 1e-5  # relative to the largest element of a tensor
 SMALLEST_SCALE = 0.1  # for tensors whose elements cancel to almost zero
+# These may get a warning: mpidl cannot know that a hook is linear, or that a norm stays frozen.
+SUSPECTED = ("gradient hook", "frozen batch norm")
 VERDICTS = ("equal", "warned", "rejected", "crashed", "silently different")
 
 
@@ -30,8 +33,8 @@ class Outcome:
     @property
     def is_acceptable(self):
         """Whether the case is equal, or meets a documented limit and is not silent about it."""
-        if self.verdict == "warned" and self.error <= TOLERANCE and self.recipe.has(["gradient hook"]):
-            return True  # mpidl cannot know that the hook is linear
+        if self.verdict == "warned" and self.error <= TOLERANCE and self.recipe.has(SUSPECTED):
+            return True
         is_reported = self.verdict in ("warned", "rejected")
         return self.verdict == "equal" or (is_reported and self.recipe.meets_a_limit(self.ranks))
 
@@ -42,6 +45,7 @@ class Outcome:
 def run_case(recipe, context, folder):
     """Train a recipe with mpidl and with plain PyTorch, and compare the results. Collective."""
     messages = io.StringIO()
+    warn_once.cache_clear()
     train = runs.train if recipe.kind == "run" else loops.train
     verdict, error, detail = "equal", 0.0, ""
     try:

@@ -49,6 +49,12 @@ class Recipe:
         """Return whether the manual says that this case cannot equal one process."""
         if ranks > 1 and self.has(modules.RANK_DEPENDENT):
             return True
+        if ranks > 1 and self.step == "penalty" and self.has(["forces with batch norm"]):
+            return True  # PyTorch's third derivative of batch norm is not the true one
+        # Its vectors have converged in the trial, so a rank without samples skips their update.
+        has_empty_rank = 0 < self.samples % self.batch < ranks
+        if self.kind == "run" and has_empty_rank and self.has(["spectral norm"]):
+            return True
         accumulates = self.micro_batches > ranks and self.micro_batches % ranks == 0
         return accumulates and self.has(modules.BLOCKS.keys() - modules.STATELESS.keys())
 

@@ -1,0 +1,72 @@
+"""A fixed sample of the generated cases. `python -m tests.ranks.differential` runs any others."""
+
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import mpidl.torch as hvd  # noqa: E402
+from mpidl.comm.context import init  # noqa: E402
+from tests.ranks.differential.outcomes import run_case  # noqa: E402
+from tests.ranks.differential.recipes import Recipe, draw  # noqa: E402
+
+pytestmark = pytest.mark.mpi
+QUICK_SEEDS = range(10)
+FULL_CASES = 16  # for each number of ranks
+ONCE = ("once",)
+REGRESSIONS = {
+    "batch norm with zero 3": Recipe(1000, "run", ("batch norm 2d",), ONCE, samples=26, zero=3),
+    "counter without samples": Recipe(1002, "run", ("counter through data",), ONCE, samples=25),
+    "lazy gradients": Recipe(1003, "loop", ("lazy",), ONCE, resume_at=1, extras=("keep zeros",)),
+}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    hvd.init()
+    yield Path(init().on_root(lambda: str(tmp_path_factory.mktemp("cases")), "making it", str))
+    hvd.shutdown()
+
+
+def assert_acceptable(seed, context, folder):
+    outcome = run_case(draw(seed), context, folder)
+    assert outcome.is_acceptable, str(outcome)
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("seed", QUICK_SEEDS)
+def test_generated_cases_equal_pytorch(seed, context, folder):
+    assert_acceptable(seed, context, folder)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.parametrize("index", range(FULL_CASES))
+def test_further_generated_cases_equal_pytorch(index, context, folder):
+    assert_acceptable(100 * context.size + index, context, folder)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_cases_that_found_faults_equal_pytorch(name, context, folder):
+    outcome = run_case(REGRESSIONS[name], context, folder)
+    assert outcome.verdict == "equal", str(outcome)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(3)
+def test_third_derivatives_of_batch_norm_get_a_warning(context, folder):
+    recipe = Recipe(1005, "loop", ("forces with batch norm",), ONCE, step="penalty")
+    assert run_case(recipe, context, folder).verdict == "warned"
+
+
+@pytest.mark.ranks(3)
+def test_local_batch_statistics_count_as_a_silent_difference(context, folder, monkeypatch):
+    def local_norm(self, h):
+        return (h - h.mean(0)) * self.weight + self.bias
+
+    monkeypatch.setattr(torch.nn.BatchNorm1d, "forward", local_norm)
+    outcome = run_case(Recipe(1, "loop", ("batch norm",), ONCE), context, folder)
+    assert outcome.verdict == "silently different"
