@@ -66,6 +66,14 @@ def _snapshot(folder: Path) -> Target:
     return Target([b"V" + codec.encode(value, "value").tobytes(), b"I" + index], parse)
 
 
+@target("attributes of a module", "mpidl.nn.torch.tracking.saved")
+def _attributes(folder: Path) -> Target:
+    pytest.importorskip("torch")
+    from mpidl.nn.torch.tracking.saved import SavedState, decode_state
+
+    return Target([msgspec.msgpack.encode(SavedState(7))], lambda data: decode_state(data, "net"))
+
+
 @target("request over REST", "mpidl.serving.endpoints.json_body", "mpidl.serving.protocol.tensors")
 def _json(folder: Path) -> Target:
     from mpidl.serving.endpoints.json_body import parse_infer

@@ -18,7 +18,6 @@ from types import FrameType
 from typing import Any
 
 import torch
-import torch.nn.functional as functional
 import torch.utils.checkpoint
 from torch.overrides import TorchFunctionMode
 
@@ -29,7 +28,9 @@ ARGUMENTS = (
     *("input", "weight", "bias", "running_mean", "running_var"),
     *("training", "momentum", "eps", "cudnn_enabled"),
 )
+Operands = tuple[Any, Any, Any, Any, Any]  # the first five of these
 
+functional: Any = torch.nn.functional
 torch_batch_norm = torch.batch_norm
 _torch_verify_batch_size = functional._verify_batch_size
 
@@ -150,7 +151,7 @@ def batch_norm(*args: Any, **kwargs: Any) -> Any:
     return torch_batch_norm(*args, **kwargs)
 
 
-def _train(tensors: tuple[Any, ...], momentum: float, eps: float) -> Any:
+def _train(tensors: Operands, momentum: float, eps: float) -> Any:
     """Return the output of the synchronized operation, or None if the call is local."""
     x = tensors[0]
     if not isinstance(x, torch.Tensor) or x.is_meta or _is_tracing():
