@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import sys
@@ -31,13 +32,19 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("mpidl")
 
 
+def pytest_collection_finish() -> None:
+    """Keep the imported libraries and the collected tests out of garbage collection."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _seed_global_generators(request: pytest.FixtureRequest) -> None:
     """Give each test and rank its own repeatable random numbers."""
     rank = os.environ.get("PMIX_RANK", "0")
     seed = zlib.crc32(f"{SEED} {rank} {request.node.nodeid}".encode())
     random.seed(seed)
-    np.random.seed(seed)
+    np.random.seed(seed)  # noqa: NPY002
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(seed)
 
