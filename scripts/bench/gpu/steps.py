@@ -63,7 +63,7 @@ SMALL = {
 class Group:
     """One process, for which nothing has to be exchanged."""
 
-    size, stream_ordered = 1, True
+    rank, size, stream_ordered = 0, 1, True
 
     @contextmanager
     def during(self, activity: str) -> Iterator[None]:
