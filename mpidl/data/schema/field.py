@@ -5,22 +5,24 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 import numpy as np
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.conventions.packing import Fill
 from mpidl.data.reading.plan import Role
 from mpidl.data.schema.meaning import LONGEST, Reference, brief
+from mpidl.data.schema.ragged import Ragged
 
 MAX_CLASSES = 1 << 20
 MAX_CHANNELS = 4096  # of a field whose channels have statistics of their own
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 Deviation = Annotated[float, Meta(ge=0)]
-Arrays = dict[str, NDArray[Any]]  # field -> (n, *shape of one sample)
+Arrays = dict[str, Any]  # field -> array (n, *shape of one sample), or `Ragged`
+Encoded = Literal["bool", "text"]
 Shape = tuple[int, ...]
 
 
@@ -84,6 +86,19 @@ class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     row: Count = 0
 
 
+class RaggedAxes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The axes of a field whose lengths differ between samples.
+
+    Attributes:
+        axes: Their positions in a sample, ascending. `Field.shape` has their longest lengths.
+        mean_rows: Rows per sample (the product of these lengths) in the run of consecutive samples
+            that has the most, rounded up. Sizes the windows of the loader.
+    """
+
+    axes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=16)]
+    mean_rows: Count
+
+
 class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One array of each sample.
 
@@ -104,6 +119,8 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             they are refused.
         fill: The numbers that stand for missing values in the files, besides NaN.
         present: Share of the values of a label that are there: losses and metrics leave out others.
+        ragged: Its variable axes, if it has any; readers then return a `Ragged`.
+        encoded: What its uint8 values stand for: booleans, or the UTF-8 bytes of a string.
     """
 
     dtype: str
@@ -121,6 +138,9 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     missing: Annotated[tuple[float, ...], Meta(max_length=MAX_CHANNELS)] = ()
     fill: Fill | None = None
     present: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    # UNSET is not written, so that earlier releases can read datasets without these features.
+    ragged: RaggedAxes | UnsetType = UNSET
+    encoded: Encoded | UnsetType = UNSET
 
     @property
     def instead(self) -> tuple[float, ...]:
@@ -129,8 +149,29 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def sample_bytes(self) -> int:
-        """Bytes of one sample."""
-        return int(np.dtype(self.dtype).itemsize * np.prod(self.shape, dtype=np.int64))
+        """Return the bytes of one sample; for a ragged field, see `RaggedAxes.mean_rows`."""
+        row_bytes = np.dtype(self.dtype).itemsize * math.prod(self.row_shape)
+        if self.ragged is UNSET:
+            return row_bytes
+        return row_bytes * self.ragged.mean_rows + 8 * (len(self.axes) + 1)
+
+    @property
+    def axes(self) -> tuple[int, ...]:
+        """Return the positions of the variable axes; () for a dense field."""
+        return () if self.ragged is UNSET else self.ragged.axes
+
+    @property
+    def row_shape(self) -> Shape:
+        """Return the shape without the variable axes."""
+        return tuple(size for axis, size in enumerate(self.shape) if axis not in self.axes)
+
+    def decode(self, stored: Any) -> Any:
+        """Return samples of this field as their source had them: booleans, or a list of strings."""
+        if self.encoded == "text":
+            return [sample.tobytes().decode(errors="surrogateescape") for sample in stored]
+        if self.encoded == "bool" and isinstance(stored, Ragged):
+            return Ragged(stored.values != 0, stored.sizes, stored.axes)
+        return stored != 0 if self.encoded == "bool" else stored
 
 
 class FieldMetadata(TypedDict, total=False):
@@ -143,6 +184,7 @@ class FieldMetadata(TypedDict, total=False):
     reference: Reference
     columns: tuple[str, ...]
     fill: Fill | None
+    encoded: Encoded
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:

@@ -1,0 +1,152 @@
+"""Samples of different sizes in memory: their values joined, and the offset of each sample."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+Integers = NDArray[np.int64]
+SHORT = 32  # rows per sample below which an index array is faster than a list of slices
+
+
+class Ragged:
+    """The samples of a field that has axes of variable length.
+
+    Indexing selects samples, as for a dense array (n, *shape): an integer returns a sample in its
+    original layout, a slice returns a view, and an array of integers returns a copy.
+
+    Args:
+        values: (rows, *fixed axes). The variable axes of each sample are moved to the front and
+            merged, and the samples follow each other.
+        sizes: (n, len(axes)), the lengths of the variable axes of each sample; may be 0.
+        axes: Positions of the variable axes in a sample, ascending.
+
+    Example:
+        >>> edges = Ragged.from_samples([np.zeros((2, 3)), np.ones((2, 1))], axes=(1,))
+        >>> edges.offsets.tolist(), edges.joined().shape, edges.padded().shape
+        ([0, 3, 4], (2, 4), (2, 2, 3))
+    """
+
+    def __init__(self, values: NDArray[Any], sizes: Integers, axes: tuple[int, ...] = (0,)) -> None:
+        self.values = values
+        self.sizes = sizes
+        self.axes = axes
+
+    @staticmethod
+    def from_samples(samples: Sequence[NDArray[Any]], axes: tuple[int, ...] = (0,)) -> Ragged:
+        """Join at least one sample; only the lengths of `axes` may differ."""
+        sizes = np.array([[sample.shape[axis] for axis in axes] for sample in samples], np.int64)
+        moved = (np.moveaxis(sample, axes, range(len(axes))) for sample in samples)
+        rows = [
+            sample.reshape(count, *sample.shape[len(axes) :])
+            for sample, count in zip(moved, sizes.prod(axis=1).tolist(), strict=True)
+        ]
+        return Ragged(np.ascontiguousarray(np.concatenate(rows)), sizes, axes)
+
+    @cached_property
+    def offsets(self) -> Integers:
+        """Return (n + 1,): sample i is `values[offsets[i] : offsets[i + 1]]`."""
+        return offsets_of(self.sizes)
+
+    @property
+    def lengths(self) -> Integers:
+        """Return (n,), the number of rows of each sample."""
+        return np.diff(self.offsets)
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """Return the dtype of the values."""
+        return self.values.dtype
+
+    @property
+    def nbytes(self) -> int:
+        """Return the size in memory."""
+        return self.values.nbytes + self.sizes.nbytes
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Return the shape of `padded()`."""
+        shape = list(self.values.shape[1:])
+        for axis, longest in zip(self.axes, self.sizes.max(axis=0, initial=0), strict=True):
+            shape.insert(axis, int(longest))
+        return (len(self), *shape)
+
+    @property
+    def ndim(self) -> int:
+        """Return the number of axes, including the sample axis."""
+        return self.values.ndim + len(self.axes)
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    def __iter__(self) -> Iterator[NDArray[Any]]:
+        for sizes, rows in zip(self.sizes.tolist(), pairwise(self.offsets.tolist()), strict=True):
+            sample = self.values[slice(*rows)].reshape(*sizes, *self.values.shape[1:])
+            yield sample if self.axes == (0,) else np.moveaxis(sample, range(len(sizes)), self.axes)
+
+    def __getitem__(self, index: int | slice | Integers | Sequence[int]) -> Any:
+        if isinstance(index, int | np.integer):
+            first = range(len(self))[index]
+            return next(iter(self[first : first + 1]))
+        if not isinstance(index, slice):
+            return self._take(np.asarray(index, np.int64))
+        start, stop, step = index.indices(len(self))
+        if step != 1:
+            return self._take(np.arange(start, stop, step))
+        rows = self.values[self.offsets[start] : self.offsets[max(start, stop)]]
+        return Ragged(rows, self.sizes[index], self.axes)
+
+    def _take(self, samples: Integers) -> Ragged:
+        sizes, starts = self.sizes[samples], self.offsets[:-1][samples]
+        offsets = offsets_of(sizes)
+        lengths = np.diff(offsets)
+        if offsets[-1] <= SHORT * len(samples):
+            values = self.values[np.repeat(starts - offsets[:-1], lengths) + np.arange(offsets[-1])]
+        else:
+            spans = zip(starts.tolist(), (starts + lengths).tolist(), strict=True)
+            values = np.concatenate([self.values[start:stop] for start, stop in spans])
+        return Ragged(values, sizes, self.axes)
+
+    def copy(self) -> Ragged:
+        """Return a copy that shares no memory with this object."""
+        return Ragged(self.values.copy(), self.sizes.copy(), self.axes)
+
+    def joined(self) -> NDArray[Any]:
+        """Return a view of the samples, concatenated along their variable axis.
+
+        With several variable axes, return `values`.
+        """
+        return np.moveaxis(self.values, 0, self.axes[0]) if len(self.axes) == 1 else self.values
+
+    def padded(self, fill: float = 0, shape: Sequence[int] | None = None) -> NDArray[Any]:
+        """Return a dense array (n, *shape) with `fill` after the end of each sample.
+
+        Args:
+            shape: Shape of a padded sample; default: the longest lengths among these samples.
+        """
+        dense = np.full(self.shape if shape is None else (len(self), *shape), fill, self.dtype)
+        for target, sample in zip(dense, self, strict=True):
+            target[tuple(map(slice, sample.shape))] = sample
+        return dense
+
+
+def offsets_of(sizes: Integers) -> Integers:
+    """Return the offsets (n + 1,) of samples whose variable axes have the lengths (n, k)."""
+    offsets = np.zeros(len(sizes) + 1, np.int64)
+    np.cumsum(sizes.prod(axis=1), out=offsets[1:])
+    return offsets
+
+
+def join_samples(parts: Sequence[Any]) -> Any:
+    """Concatenate at least one dense array or `Ragged` along the sample axis."""
+    if not isinstance(parts[0], Ragged):
+        return np.concatenate(parts)
+    if len(parts) == 1:
+        return parts[0]
+    values = np.concatenate([part.values for part in parts])
+    return Ragged(values, np.concatenate([part.sizes for part in parts]), parts[0].axes)
