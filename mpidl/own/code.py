@@ -89,8 +89,11 @@ class Code:
         """What of the file is meant."""
         return self.name.rpartition(":")[2]
 
-    def load(self) -> Any:
-        """The function or class that the setting names; its file is executed once.
+    def load(self, *, any_object: bool = False) -> Any:
+        """Return the function or class that the setting names; its file is executed once.
+
+        Args:
+            any_object: Also accept an object that is not callable, such as a dataset.
 
         Raises:
             ConfigError: The file cannot be executed, or has nothing of that name.
@@ -100,7 +103,7 @@ class Code:
         original = self.original or self.path
         module = _execute(replace(complete, name=f"{source}:", original=original))
         found = getattr(module, attribute, None)
-        if callable(found):
+        if callable(found) or (any_object and found is not None):
             return found
         own = [
             key

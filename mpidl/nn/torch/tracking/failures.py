@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
+import sys
 import traceback
 from pathlib import Path
 from typing import Any
-
-import torch
 
 from mpidl.errors import MpidlError
 
@@ -22,6 +21,8 @@ _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|foun
 
 def is_user_error(error: Exception) -> bool:
     """Return whether an exception is the module's own, and not one of MPI or of the machine."""
+    import torch  # `describe_failure` also serves datasets, which may not use PyTorch
+
     if isinstance(error, MpidlError | MemoryError | OSError | torch.cuda.OutOfMemoryError):
         return False
     return not type(error).__module__.startswith("mpi4py")
@@ -39,9 +40,10 @@ def wants_integers(error: Exception) -> bool:
     return bool(_INDICES.search(str(error)))
 
 
-def describe_failure(error: Exception, module: Any = None) -> str:
+def describe_failure(error: BaseException, module: Any = None) -> str:
     """Return the exception, the submodule that raised it, and the traceback of the user's code."""
-    layers = module.named_modules() if isinstance(module, torch.nn.Module) else ()
+    torch = sys.modules.get("torch")
+    layers = module.named_modules() if torch and isinstance(module, torch.nn.Module) else ()
     names = {id(layer): name for name, layer in layers if name}
     place = ""
     for frame, _ in traceback.walk_tb(error.__traceback__):

@@ -1,0 +1,1 @@
+"""Custom datasets: opens a user's map-style dataset, and reads it with seeded generators."""

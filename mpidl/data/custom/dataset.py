@@ -1,0 +1,268 @@
+"""A user's map-style dataset: seeded reads, collation, and errors that name the sample."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+
+from mpidl.data.custom.seeding import (
+    COLLATE,
+    CONSTRUCT,
+    READ,
+    Reseed,
+    mix_seed,
+    private_generators,
+    stream_seed,
+)
+from mpidl.data.staging.sources import is_remote
+from mpidl.data.storage.native import Indices
+from mpidl.errors import ConfigError, DataError
+from mpidl.extras import load_extra
+from mpidl.nn.torch.tracking.failures import describe_failure
+from mpidl.own.allowed import find_code
+from mpidl.own.code import SUFFIX, Code
+
+Collate = Callable[[list[Any]], Any]
+SampleIndices = Sequence[int] | Indices
+SHOWN_INDICES = 16
+_CONTAINERS = list, tuple, range, np.ndarray  # indexing them runs no user code
+
+
+def names_dataset(text: object) -> bool:
+    """Return whether a string is "FILE.py:NAME" or "MODULE:NAME", and not a path or URL."""
+    if not isinstance(text, str) or is_remote(text):
+        return False
+    source, _, attribute = text.rpartition(":")
+    if text.endswith(SUFFIX) or source.endswith(SUFFIX):
+        return not Path(text).is_dir()
+    is_module = all(part.isidentifier() for part in (*source.split("."), attribute))
+    return is_module and not os.path.lexists(text)
+
+
+def load_seeded(code: Code) -> Any:
+    """Return the object that `code` names. Its file runs with the same seed on every rank."""
+    with private_generators() as reseed:
+        reseed(CONSTRUCT)
+        return code.load(any_object=True)
+
+
+def is_factory(target: Any) -> bool:
+    """Return whether an object must be called to obtain the dataset."""
+    return inspect.isclass(target) or (callable(target) and not hasattr(target, "__getitem__"))
+
+
+class CustomDataset:
+    """Reads any object with `__len__` and `__getitem__`, independently of the order of reads.
+
+    Args:
+        name: The dataset as error messages name it.
+        setting: The setting that names the dataset.
+        collate: Joins a list of samples. By default the dataset's `collate` method, else PyTorch's
+            default collation.
+
+    Attributes:
+        code: The file that defines the dataset; None for an object of the calling program.
+
+    Raises:
+        DataError: `samples` is not a map-style dataset.
+    """
+
+    def __init__(
+        self, samples: Any, name: str, setting: str = "", collate: Collate | None = None
+    ) -> None:
+        self.samples = samples
+        self.name = name
+        self.setting = setting
+        self.code: Code | None = None
+        self._length = self._measure()
+        self.collate = collate or _collate_method(samples)
+        self._is_tensor = type(samples) is _torch_class("torch", "Tensor")
+        self._runs_code = not self._is_tensor and type(samples) not in _CONTAINERS
+
+    @classmethod
+    def open(
+        cls,
+        source: str | Code,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        setting: str = "",
+        seed: int = 0,
+        collate: Collate | None = None,
+    ) -> Self:
+        """Construct a dataset from a class, function or object in a user's file.
+
+        Args:
+            source: "data.py:Name" as the user has just typed it, which gives consent to run it.
+                For stored settings, pass the `Code` that `find_code` returns for their checksum.
+            arguments: Keyword arguments of the class or function.
+            seed: Seeds the constructor, so that a random split is the same on all ranks.
+
+        Raises:
+            ConfigError: The code cannot be found or executed, or does not take the arguments.
+            DataError: The constructor fails, or the result is not a map-style dataset.
+        """
+        code = (
+            find_code(source, "", setting or "the dataset") if isinstance(source, str) else source
+        )
+        samples = load_seeded(code)
+        check_arguments(samples, arguments or {}, code.name, setting)
+        if is_factory(samples):
+            with private_generators() as reseed:
+                reseed(stream_seed(CONSTRUCT, seed, 0))
+                try:
+                    samples = samples(**(arguments or {}))
+                except Exception as error:
+                    what = f"{code.name} cannot be constructed"
+                    raise user_code_error(what, error, setting) from error
+        dataset = cls(samples, code.name, setting, collate)
+        dataset.code = code
+        return dataset
+
+    def __len__(self) -> int:
+        return self._length
+
+    def read(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> list[Any]:
+        """Return samples, each read with generators seeded from (seed, epoch, index).
+
+        Raises:
+            DataError: The dataset raises; the message has the index and the traceback.
+        """
+        with private_generators() as reseed:
+            return self._read(np.asarray(indices).tolist(), seed, epoch, reseed)
+
+    def batch(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
+        """Read and collate at least one sample. Evaluation uses the default seed and epoch.
+
+        Raises:
+            DataError: The dataset or the collate function raises.
+        """
+        return self.batches([indices], seed=seed, epoch=epoch)[0]
+
+    def batches(
+        self, groups: Sequence[SampleIndices], *, seed: int = 0, epoch: int = 0
+    ) -> list[Any]:
+        """Return `batch` of each group of indices, and None for an empty group."""
+        lists = [np.asarray(indices).tolist() for indices in groups]
+        if self._is_tensor and self.collate is None:
+            return [self.samples[indices].contiguous() if indices else None for indices in lists]
+        with private_generators() as reseed:
+            return [self._batch(part, seed, epoch, reseed) if part else None for part in lists]
+
+    def _batch(self, indices: list[int], seed: int, epoch: int, reseed: Reseed) -> Any:
+        samples = self._read(indices, seed, epoch, reseed)
+        if self.collate is not None:
+            reseed(collate_seed(indices, seed, epoch))
+        return collate_samples(self.collate, samples, indices, self.name)
+
+    def _read(self, indices: list[int], seed: int, epoch: int, reseed: Reseed) -> list[Any]:
+        state, samples = stream_seed(READ, seed, epoch), []
+        for index in indices:
+            if self._runs_code:
+                reseed(mix_seed(state, index))
+            try:
+                samples.append(self.samples[index])
+            except (Exception, SystemExit) as error:
+                what = f"sample {index} of {self.name} cannot be read"
+                raise user_code_error(what, error, self.setting) from error
+        return samples
+
+    def _measure(self) -> int:
+        samples = self.samples
+        is_stream = isinstance(samples, _torch_class("torch.utils.data", "IterableDataset") or ())
+        is_indexed = hasattr(samples, "__len__") and hasattr(samples, "__getitem__")
+        if is_stream or not is_indexed or isinstance(samples, str | bytes):
+            kind = "an iterable-only" if is_stream or not is_indexed else "a"
+            kind = kind if hasattr(samples, "__iter__") else "a"
+            raise DataError(
+                f"{self.name} must be a map-style dataset with __len__ and __getitem__, but is "
+                f"{kind} {type(samples).__name__}",
+                setting=self.setting,
+                remedy="define both methods, or return list(samples); for a DataLoader, name its "
+                "dataset. Shuffling and resuming need access by index",
+            )
+        try:
+            return len(samples)
+        except Exception as error:
+            raise user_code_error(f"len() of {self.name} fails", error, self.setting) from error
+
+
+def check_arguments(target: Any, arguments: Mapping[str, Any], name: str, setting: str) -> None:
+    """Check that a dataset's class or function can be called with the arguments of the settings.
+
+    Raises:
+        ConfigError: An argument is unknown or missing.
+    """
+    key = f"{setting}_args" if setting.startswith("data.") else setting
+    if not is_factory(target):
+        if arguments:
+            what = f"{name} is an object, so it cannot take arguments"
+            raise ConfigError(what, setting=key, remedy="name a class or a function instead")
+        return
+    try:
+        signature = inspect.signature(target)
+    except (TypeError, ValueError):  # some extension types have none
+        return
+    try:
+        signature.bind(**arguments)
+    except TypeError as error:
+        raise ConfigError(
+            f"{name} cannot be called with the given arguments: {error}",
+            setting=key,
+            remedy=f"pass the arguments of {name}{signature}{f' in {key}' if key else ''}",
+        ) from None
+
+
+def collate_seed(indices: list[int], seed: int, epoch: int) -> int:
+    """Return the seed for collating a micro-batch, which depends only on its samples."""
+    return mix_seed(mix_seed(stream_seed(COLLATE, seed, epoch), indices[0]), sum(indices))
+
+
+def collate_samples(
+    collate: Collate | None, samples: list[Any], indices: list[int], name: str
+) -> Any:
+    """Join samples with a user's function, or with PyTorch's default collation.
+
+    Raises:
+        DataError: Collation fails; the message has the indices and the traceback.
+    """
+    function = collate or load_extra("torch", "a custom dataset").utils.data.default_collate
+    try:
+        return function(samples)
+    except (Exception, SystemExit) as error:
+        shown = ", ".join(map(str, indices[:SHOWN_INDICES]))
+        more = ", ..." if len(indices) > SHOWN_INDICES else ""
+        failure = user_code_error(
+            f"samples {shown}{more} of {name} cannot be collated", error, "data.collate"
+        )
+        if collate is None:
+            remedy = 'samples of different sizes need a function: data.collate = "data.py:collate"'
+            failure = failure.replace(remedy=remedy)
+        raise failure from error
+
+
+def user_code_error(what: str, error: BaseException, setting: str) -> DataError:
+    """Return an error that includes the exception and the traceback of a user's code."""
+    return DataError(
+        f"{what}: {describe_failure(error)}",
+        setting=setting,
+        remedy="correct the code or the data, then run the command again",
+    )
+
+
+def _torch_class(module: str, name: str) -> Any:
+    """Return a class of PyTorch, or None if PyTorch has not been imported."""
+    return getattr(sys.modules.get(module), name, None)
+
+
+def _collate_method(samples: Any) -> Collate | None:
+    subset = _torch_class("torch.utils.data", "Subset") or ()
+    while isinstance(samples, subset) and not hasattr(samples, "collate"):  # of random_split
+        samples = samples.dataset
+    method = getattr(samples, "collate", None)
+    return method if callable(method) else None

@@ -1,0 +1,68 @@
+"""Seeds the global generators for each call of a user's dataset or collate function."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+import numpy as np
+
+Reseed = Callable[[int], None]
+# Streams of seeds, so that a read and a collate call never draw the same numbers
+READ, COLLATE, CONSTRUCT = range(3)
+
+_MASK = 2**64 - 1
+_NUMPY: Any = np.random  # its type stubs omit the functions that exchange the bit generator
+_unused: list[Any] = []  # bit generators, which are slow to construct
+
+
+def mix_seed(state: int, value: int) -> int:
+    """Hash an integer into a 64-bit state with the finalizer of SplitMix64."""
+    state = (state + (value + 1) * 0x9E3779B97F4A7C15) & _MASK
+    state = ((state ^ state >> 30) * 0xBF58476D1CE4E5B9) & _MASK
+    state = ((state ^ state >> 27) * 0x94D049BB133111EB) & _MASK
+    return state ^ state >> 31
+
+
+def stream_seed(stream: int, seed: int, epoch: int) -> int:
+    """Return the state into which `mix_seed` hashes the indices of an epoch."""
+    return mix_seed(mix_seed(mix_seed(0, stream), seed), epoch)
+
+
+@cache
+def _torch_generators() -> tuple[Any, ...]:
+    # A dataset may import PyTorch as late as in its first read, which must be seeded too.
+    return (import_module("torch").default_generator,) if find_spec("torch") else ()
+
+
+@contextmanager
+def private_generators() -> Iterator[Reseed]:
+    """Yield a function that seeds PyTorch, NumPy and `random`, and restore all three afterwards.
+
+    Saving the states costs twice as much as seeding, so one block serves many reads.
+    """
+    generators = _torch_generators()
+    states = [generator.get_state() for generator in generators]
+    python, numpy = random.getstate(), _NUMPY.get_bit_generator()
+    private = _unused.pop() if _unused else np.random.MT19937(0)
+    _NUMPY.set_bit_generator(private)
+
+    def reseed(seed: int) -> None:
+        for generator in generators:
+            generator.manual_seed(seed >> 1)
+        _NUMPY.seed(seed >> 32)  # PyTorch's Mersenne Twister takes the low bits
+        random.seed(seed)
+
+    try:
+        yield reseed
+    finally:
+        for generator, state in zip(generators, states, strict=True):
+            generator.set_state(state)
+        random.setstate(python)
+        _NUMPY.set_bit_generator(numpy)
+        _unused.append(private)
