@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -87,6 +88,17 @@ class ParameterBinding:
         self._flags = [tensor.requires_grad for tensor in self._all]
 
     # --- passes ---
+    def gathering(self) -> AbstractContextManager[None]:
+        """Return the block in which a pass may read the parameters.
+
+        If `gathers_in_passes`, all ranks must enter the same sequence of blocks, and an error in a
+        block is raised on all of them.
+        """
+        return nullcontext()
+
+    def before_collective(self) -> None:
+        """Prepare for a collective inside `gathering`, such as that of a batch norm."""
+
     def before_forward(self) -> None:
         """Point each parameter at its current location in the flat buffer."""
         storage = self._parameters.storage
