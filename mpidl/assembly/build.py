@@ -331,7 +331,7 @@ def fill_model(
         return
     with context.fail_together("loading weights"), gate.file(Path(weights)):
         if Path(weights).suffix == ckpt.SUFFIX:
-            saved = ckpt.read_checkpoint(Path(weights))
+            saved = ckpt.read_checkpoint(Path(weights), ema=True)
             left = load_tensors(model, _tensors(saved, model), weights, new_outputs=True)
             load_python_state(model, saved.state)
         else:

@@ -26,6 +26,8 @@ class ExportCommand(Command, frozen=True):
             module, or "mpidl" for the parameter names of checkpoints (default).
         samples: Dataset or file on which an ONNX model is compared with the trained model
             (default: the data of the run, if it is available). Random inputs are always tried.
+        raw_weights: Export the weights that the optimizer has produced instead of their moving
+            average (`optim.ema`).
     """
 
     DUTY = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
@@ -36,6 +38,7 @@ class ExportCommand(Command, frozen=True):
     overwrite: bool = False
     names: Annotated[str, OneOf(NAMES, AUTO)] = AUTO
     samples: Annotated[Path | None, Flag(metavar="DATA")] = None
+    raw_weights: bool = False
 
     def run(self) -> JsonObject:
         """Export. Collective; rank 0 writes."""
@@ -51,7 +54,7 @@ class ExportCommand(Command, frozen=True):
             lambda: refuse_existing(self.output, overwrite=self.overwrite, option="file"),
             "checking the output",
         )
-        predictor = Predictor(self.checkpoint, context, backend="numpy")
+        predictor = Predictor(self.checkpoint, context, backend="numpy", ema=not self.raw_weights)
         self.audit.add_file("model.loaded", predictor.path)
         written = context.on_root(lambda: exporter.write(predictor), f"writing {self.output}", str)
         context.on_root(lambda: sign_written(self.output), f"signing {self.output}")

@@ -48,7 +48,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
         blueprint,
         global_batch=config.train.global_batch,
         micro_batches=config.train.micro_batches,
-        buffers=len(config.optim.chosen.buffers),
+        buffers=config.optim.buffer_count,
         itemsize=4 if config.train.precision == "float32" else 2,
         zero=getattr(config.sync.options, "stage", 0),
         spread=spread,

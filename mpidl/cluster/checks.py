@@ -51,7 +51,7 @@ def check_run(
         held_out = _check_data(place)
         shapes = {name: field.shape for name, field in held_out.fields.items()}
         regrid(task, shapes).check(held_out, place)
-    return FLOAT * model.parameters.count * (1 + len(config.optim.chosen.buffers))
+    return FLOAT * model.parameters.count * (1 + config.optim.buffer_count)
 
 
 def _check_data(place: str) -> Manifest:

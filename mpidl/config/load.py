@@ -45,7 +45,7 @@ from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.security.channel.section import open_channel
 from mpidl.security.section import SecurityConfig, site_security
-from mpidl.sync import RunInfo
+from mpidl.sync import AsynchronousStrategy, RunInfo
 from mpidl.task import AUTO, check_loss
 
 Note = Callable[[str], None]
@@ -117,6 +117,9 @@ class Config(Section, frozen=True):
                 remedy=f"set data.validation, or remove {setting}",
             )
         self._check_warmup(place)
+        if self.optim.ema and issubclass(self.sync.chosen, AsynchronousStrategy):
+            what = f"optim.ema requires a synchronous strategy, not {self.sync.strategy!r}"
+            raise place.error(what, "optim.ema", remedy='set sync.strategy = "allreduce"')
         if self.task.best != AUTO and not self.data.held_out:
             place.note("task.best has no effect: it needs data.validation, which is not set")
         try:
@@ -205,7 +208,7 @@ class Config(Section, frozen=True):
             precision=self.train.precision,
             optimizer=self.optim.name,
             per_tensor=optimizer.per_tensor,
-            sparse_updates=optimizer.is_sparse(self.optim.options),
+            sparse_updates=optimizer.is_sparse(self.optim.options) and not self.optim.groups,
             saves_within_epochs=self.checkpoint.is_within_epochs,
             collective_reads=self.data.driver == "mpio-collective",
             parts=math.prod(self.parallel.sizes.values()),

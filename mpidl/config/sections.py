@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
@@ -23,6 +23,8 @@ from mpidl.options import (
     Positive,
     Rate,
     Section,
+    Share,
+    unknown_key,
 )
 from mpidl.own.code import is_code
 from mpidl.own.registry import OpenChoice
@@ -215,6 +217,18 @@ class LossConfig(OpenChoice, frozen=True):
         raise place.error(what, key, remedy=f'add {place.name("name")} = "{holders[0]}"')
 
 
+class GroupConfig(Section, frozen=True):
+    """The settings of a parameter group besides the options of its optimizer.
+
+    Attributes:
+        params: Names of layers or parameters, or patterns, as in model.frozen.
+        lr: The peak learning rate of the group; by default optim.lr.
+    """
+
+    params: str | Annotated[tuple[str, ...], Meta(min_length=1)]
+    lr: NotNegativeNumber | None = None
+
+
 class OptimConfig(Choice, frozen=True):
     """The optimizer, with its own options in the same section, and the learning rate.
 
@@ -235,6 +249,11 @@ class OptimConfig(Choice, frozen=True):
         floor: Share of `lr` at which the cosine schedule ends.
         plateau: When that schedule lowers the rate, and by how much.
         one_cycle: The shape of that schedule.
+        groups: Parameter groups, written as `[[optim.groups]]`. Each has `params` (patterns as in
+            model.frozen) and may set `lr` and any option of the optimizer. A parameter belongs to
+            the first group that matches. The schedule scales all learning rates by the same factor.
+        ema: Decay of an exponential moving average (EMA) of the weights, such as 0.999; 0 disables
+            it. The average is updated after each step and used for evaluation and inference.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = OPTIMIZERS
@@ -260,6 +279,8 @@ class OptimConfig(Choice, frozen=True):
     floor: Fraction = 0.0
     plateau: Plateau.Options = Plateau.Options()
     one_cycle: OneCycle.Options = OneCycle.Options()
+    groups: tuple[dict[str, Any], ...] = ()
+    ema: Share = 0.0
 
     def check(self, place: Place) -> None:
         """Schedules need what they change."""
@@ -270,6 +291,38 @@ class OptimConfig(Choice, frozen=True):
             what = f"{self.name} has no momentum that the one_cycle schedule could change"
             remedy = "set optim.one_cycle.cycle_momentum = false, or take another schedule"
             raise place.error(what, "schedule", remedy=remedy)
+        self._check_groups(place)
+
+    def _check_groups(self, place: Place) -> None:
+        """Reject parameter groups that are malformed or would have no effect."""
+        if self.groups and self.chosen.reads_sums:
+            what = f"{self.name} does not support parameter groups"
+            raise place.error(what, "groups", remedy=f"remove {place.name('groups')}")
+        for _, _, options in self.read_groups(place):
+            if self.changes_momentum and self.chosen.momentum_option in options:
+                what = "a group cannot set the momentum, because the one_cycle schedule sets it"
+                remedy = "remove it from the group, or set optim.one_cycle.cycle_momentum = false"
+                raise place.error(what, "groups", remedy=remedy)
+
+    def read_groups(
+        self, place: Place | None = None
+    ) -> Iterator[tuple[tuple[str, ...], float, dict[str, Any]]]:
+        """Yield the patterns, peak learning rate and optimizer options of each group."""
+        place, keys = (place or Place(("optim",))).inside("groups"), self.options.keys()
+        known = GroupConfig.keys() | keys
+        for tree in self.groups:
+            for key in tree:
+                if key not in known:
+                    raise unknown_key(place, key, known)
+            group = GroupConfig.read({k: v for k, v in tree.items() if k not in keys}, place)
+            options = self.options.read_values({k: tree[k] for k in keys if k in tree}, place)
+            patterns = (group.params,) if isinstance(group.params, str) else group.params
+            yield patterns, self.lr if group.lr is None else group.lr, options
+
+    @property
+    def buffer_count(self) -> int:
+        """The number of optimizer buffers with the size of the trained parameters."""
+        return len(self.chosen.buffers) + bool(self.ema)
 
     @property
     def changes_momentum(self) -> bool:
@@ -277,9 +330,10 @@ class OptimConfig(Choice, frozen=True):
         return self.schedule == "one_cycle" and self.one_cycle.cycle_momentum
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Choice.to_tree`, without the shapes of schedules that are not chosen."""
+        """As `Choice.to_tree`, without the settings of schedules and features that are not used."""
         found = super().to_tree()
         others = {"plateau", "one_cycle"} - {self.schedule}
+        others |= {key for key in ("groups", "ema") if not found[key]}
         return {key: value for key, value in found.items() if key not in others}
 
     def peak_rate(self, global_batch: int) -> float:

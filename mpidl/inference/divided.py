@@ -18,6 +18,7 @@ from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.own_rows import find_own_rows
 from mpidl.backend import Array, create_ops
+from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.settings import read_stored_config
 from mpidl.checkpoint.snapshot.placement import load_part
 from mpidl.collectives import broadcast, recv, send
@@ -32,7 +33,7 @@ from mpidl.inference.predict import Predictor, read_trained_spec
 from mpidl.models.own import as_stored
 from mpidl.parallel.ranks import Division
 
-PARAMETERS = ("parameters", "state")  # what of a checkpoint is needed
+PARAMETERS = ("parameters", "state", AVERAGE)  # what of a checkpoint is needed
 Fields = Mapping[str, tuple[tuple[int, ...], str]]  # shape and dtype of arrays
 
 

@@ -39,6 +39,7 @@ class Predictor:
             checkpoint, else the latest).
         context: The ranks; None: all of the job.
         backend: Where to compute: "auto", "numpy" or "cupy".
+        ema: Use the moving average of the weights if the run has kept it (`optim.ema`).
 
     Attributes:
         inputs: Turns samples into inputs of the model.
@@ -55,14 +56,19 @@ class Predictor:
     make_decoder: MakeDecoder | None = None
 
     def __init__(
-        self, path: Path | str, context: Context | None = None, *, backend: str = "auto"
+        self,
+        path: Path | str,
+        context: Context | None = None,
+        *,
+        backend: str = "auto",
+        ema: bool = True,
     ) -> None:
         context = context or init()
 
         def find() -> ckpt.Checkpoint:
             file = ckpt.find(Path(path))
             with Admission.of_site().file(file):
-                return ckpt.read_checkpoint(file, inference=True)
+                return ckpt.read_checkpoint(file, inference=True, ema=ema)
 
         saved = ckpt.load_for(context, find, f"loading {path}")
         self.ops: Ops = create_ops_together(backend, context)

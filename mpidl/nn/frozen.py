@@ -64,14 +64,19 @@ def _select_tensors(spec: ParameterSpec, patterns: Sequence[str]) -> list[bool]:
     ]
 
 
-def _is_selected(spec: ParameterSpec, patterns: Sequence[str]) -> bool:
+def is_selected(spec: ParameterSpec, patterns: Sequence[str], setting: str = SETTING) -> bool:
+    """Return whether the patterns of a setting select a parameter.
+
+    Raises:
+        ConfigError: They select only a part of a fused parameter.
+    """
     selected = _select_tensors(spec, patterns)
     if isinstance(spec, ModuleParameter) and any(selected) and not all(selected):
-        frozen, trained = (spec.module_names[selected.index(flag)][0] for flag in (True, False))
+        chosen, other = (spec.module_names[selected.index(flag)][0] for flag in (True, False))
         raise ConfigError(
-            f"{frozen} cannot be frozen without {trained}: mpidl's kernels fuse the two",
-            setting=SETTING,
-            remedy='freeze both, or set model.kernels = "pytorch"',
+            f"{chosen} cannot be selected without {other}: mpidl's kernels fuse the two",
+            setting=setting,
+            remedy='select both, or set model.kernels = "pytorch"',
             agreed=True,
         )
     return all(selected)
@@ -85,13 +90,15 @@ def freeze(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> list[Para
     """
     return [
         replace(spec, trainable=False, frozen=True)
-        if spec.trainable and _is_selected(spec, patterns)
+        if spec.trainable and is_selected(spec, patterns)
         else spec
         for spec in specs
     ]
 
 
-def check_patterns(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> None:
+def check_patterns(
+    specs: Iterable[ParameterSpec], patterns: Sequence[str], setting: str = SETTING
+) -> None:
     """Reject patterns that select no parameter.
 
     Raises:
@@ -107,7 +114,7 @@ def check_patterns(specs: Iterable[ParameterSpec], patterns: Sequence[str]) -> N
         known = [*layers, *names] if len(names) < SHOWN else list(layers)
         raise ConfigError(
             f"no parameter is called {pattern!r}",
-            setting=SETTING,
+            setting=setting,
             remedy=nearest(pattern, known[:SHOWN]),
             agreed=True,
         )

@@ -6,7 +6,7 @@ from mpidl.optim.lamb import LAMB
 from mpidl.optim.lars import LARS
 from mpidl.optim.lbfgs import LBFGS
 from mpidl.optim.one_cycle import OneCycle
-from mpidl.optim.optimizer import Optimizer, Parameters, mean_over_parts
+from mpidl.optim.optimizer import EMA, Optimizer, ParameterGroup, Parameters, mean_over_parts
 from mpidl.optim.plateau import Plateau
 from mpidl.optim.scaling import LossScaler
 from mpidl.optim.schedules import LearningRate, Schedule
@@ -28,6 +28,7 @@ OPTIMIZERS: Registry[type[Optimizer]] = Registry(
 )
 
 __all__ = [
+    "EMA",
     "LAMB",
     "LARS",
     "LBFGS",
@@ -39,6 +40,7 @@ __all__ = [
     "LossScaler",
     "OneCycle",
     "Optimizer",
+    "ParameterGroup",
     "Parameters",
     "Plateau",
     "RunState",

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, ClassVar
 
@@ -13,11 +14,28 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops, StepRate
+from mpidl.backend.contract.optim import scale_rate
 from mpidl.former import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.options import NotNegativeNumber, Place, Section
 
 Parameters = FlatParameters | ParameterShard
+EMA = "ema"  # key in `Optimizer.state` of the moving average of the values, if a run keeps it
+
+
+@dataclass(frozen=True)
+class ParameterGroup:
+    """Parameters with their own learning rate and optimizer options.
+
+    Attributes:
+        names: Names of the parameters in the model.
+        lr_factor: Multiplies the learning rate of each step.
+        options: The options that differ from the optimizer's.
+    """
+
+    names: frozenset[str]
+    lr_factor: float = 1.0
+    options: Mapping[str, Any] = field(default_factory=dict)
 
 
 def sum_over_ranks(parameters: Parameters, total: NDArray[np.float64]) -> None:
@@ -74,6 +92,7 @@ class Optimizer(ABC):
         state: Buffers (n,) like the values, by name; checkpoints have them.
         count: Steps taken so far.
         missed: For each parameter, the number of these steps in which it had no gradient.
+        groups: Empty, or a partition of all parameters. Requires `uses_spans`.
 
     Raises:
         ConfigError: An option is unknown or impossible.
@@ -93,6 +112,7 @@ class Optimizer(ABC):
     reads_sums: ClassVar[bool] = False  # whether the host decides by sums over its buffers
     momentum_option: ClassVar[str] = "momentum"  # which option is the momentum; empty: none
     uses_spans: ClassVar[bool] = False  # whether its rule skips parameters itself; see `spans`
+    groups: Sequence[ParameterGroup] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -133,7 +153,22 @@ class Optimizer(ABC):
     def step(self, lr: StepRate) -> None:
         """Update the parameters from the gradients with learning rate `lr`."""
         self.count += 1
-        self._update(lr)
+        if self.groups:
+            self._update_groups(lr)
+        else:
+            self._update(lr)
+
+    def _update_groups(self, lr: StepRate) -> None:
+        """Apply the rule once for each group, with the other parameters skipped."""
+        options, skipped, names = self.options, self._skipped, self.parameters.slots.keys()
+        try:
+            for group in self.groups:
+                self._skipped = (names - group.names) | skipped
+                if len(self._skipped) < len(names):
+                    self.options = replace(options, **group.options)
+                    self._update(scale_rate(lr, group.lr_factor))
+        finally:
+            self.options, self._skipped = options, skipped
 
     def step_without(self, skipped: Set[str], lr: float) -> None:
         """Take a step that leaves the values, state and step count of some parameters unchanged.
@@ -161,7 +196,7 @@ class Optimizer(ABC):
         Returns:
             For each range, the step count of its parameters, from 1, and its view of each buffer.
         """
-        if not self.missed:
+        if not (self.missed or self._skipped):
             return [(self.count, buffers)]
         slots = [item for item in self.parameters.slots.items() if item[1].start < item[1].stop]
         spans: list[tuple[int, Sequence[Array]]] = []

@@ -74,11 +74,11 @@ class PerTensorOptimizer(Optimizer):
         self.tensors = Tensors(parameters, self.ops)
         self._direction = self.ops.xp.zeros_like(parameters.values)
         self._decay = self.ops.xp.zeros_like(parameters.values)
-        self._decays = self.tensors.is_matrix * np.float64(self.options.weight_decay)
 
     def _add_decay(self, direction: Array) -> None:
         """Add weight decay of matrices to the direction; vectors do not decay."""
         if self.options.weight_decay:
             self._decay[...] = self.parameters.values
-            self.tensors.scale(self._decay, self._decays)
+            decays = self.tensors.is_matrix * np.float64(self.options.weight_decay)
+            self.tensors.scale(self._decay, decays)
             self.ops.add(direction, self._decay, direction, relu=False)

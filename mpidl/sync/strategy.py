@@ -384,6 +384,9 @@ class Strategy(ABC):
         """Set the parameters from those of the whole model, on every rank. Collective."""
         self.parameters.values[...] = whole
 
+    def share_values(self) -> None:
+        """Make the model compute with the current values of all shards. Collective."""
+
     def report(self) -> dict[str, Any]:
         """Figures of the run so far for people and comparisons. Collective.
 

@@ -9,7 +9,6 @@ from functools import partial
 from mpidl.assembly.build import (
     build_chosen_loss,
     build_for_data,
-    build_optimizer,
     build_strategy,
     check_same_activations,
     check_same_model,
@@ -45,6 +44,8 @@ from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
 from mpidl.train.feed.teacher import Teacher, open_teacher
 from mpidl.train.observers.events import Observers
+from mpidl.train.optimization.ema import WeightAverage
+from mpidl.train.optimization.groups import build_grouped_optimizer
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.divided import DividedStep, check_divisible
 from mpidl.train.step.engine import StepOptions, TrainingStep
@@ -65,6 +66,7 @@ class Parts:
         evaluator: Evaluates the model on the validation set; None if no data is held out.
         shares: Compares the speed of the ranks, and may divide batches by it; None: nothing does.
         private: What makes the steps differentially private; None: nothing does.
+        ema: The moving average of the weights; None without `optim.ema`.
     """
 
     data: DataSets
@@ -76,6 +78,7 @@ class Parts:
     evaluator: Evaluator | None
     shares: RankSpeeds | None
     private: PrivateSteps | None
+    ema: WeightAverage | None = None
 
     @property
     def model(self) -> Model:
@@ -128,11 +131,12 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     if shares is not None:
         options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
-    optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
+    optimizer = build_grouped_optimizer(config.optim, strategy, context, say)
     step = _build_step(model, loss, strategy, optimizer, division or context, options, observers)
     _track_python_state(step, chosen, evaluator, private is not None)
     rate = Rates(config.optim, config.train, feed.loader.steps, optimizer, task)
-    return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private)
+    ema = WeightAverage(config.optim.ema, step, evaluator) if config.optim.ema else None
+    return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
 
 
 def _build_loss(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 
 from msgspec.structs import asdict
@@ -34,6 +35,7 @@ class Evaluator:
     Attributes:
         final_test: The evaluator of the test set, if this one is that of a validation set.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
+        weights: Returns the block in which the model has the weights to evaluate.
     """
 
     def __init__(
@@ -43,6 +45,7 @@ class Evaluator:
         self.reader = reader
         self.final_test: Evaluator | None = None
         self.afterwards: Callable[[], None] = lambda: None
+        self.weights: Callable[[], AbstractContextManager[None]] = nullcontext
         self._loss = loss
         self._ranks = ranks
         self._division = division
@@ -58,7 +61,8 @@ class Evaluator:
     def run(self) -> Evaluation:
         """Evaluate the model as it is now. Collective."""
         model, inputs = self.inputs.model, self.inputs
-        result = evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+        with self.weights():
+            result = evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
         self.afterwards()
         return result
 

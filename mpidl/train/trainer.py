@@ -145,6 +145,8 @@ class Trainer:
         self.parts.strategy.start()
         if state is not None:
             self.saver.load_state(state)
+        if self.parts.ema is not None and not self.at.step:
+            self.parts.ema.update(0)
 
     @contextmanager
     def _closing_if_failed(self) -> Iterator[None]:
@@ -241,6 +243,8 @@ class Trainer:
             lr = parts.rate.at(step)
             taken = parts.step.take(batches, lr, step=step, flags=self._flags())
             self.at.step += 1
+            if parts.ema is not None:
+                parts.ema.update(self.at.step)
             told = steps.add(self.at.step, taken, lr, parts.feed.sampler.count(index))
             stopped = bool(told.stop)
             if stopped:

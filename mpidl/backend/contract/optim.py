@@ -23,6 +23,16 @@ def rate_of(lr: StepRate) -> float | Array:
     return lr if isinstance(lr, float | int) else lr[at : at + 1]
 
 
+def scale_rate(lr: StepRate, factor: float) -> StepRate:
+    """Return a learning rate, or a copy of the control of a step, multiplied by a factor."""
+    if isinstance(lr, float | int):
+        return lr * factor
+    scaled = lr.copy()
+    rate = rate_of(scaled)
+    rate *= factor
+    return scaled
+
+
 @dataclass(frozen=True)
 class Slots:
     """Ranges of a flat buffer: its tensors.

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.errors import CheckpointError, SecurityError
-from mpidl.optim import RunState
+from mpidl.optim import EMA, RunState
 from mpidl.own.code import is_code
 from mpidl.privacy.accounting import Guarantee
 from mpidl.task import InputSpec
@@ -33,6 +33,7 @@ BEST = f"best{SUFFIX}"
 META = "meta"
 SHARED, OWN = "shared.", "own."
 TORCH = "torch"  # of the run state: what `mpidl.torch.State` has saved
+AVERAGE = f"optimizer.{EMA}"  # the moving average of "parameters"
 Buffers = dict[str, NDArray[Any]]
 
 
@@ -161,11 +162,12 @@ class NotAdmitted(SecurityError):
 def version_for(config: Mapping[str, Any]) -> int:
     """Return the version of a checkpoint with these settings.
 
-    Version 5 adds the state of custom code, which earlier releases would silently ignore. They can
-    still read the checkpoints of built-in models and losses.
+    Version 5 adds the state of custom code, parameter groups and averaged weights. Earlier releases
+    can still read the checkpoints of other runs.
     """
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
-    return VERSION if any(map(is_code, names)) else BUILT_IN_VERSION
+    is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
+    return VERSION if is_new else BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

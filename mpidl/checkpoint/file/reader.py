@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from mpidl.checkpoint.file.format import (
+    AVERAGE,
     BEST,
     BUILT_IN_VERSION,
     META,
@@ -35,7 +36,7 @@ from mpidl.files import reading
 from mpidl.messages import MessageText
 from mpidl.models.added import add_former_defaults
 from mpidl.nn.specs import ALIGNMENT
-from mpidl.optim import RunState
+from mpidl.optim import EMA, RunState
 from mpidl.own.allowed import distrust
 
 READ_BYTES = 64 << 20  # of what is only verified, at a time
@@ -47,13 +48,14 @@ WEIGHTS = {  # files that have no model -> how PyTorch reads them
 DAMAGED = "use an earlier checkpoint: this file is damaged, or it never was one"
 
 
-def read_checkpoint(path: Path, *, inference: bool = False) -> Checkpoint:
+def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -> Checkpoint:
     """Load and verify one checkpoint.
 
     `state.own` is only verified: `load_snapshot` loads it. Frozen parameters are with the others.
 
     Args:
         inference: It may be a quantized model.
+        ema: Return the moving average of the weights as the parameters, if the run has kept it.
 
     Raises:
         DamagedCheckpoint: The file is not what was written.
@@ -78,9 +80,20 @@ def read_checkpoint(path: Path, *, inference: bool = False) -> Checkpoint:
         {name: buffers.pop(f"{SHARED}{name}").reshape(shape) for name, shape in meta.shared.items()}
     )
     try:
+        if ema and AVERAGE in buffers:
+            _use_average(buffers, state)
         return thaw(Checkpoint(path, meta, buffers, state))
     except (KeyError, ValueError) as error:
         raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
+
+
+def _use_average(buffers: Buffers, state: RunState) -> None:
+    """Replace the weights by their moving average, including those that a module has unfrozen."""
+    buffers["parameters"] = buffers.pop(AVERAGE)
+    for name, average in state.shared.items():
+        key, _, start = name.partition(":")
+        if key == f"dynamic.unfrozen.{EMA}":
+            buffers["state"][int(start) : int(start) + average.size] = average
 
 
 def read_step(path: Path) -> int:

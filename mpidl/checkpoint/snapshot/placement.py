@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array
+from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.snapshot.selection import Scattered
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, SlabPiece, Snapshot, distribute_pieces
 from mpidl.collectives import all_gather
@@ -119,10 +120,11 @@ def load_part(model: Model, division: Division, held: Snapshot, context: Context
 
     Args:
         model: The part of this rank.
-        held: This rank's share of a checkpoint.
+        held: This rank's share of a checkpoint; its averaged weights are used if it has any.
         context: The ranks that have the checkpoint together.
     """
-    targets = {"parameters": model.parameters.values, "state": model.parameters.state}
+    weights = AVERAGE if AVERAGE in held.datasets else "parameters"
+    targets = {weights: model.parameters.values, "state": model.parameters.state}
     wanted: list[ArrayPiece | SlabPiece] = []
     found = {}
     for name in (name for name in targets if name in held.datasets):

@@ -189,7 +189,7 @@ def open_teacher(
     def read() -> ckpt.Checkpoint:
         file = ckpt.find(Path(run))
         with gate.file(file):
-            return ckpt.read_checkpoint(file)
+            return ckpt.read_checkpoint(file, ema=True)
 
     saved = ckpt.load_for(context, read, f"loading the teacher {run}")
     with context.fail_together("building the teacher"):

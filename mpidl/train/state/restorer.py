@@ -249,6 +249,11 @@ class Restorer:
             remedy = "resume with the teacher that it had, unchanged, or start a new run"
             raise _mismatch(what, "task.distill", where, remedy)
         check_resumed(meta.privacy, self.private, where)
+        ema = meta.config["optim"].get("ema", 0.0)
+        if bool(ema) != bool(self.config.optim.ema):
+            what = f"optim.ema is {self.config.optim.ema}, but the run to resume has {ema}"
+            remedy = "keep optim.ema, or start a new run with this checkpoint as model.weights"
+            raise _mismatch(what, "optim.ema", where, remedy)
         buffers = {name for name in datasets if not name.startswith((ckpt.OWN, ckpt.SHARED))}
         if self.arrays.names() != buffers - {"parameters"}:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]

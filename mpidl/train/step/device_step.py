@@ -117,6 +117,8 @@ class DeviceStep(TrainingStep):
         alone = options.queued and options.private is None
         # norms of tensors that several shards have are summed by the host
         asks = optimizer.reads_sums or (optimizer.per_tensor and strategy.shard.reduce is not None)
+        # the device computes one bias correction for all parameters
+        asks |= any({"beta1", "beta2"} & group.options.keys() for group in optimizer.groups)
         return isinstance(ops, DeviceOptimOps) and queues and alone and not asks
 
     def run(

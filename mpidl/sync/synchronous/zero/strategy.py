@@ -178,11 +178,14 @@ class Zero(SynchronousStrategy):
         if sums.failed or not np.isfinite(sums.loss):
             return sums
         update()
+        self.share_values()
+        return sums
+
+    def share_values(self) -> None:
         if self.storage is not None and self.storage.gathers_in_passes:
             self.storage.drop_values()  # out of date
         else:
             self.queue_values()
-        return sums
 
     @property
     def queues(self) -> bool:

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpidl.backend import Array
 from mpidl.nn import FlatParameters, ParameterShard
-from mpidl.optim import Optimizer, RunState
+from mpidl.optim import EMA, Optimizer, RunState
 
 
 class UnfrozenParameters:
@@ -44,6 +44,8 @@ class UnfrozenParameters:
         gradients = parameters.ops.xp.zeros_like(values)
         optimizer = self.optimizers[name] = copy.copy(self._optimizer)
         optimizer.bind(ParameterShard(parameters.ops, parameters.dtype, values, gradients, slots))
+        if EMA in self._optimizer.state:  # the average of a constant
+            optimizer.state[EMA] = values.copy()
         return optimizer
 
     def state(self) -> RunState:

@@ -12,7 +12,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError, NumericsError
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Dense, Dropout, Model
-from mpidl.optim import OPTIMIZERS
+from mpidl.optim import OPTIMIZERS, ParameterGroup
 from mpidl.sync import STRATEGIES, StepScalars
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
@@ -129,6 +129,18 @@ QUEUED = [rule for rule in OPTIMIZERS if not OPTIMIZERS[rule].reads_sums]
 def test_every_optimizer(gpu_ops: Any, context: Any, rule: str) -> None:
     (_, expected), (_, values) = map(train, both(gpu_ops, context, "mlp", rule, clip_norm=0.5))
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.quick("adamw")
+@pytest.mark.parametrize("rule", QUEUED)
+def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
+    host = make(TrainingStep, NumpyOps(), context, rule=rule)
+    device = make(DeviceStep, gpu_ops, context, rule=rule, graphs="auto")
+    names = frozenset(host.model.parameters.slots)
+    first = frozenset(name for name in names if name.startswith("dense1."))
+    groups = [ParameterGroup(first, 0.3, {"weight_decay": 0.5}), ParameterGroup(names - first)]
+    host.optimizer.groups = device.optimizer.groups = groups
+    np.testing.assert_allclose(train(device)[1], train(host)[1], rtol=1e-4, atol=1e-6)
 
 
 def test_optimizers_that_read_sums_step_with_the_host(gpu_ops: Any, context: Any) -> None:

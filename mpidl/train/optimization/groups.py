@@ -1,0 +1,63 @@
+"""Assigns the parameters of a model to the groups of `[[optim.groups]]`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from mpidl.assembly.build import build_optimizer
+from mpidl.comm.context import Context
+from mpidl.config import OptimConfig
+from mpidl.errors import ConfigError
+from mpidl.nn import FlatParameters
+from mpidl.nn.frozen import check_patterns, is_selected
+from mpidl.nn.specs import ParameterSpec
+from mpidl.optim import Optimizer, ParameterGroup
+from mpidl.own.python_state import list_names
+from mpidl.sync import AnyStrategy
+
+SETTING = "optim.groups"
+
+
+def build_grouped_optimizer(
+    config: OptimConfig, strategy: AnyStrategy, context: Context, say: Callable[[str], None]
+) -> Optimizer:
+    """Return the optimizer of `[optim]` with its parameter groups. Collective."""
+    optimizer = build_optimizer(config, strategy.shard, strategy.parameters.ops)
+    if config.groups:
+        with context.fail_together("assigning parameter groups"):
+            optimizer.groups = _assign_groups(config, strategy.parameters, say)
+    return optimizer
+
+
+def _assign_groups(
+    config: OptimConfig, parameters: FlatParameters, say: Callable[[str], None]
+) -> list[ParameterGroup]:
+    """Return the configured groups and one for the remaining parameters.
+
+    Raises:
+        ConfigError: A pattern matches no parameter, or earlier groups leave a group empty.
+    """
+    specs = _learnable(parameters)
+    remaining, groups = specs, []
+    for number, (patterns, lr, options) in enumerate(config.read_groups(), 1):
+        check_patterns(specs, patterns, SETTING)
+        names = [spec.name for spec in remaining if is_selected(spec, patterns, SETTING)]
+        if not names:
+            raise ConfigError(
+                f"group {number} is empty: earlier groups match all of {list(patterns)}",
+                setting=SETTING,
+                remedy="list it before them: a parameter belongs to the first group that matches",
+            )
+        say(f"note: parameter group {number}: {list_names(names)}")
+        groups.append(ParameterGroup(frozenset(names), lr / config.lr, options))
+        remaining = [spec for spec in remaining if spec.name not in groups[-1].names]
+    return [*groups, ParameterGroup(frozenset(spec.name for spec in remaining))]
+
+
+def _learnable(parameters: FlatParameters) -> list[ParameterSpec]:
+    """Return the parameters of the whole model, including those that a module may unfreeze."""
+    whole = parameters.whole
+    bound = {name for binding in parameters.bindings.values() for name in binding.names}
+    state = [slot for name, slot in whole.state_slots.items() if slot.spec.frozen or name in bound]
+    return [replace(slot.spec, trainable=True) for slot in (*whole.slots.values(), *state)]

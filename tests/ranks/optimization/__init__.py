@@ -1,0 +1,1 @@
+"""Tests of parameter groups, EMA and `configure_optimizers` on several ranks."""

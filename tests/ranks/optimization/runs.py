@@ -1,0 +1,95 @@
+"""Trains the modules of `models` with mpidl, and yields the same batches for plain PyTorch."""
+
+import numpy as np
+import torch
+
+from mpidl import checkpoint as ckpt
+from mpidl.config import build_config
+from mpidl.data import LaneSampler
+from mpidl.data.prepare.writer import WriteOptions, write_dataset
+from mpidl.data.sources.source import Source
+from mpidl.inference.predict import Predictor
+from mpidl.train.observers.events import Observer
+from mpidl.train.trainer import Trainer
+from tests.ranks.optimization import models
+
+SAMPLES, BATCH, EPOCHS = 26, 8, 3  # the last batch of an epoch leaves some ranks without samples
+STEPS = -(-SAMPLES // BATCH)
+X = torch.from_numpy(np.random.default_rng(0).normal(size=(SAMPLES, 3)).astype("f4"))
+Y = (X[:, :1] * X[:, 1:2] + X[:, 2:]).sin()
+
+
+class History(Observer):
+    """Keeps the records of steps and evaluations."""
+
+    def __init__(self):
+        self.steps, self.evaluations = [], []
+
+    def step_finished(self, record):
+        self.steps.append(record)
+
+    def evaluated(self, record):
+        self.evaluations.append(record.result)
+
+
+class Job:
+    """A run in `folder`; sections of settings are merged into the defaults."""
+
+    def __init__(self, context, folder, module="Net", **sections):
+        self.context, self.folder, self.history = context, folder, History()
+        data = folder / "data"
+        if not context.on_root(data.exists, "looking for the dataset", bool):
+            source = Source(SAMPLES, lambda a, b: {"x": X[a:b].numpy(), "label": Y[a:b].numpy()})
+            write_dataset(source, data, WriteOptions(1), context, lambda count: None)
+        self.tree = {
+            "data": {"train": str(data), "validation": str(data)},
+            "model": {"name": f"{models.__file__}:{module}"},
+            "train": {"epochs": EPOCHS, "global_batch": BATCH, "micro_batches": 4},
+        }
+        if not hasattr(getattr(models, module), "training_step"):
+            self.tree["data"] |= {"mean": 0.0, "std": 1.0}
+            self.tree["task"] = {"name": "regression", "normalize": False}
+        for name, section in sections.items():
+            self.tree[name] = self.tree.get(name, {}) | section
+
+    def train(self, output="run", *, steps=0, resume=False, context=None):
+        """Train, on the ranks of `context` if it is given, and return the newest checkpoint."""
+        train = self.tree["train"] | {"max_steps": steps, "output": str(self.folder / output)}
+        config = build_config(self.tree | {"train": train}, "test")
+        self.trainer = Trainer(config, context or self.context, observers=[self.history])
+        try:
+            self.trainer.prepare(resume=resume)
+            self.result = self.trainer.run()
+        finally:
+            self.trainer.close()
+        return ckpt.list_checkpoints(self.folder / output / "checkpoints")[0]
+
+    def weights(self, path, *, ema=False):
+        """Return the `state_dict` of a checkpoint."""
+        (layer,) = Predictor(path, self.context.alone(), backend="numpy", ema=ema).model.layers
+        layer.refresh()
+        return {name: tensor.clone() for name, tensor in layer.module.state_dict().items()}
+
+    def check_resume(self, last):
+        """Check that a run that starts on one rank and is resumed twice ends in the same bits."""
+        context = self.context
+        context.on_root(lambda: self.train("cut", steps=3, context=context.alone()), "training")
+        self.train("cut", steps=2 * STEPS, resume=True)
+        expected, resumed = map(ckpt.read_checkpoint, (last, self.train("cut", resume=True)))
+        assert expected.buffers.keys() == resumed.buffers.keys()
+        for name, array in expected.buffers.items():
+            np.testing.assert_array_equal(resumed.buffers[name], array, name)
+
+
+def batches():
+    """Yield the step, and the inputs and targets of its global batch."""
+    sampler = LaneSampler(SAMPLES, BATCH, seed=0)
+    for epoch in range(EPOCHS):
+        lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
+        for index in range(STEPS):
+            rows = [int(lane[index]) for lane in lanes if index < len(lane)]
+            yield epoch * STEPS + index, X[rows], Y[rows]
+
+
+def assert_close(actual, module):
+    torch.testing.assert_close(actual, dict(module.state_dict()), rtol=1e-4, atol=1e-5)
