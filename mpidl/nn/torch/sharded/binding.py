@@ -1,0 +1,176 @@
+"""Binds a module to the shards of ZeRO stage 3, one bucket at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+
+from mpidl.errors import ConfigError
+from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.torch.binding.gradients import Gradients, as_real
+from mpidl.nn.torch.binding.parameters import ParameterBinding
+from mpidl.nn.torch.device import TorchDevice
+from mpidl.nn.torch.sharded import pager
+from mpidl.nn.torch.sharded.requests import STAGE_2, Requests
+from mpidl.nn.torch.usage import Tracking
+
+OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
+
+
+def _change_error(where: str) -> ConfigError:
+    return ConfigError(
+        "with ZeRO stage 3, the module must not change its parameters unless it does so in its "
+        "first pass",
+        where=where,
+        setting="sync.stage",
+        remedy=STAGE_2,
+    )
+
+
+class _BucketPager(pager.Pager):
+    """Has a page for each bucket, of which the parameters are views.
+
+    Args:
+        tensors: The trainable parameters by their names in the model.
+    """
+
+    def __init__(
+        self,
+        requests: Requests,
+        tensors: Mapping[str, Any],
+        parameters: FlatParameters,
+        device: TorchDevice,
+    ) -> None:
+        super().__init__(requests)
+        self._flat, self._device = parameters, device
+        self._shards: Any = parameters.storage
+        self._windows: list[Any] = []
+        self.buckets = self._shards.layout.buckets
+        self.members: list[dict[str, Any]] = [{} for _ in self.buckets]
+        for name, tensor in tensors.items():
+            self.members[self._shards.layout.bucket_index(name)][name] = tensor
+            self.parameters[id(tensor)] = tensor
+        dtype = getattr(torch, parameters.dtype.name)
+        for bucket, members in zip(self.buckets, self.members, strict=True):
+            window = torch.empty(bucket.stop - bucket.start, dtype=dtype, device=device.kind)
+            for name, tensor in members.items():
+                slot = parameters.slots[name]
+                view = window[slot.start - bucket.start : slot.stop - bucket.start]
+                view = view.view(slot.spec.shape)
+                tensor.data = torch.view_as_complex(view) if tensor.is_complex() else view
+            self._windows.append(window)
+            self.add(window.untyped_storage())
+            self.trim(0)
+        self.set_class(pager.ShardedParameter)
+
+    def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        for storage in pager.written_storages(operation, args, kwargs):
+            if storage in self._numbers:
+                raise _change_error(self.buckets[self._numbers[storage]].name)
+        self.use(pager.storages_in((*args, *kwargs.values())))
+        return operation(*args, **kwargs)
+
+    def check_assignments(self) -> None:
+        """Reject parameters whose `.data` has been replaced."""
+        for number, members in enumerate(self.members):
+            for name, tensor in members.items():
+                if pager.storages_in([tensor]) != [self._storages[number]]:
+                    raise _change_error(name)
+
+    def _fill(self, number: int, storage: Any) -> None:
+        if self._flat.ops.xp is np:
+            self._shards.fetch(number, pager.host_bytes(storage).view(self._flat.dtype))
+        else:
+            self._shards.fetch(number, self._device.array(self._windows[number]))
+
+    def _free(self, number: int, storage: Any) -> None:
+        if storage.resizable():  # not after the module has called `numpy` on a parameter
+            storage.resize_(0)
+
+
+class _BucketGradients(Gradients):
+    """Adds gradients to their buckets in whatever order and however often they arrive."""
+
+    pages: _BucketPager
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._open: dict[int, set[str]] = {}  # the parameters that each bucket still waits for
+
+    def finish(self, *, counts: bool) -> None:
+        if counts:
+            self.unused = self.unused & self._waiting
+        self._clear()
+        for number in list(self._open):
+            self._send(number)
+
+    def _take(self, index: int, tensor: Any) -> None:
+        if not self._in_backward:
+            self._stray.add(index)
+            return
+        gradient, tensor.grad = tensor.grad, None
+        if gradient is None:
+            return
+        self._waiting.discard(index)
+        if self._ready is None:
+            return
+        name, shards = self._names[index], self._parameters.storage
+        number = shards.layout.bucket_index(name)  # type: ignore[attr-defined]
+        if number not in self._open:
+            self.pages.trim()
+            if len(self._open) == OPEN_BUCKETS:
+                self._send(next(iter(self._open)))
+            self._open[number] = set(self.pages.members[number])
+        self._device.tensor(self._parameters.gradient(name)).add_(as_real(gradient))
+        self._open[number].discard(name)
+        if not self._open[number]:
+            self._send(number)
+
+    def _send(self, number: int) -> None:
+        del self._open[number]
+        assert self._ready is not None
+        self._ready(self.pages.buckets[number].start, self.pages.buckets[number].stop)
+
+
+class ShardedBinding(ParameterBinding):
+    """Binds a module whose parameters are gathered when an operation reads them."""
+
+    _gradient_class = _BucketGradients
+    _gradients: _BucketGradients
+
+    def __init__(
+        self,
+        module: Any,
+        prefix: str,
+        parameters: FlatParameters,
+        device: TorchDevice,
+        requests: Requests,
+    ) -> None:
+        self._requests = parameters.requests = requests
+        super().__init__(module, prefix, parameters, device)
+
+    def gathering(self) -> AbstractContextManager[None]:
+        self.before_forward()
+        return self._gradients.pages.active("running the module")
+
+    def before_collective(self) -> None:
+        self._requests.meet()
+
+    def before_forward(self) -> None:
+        storage = self._parameters.storage
+        if storage is not self._storage and storage.gathers_in_passes:
+            self._storage = storage
+            tensors = dict(zip(self.names, self._tensors, strict=False))
+            pages = _BucketPager(self._requests, tensors, self._parameters, self._device)
+            self._gradients.pages = pages
+
+    def track(self, tracking: Tracking) -> None:
+        super().track(replace(tracking, changes=False))
+
+    def _end_pass(self) -> None:
+        self._gradients.pages.check_assignments()

@@ -1,0 +1,203 @@
+"""Constructs and tries a module that no rank holds in full.
+
+All ranks run the user's constructor with the same seed, so they compute the same tensors. Each rank
+keeps its block of a tensor that is evicted, and the blocks are gathered when the code returns to
+it. The values are those of an ordinary construction, whatever the code does.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn import Parameter
+from torch.overrides import TorchFunctionMode
+
+from mpidl.collectives import all_gather
+from mpidl.collectives.schedule import block_range
+from mpidl.nn.torch.sharded import pager
+from mpidl.nn.torch.sharded.requests import SHARDING, RequestKind, Requests
+from mpidl.nn.torch.tracking.walk import Walk
+
+SMALL = 64  # a tensor below this fraction of a bucket stays in memory
+# After these, other code holds the address of a tensor, which must then stay in memory.
+_EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "data_ptr", "untyped_storage", "storage"})
+
+
+class _DirectAccess(TorchFunctionMode):
+    """Covers the functions that read a tensor without an operation, such as `tolist`."""
+
+    def __init__(self, pages: ConstructionPager) -> None:
+        super().__init__()
+        self._pages = pages
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = pager.function_name(func), kwargs or {}
+        if name != "data" and pager.reads_values(name):
+            storages = pager.storages_in((*args, *kwargs.values()))
+            (self._pages.pin if name in _EXPORTS else self._pages.use)(storages)
+        return func(*args, **kwargs)
+
+
+class ConstructionPager(pager.Pager):
+    """Pages the parameters of modules that are not bound to the flat buffers.
+
+    Attributes:
+        changes_parameters: A trial pass has written to a trainable parameter.
+    """
+
+    def __init__(self, requests: Requests) -> None:
+        super().__init__(requests)
+        self._blocks: WeakKeyDictionary[Any, NDArray[np.uint8]] = WeakKeyDictionary()
+        self._trainable: WeakSet[Any] = WeakSet()
+        self.changes_parameters = False
+        requests.servers[RequestKind.PAGE] = self._serve
+
+    def construct(self, make: Callable[[], Any]) -> Any:
+        """Return the result of `make`, whose parameters are paged if it is a module. Collective."""
+        first = len(self._sizes)
+        with self.reading("constructing the module"):
+            self.requests.is_strict = True
+            try:
+                module = make()
+                self._keep_parameters(module, first)
+            finally:
+                self.requests.is_strict = False
+        return module
+
+    @contextmanager
+    def reading(self, activity: str) -> Iterator[None]:
+        """Return a collective block in which the parameters can be read."""
+        with self.active(activity), _DirectAccess(self):
+            yield
+
+    @contextmanager
+    def trying(self, module: Any) -> Iterator[None]:
+        """Return a collective block for passes of a module whose gradients are not needed."""
+        with self.reading("trying the module"):
+            trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
+            trainable = [tensor for tensor in trainable if type(tensor) is Parameter]
+            before = pager.storages_in(trainable)
+            self._trainable = WeakSet(before)
+            for tensor in trainable:
+                tensor.register_hook(partial(_forget_gradient, tensor))
+                tensor.register_post_accumulate_grad_hook(_shrink_gradient)
+            yield
+            self.changes_parameters |= before != pager.storages_in(trainable)
+
+    def read(self, tensor: Any) -> Any:
+        """Return a copy of a detached parameter. Collective."""
+        with self.active("initializing the module"):
+            return tensor.clone()
+
+    def release(self, module: Any, device: Any) -> dict[str, Any]:
+        """Replace the values of a module's parameters with placeholders; return them by name."""
+        values = {}
+        for name, tensor in module.named_parameters():
+            if self.parameters.pop(id(tensor), None) is not None:
+                tensor.__class__ = Parameter
+                values[name] = tensor.detach()
+                tensor.data = tensor.new_zeros((), device=device).expand(tensor.shape)
+        return values
+
+    def pin(self, storages: list[Any]) -> None:
+        """Keep these storages in memory for good."""
+        self.use(storages)
+        for storage in storages:
+            if storage in self._numbers:
+                del self._storages[self._numbers.pop(storage)]
+
+    def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        inputs = pager.storages_in((*args, *kwargs.values()))
+        self.use(inputs)
+        result = operation(*args, **kwargs)
+        if not self.requests.is_strict:
+            written = pager.written_storages(operation, args, kwargs)
+            self.changes_parameters |= any(storage in self._trainable for storage in written)
+        elif isinstance(result, torch.Tensor) and result.layout != torch.strided:
+            self.pin(inputs)  # a sparse tensor refers to its values
+        else:
+            outputs = pager.storages_in([result])
+            for storage in outputs:
+                is_new = storage not in inputs and storage not in self._numbers
+                is_large = storage.nbytes() * SMALL >= self.requests.bucket_bytes
+                if is_new and is_large and storage.device.type == "cpu":
+                    self.add(storage)
+            self.use(outputs)
+        return result
+
+    def _keep_parameters(self, module: Any, first: int) -> None:
+        """Pin the pages from number `first` on, except those that only parameters use."""
+        kept = set()
+        if isinstance(module, torch.nn.Module):
+            saved = set(map(id, module.state_dict(keep_vars=True).values()))
+            parameters = {
+                id(tensor): tensor
+                for tensor in module.parameters()
+                if type(tensor) is Parameter
+                and tensor.layout == torch.strided
+                and (tensor.requires_grad or id(tensor) in saved)
+            }
+            entries = Walk(module, parameters).entries.values()
+            others = pager.storages_in(entry.value for entry in entries if entry.kind == "value")
+            kept = set(pager.storages_in(parameters.values())).difference(others)
+            self.parameters.update(parameters)
+
+        def remaining() -> list[Any]:
+            pages = (self._storages.get(number) for number in range(first, len(self._sizes)))
+            return [storage for storage in pages if storage is not None and storage not in kept]
+
+        if remaining():
+            gc.collect()  # all ranks must find the same pages
+        for storage in remaining():
+            self.pin([storage])
+
+    def _free(self, number: int, storage: Any) -> None:
+        if not storage.resizable():
+            del self._storages[self._numbers.pop(storage)]
+            return
+        self._sizes[number] = storage.nbytes()
+        self._blocks[storage] = pager.host_bytes(storage)[self._block(storage.nbytes())].copy()
+        storage.resize_(0)
+
+    def _fill(self, number: int, storage: Any) -> None:
+        self.requests.ask(RequestKind.PAGE, number, storage.nbytes())
+        del self._blocks[storage]
+
+    def _block(self, size: int) -> slice:
+        return slice(*block_range(self.requests.group.rank, self.requests.group.size, size))
+
+    def _serve(self, number: int, size: int, is_local: bool) -> None:
+        storage, block = self._storages.get(number), self._block(size)
+        whole = pager.host_bytes(storage) if is_local else np.zeros(size, np.uint8)
+        if storage is None or self._sizes[number] != size:
+            self.requests.report_divergence()
+        elif storage in self._blocks:
+            whole[block] = self._blocks[storage]
+        else:
+            whole[block] = pager.host_bytes(storage)[block]
+        all_gather(whole, comm=self.requests.group, name="parameter of a new module")
+
+
+def construction_pager() -> ConstructionPager | None:
+    """Return the pager of the model that is being built, or None if it is not sharded."""
+    requests = SHARDING.get()
+    if requests is not None and requests.pager is None:
+        requests.pager = ConstructionPager(requests)
+    return None if requests is None else requests.pager
+
+
+def _forget_gradient(tensor: Any, gradient: Any) -> None:
+    tensor.grad = None
+
+
+def _shrink_gradient(tensor: Any) -> None:
+    if tensor.grad is not None:
+        tensor.grad = torch.zeros((), dtype=tensor.dtype).expand(tensor.shape)

@@ -1,0 +1,189 @@
+"""Gives tensors memory only while operations use them.
+
+A page is a storage that is resized to nothing when it is evicted. Its tensors keep their identity,
+and so do the views that autograd has saved. A dispatch mode sees the arguments of every operation
+below autograd, so it does not matter which code reads a parameter, how often, or in which pass.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn import Parameter
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from mpidl.errors import ConfigError
+from mpidl.nn.torch.sharded.requests import STAGE_2, Requests
+
+RESIDENT_BUCKETS = 2  # in memory besides what the current operation needs
+METADATA = frozenset(
+    {
+        *("shape", "size", "ndim", "dim", "numel", "nelement", "__len__", "stride", "dtype"),
+        *("storage_offset", "element_size", "itemsize", "nbytes", "device", "layout", "_version"),
+        *("requires_grad", "requires_grad_", "grad", "grad_fn", "register_hook"),
+    }
+)
+
+
+def function_name(function: Any) -> str:
+    """Return the name of the function or tensor attribute that `__torch_function__` gets."""
+    name = getattr(function, "__name__", "")
+    return getattr(function.__self__, "__name__", "") if name in ("__get__", "__set__") else name
+
+
+def reads_values(name: str) -> bool:
+    """Return whether a function with this name may need the memory of its arguments."""
+    return name not in METADATA and not (name.startswith("is_") and name != "is_nonzero")
+
+
+class ShardedParameter(Parameter):
+    """The class of a parameter outside passes, when reading it would access freed memory."""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = function_name(func)
+        with torch._C.DisableTorchFunctionSubclass():
+            if not reads_values(name):
+                return func(*args, **(kwargs or {}))
+            if name == "detach":  # for the names and shapes of `state_dict`
+                return torch.empty(args[0].shape, dtype=args[0].dtype, device="meta")
+        raise ConfigError(
+            f"with ZeRO stage 3, parameters have values only in forward and backward passes, but "
+            f"{name} was called on one outside of them",
+            setting="sync.stage",
+            remedy=f"read the parameter in forward or in the step, or {STAGE_2}",
+        )
+
+
+def storages_in(values: Iterable[Any]) -> list[Any]:
+    """Return the storages among the arguments or results of an operation."""
+    storages = []
+    with torch._C.DisableTorchFunction():
+        for value in values:
+            if isinstance(value, torch.Tensor):
+                if value.layout == torch.strided and torch._C._has_storage(value):
+                    storages.append(value.untyped_storage())
+            elif isinstance(value, list | tuple):
+                storages += storages_in(value)
+            elif isinstance(value, torch.UntypedStorage):
+                storages.append(value)
+    return storages
+
+
+def written_storages(operation: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+    """Return the storages that an operation changes in place."""
+    schema = operation._schema
+    if not schema.is_mutable:
+        return []
+    given = dict(zip((argument.name for argument in schema.arguments), args, strict=False)) | kwargs
+    written = [a.name for a in schema.arguments if a.alias_info and a.alias_info.is_write]
+    return storages_in(given.get(name) for name in written)
+
+
+def host_bytes(storage: Any) -> NDArray[np.uint8]:
+    """Return a view of a CPU storage that, unlike `Tensor.numpy`, leaves it resizable."""
+    memory = (ctypes.c_uint8 * storage.nbytes()).from_address(storage.data_ptr())
+    return np.frombuffer(memory, np.uint8)
+
+
+class _Interception(TorchDispatchMode):
+    def __init__(self, pager: Pager) -> None:
+        super().__init__()
+        self._pager = pager
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(kind is not torch.Tensor for kind in types):
+            return NotImplemented  # a tensor subclass first, whose inner operations return here
+        return self._pager.run(func, args, kwargs or {})
+
+
+class Pager(ABC):
+    """Keeps the most recently used pages in memory.
+
+    Attributes:
+        parameters: The parameters that are `ShardedParameter` outside `active`, by id.
+    """
+
+    def __init__(self, requests: Requests) -> None:
+        self.requests = requests
+        self.parameters: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._budget = RESIDENT_BUCKETS * requests.bucket_bytes
+        self._numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        self._storages: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._sizes: list[int] = []
+        # Oldest first. A dead page stays until it is evicted, because ranks collect garbage at
+        # different times but must evict the same pages.
+        self._resident: dict[int, int] = {}
+        self._is_active = False
+
+    @abstractmethod
+    def _fill(self, number: int, storage: Any) -> None:
+        """Give a page that has memory again its values."""
+
+    @abstractmethod
+    def _free(self, number: int, storage: Any) -> None:
+        """Release the memory of a page."""
+
+    @abstractmethod
+    def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Run an operation with its arguments in memory."""
+
+    def add(self, storage: Any) -> None:
+        """Make a storage the next page."""
+        number = self._numbers[storage] = len(self._sizes)
+        self._storages[number] = storage
+        self._sizes.append(storage.nbytes())
+        self._resident[number] = storage.nbytes()
+
+    def use(self, storages: Iterable[Any]) -> None:
+        """Bring the pages among these storages into memory, in place of others."""
+        needed = {self._numbers[storage]: None for storage in storages if storage in self._numbers}
+        if not needed:
+            return
+        missing = [number for number in needed if self._resident.pop(number, None) is None]
+        self._resident |= {number: self._sizes[number] for number in needed}
+        self.trim(self._budget, needed)
+        for number in missing:
+            storage = self._storages[number]
+            if not storage.nbytes():
+                storage.resize_(self._sizes[number])
+            self._fill(number, storage)
+
+    def trim(self, limit: int | None = None, kept: Collection[int] = ()) -> None:
+        """Evict the least recently used pages until at most `limit` bytes are in memory."""
+        excess = sum(self._resident.values()) - (self._budget if limit is None else limit)
+        for number in list(self._resident) if excess > 0 else ():
+            if excess <= 0 or number in kept:
+                break
+            excess -= self._resident.pop(number)
+            if (storage := self._storages.get(number)) is not None:
+                self._free(number, storage)
+
+    def set_class(self, kind: type) -> None:
+        """Give all parameters this class."""
+        for parameter in list(self.parameters.values()):
+            parameter.__class__ = kind
+
+    @contextmanager
+    def active(self, activity: str) -> Iterator[None]:
+        """Return the collective block in which operations may use the pages."""
+        if self._is_active:
+            yield
+            return
+        self._is_active = True
+        self.set_class(Parameter)
+        try:
+            with self.requests.serving(activity), _Interception(self):
+                yield
+        finally:
+            self._is_active = False
+            self.set_class(ShardedParameter)
+            self.trim(0)
