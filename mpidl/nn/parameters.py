@@ -95,6 +95,8 @@ class FlatParameters:
         whole: Layout of the whole model.
         untouched: Nobody has initialized them, as far as is known.
         bindings: Parameter bindings of layers that use or change parameters, by layer name.
+        on_demand: The model is a module that ZeRO stage 3 shards, so it never has whole buffers.
+        requests: The `Requests` of such a module.
     """
 
     def __init__(
@@ -134,7 +136,10 @@ class FlatParameters:
             )
             for spec in chain.from_iterable(self.ties.lent)
         }
-        values, message = zeros(self.length, self.dtype), zeros(self.length + spare, self.dtype)
+        self.on_demand = bool(self.slots) and all(s.spec.on_demand for s in self.slots.values())
+        self.requests: Any = None
+        length = 0 if self.on_demand else self.length
+        values, message = zeros(length, self.dtype), zeros(length + spare, self.dtype)
         self.untouched = True
         self.bindings: dict[str, Binding] = {}
         self.use(WholeStorage(values, message))
@@ -173,6 +178,13 @@ class FlatParameters:
         if name not in self.slots:
             return self.value(self._renamed(name))
         return self.storage.value(self.slots[name])
+
+    def assign(self, name: str, values: Array) -> None:
+        """Set a parameter or state, or the part of it that this rank stores."""
+        if name in self.slots:
+            self.storage.assign(self.slots[name], values)
+        else:
+            self.value(name)[...] = values
 
     def _renamed(self, name: str) -> str:
         """What a parameter is called now that 0.1.0 called `name`."""
@@ -260,7 +272,7 @@ class FlatParameters:
         """
         self.untouched = False
         for name in (*self.slots, *self.state_slots) if names is None else names:
-            self.value(name)[...] = self.ops.to_device(self.initial(name, seed))
+            self.assign(name, self.ops.to_device(self.initial(name, seed)))
 
     def initialize_if_untouched(self, seed: int = 0) -> None:
         """Initialize what nobody has, and nobody has filled: layers learn nothing from zeros.
@@ -286,7 +298,7 @@ class FlatParameters:
             host = INITIALIZERS[spec.init](generator, spec.whole.shape, spec.fan_in)
         if spec.slab is not None:
             host = spec.slab.take(host).reshape(spec.shape)
-        return host.astype(self.dtype)
+        return host.astype(self.dtype, copy=False)
 
     def make_shard(
         self, pieces: Sequence[tuple[int, int]], reduce: Reduce | None = None

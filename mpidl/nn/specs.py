@@ -35,6 +35,7 @@ class ParameterSpec:
             `mpidl.nn.tied`).
         draw: Gives the initial values for a seed, in place of the initializer.
         frozen: It would be trainable, but is to stay as it is.
+        on_demand: Its layer gathers it from the shards of ZeRO when an operation reads it.
     """
 
     name: str
@@ -47,6 +48,7 @@ class ParameterSpec:
     tied: bool = False
     draw: Callable[[int], NDArray[Any]] | None = field(default=None, compare=False)
     frozen: bool = False
+    on_demand: bool = False
 
     def inside(self, layer: str) -> ParameterSpec:
         """As the layer declares it that this one is in."""

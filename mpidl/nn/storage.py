@@ -7,6 +7,7 @@ the model bring a storage of their own (mpidl.sync.synchronous.zero).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
@@ -43,6 +44,14 @@ class Storage(ABC):
     @abstractmethod
     def gradient_range(self, start: int, stop: int) -> list[Array]:
         """Where the gradients [start, stop) lie, once backward has written them."""
+
+    def assign(self, slot: Slot, values: Array) -> None:
+        """Set a parameter, or the part of it that this rank stores."""
+        self.value(slot)[...] = values
+
+    def serving(self, activity: str) -> AbstractContextManager[None]:
+        """Return a collective block in which a rank may fail between passes."""
+        return nullcontext()
 
     def enter(self, layer: str, *tied: str) -> None:
         """A pass comes to a layer of the model itself (not one inside another).

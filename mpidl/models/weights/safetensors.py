@@ -304,7 +304,7 @@ def _fill(
     flat = model.parameters
     for name in ready.keys() - left:
         tensor = np.ascontiguousarray(ready[name].astype(flat.dtype))
-        flat.value(name)[...] = model.ops.to_device(tensor)
+        flat.assign(name, model.ops.to_device(tensor))
     return left
 
 

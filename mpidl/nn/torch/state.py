@@ -45,6 +45,13 @@ def as_real(tensor: Any) -> Any:
     return tensor if tensor.is_floating_point() else parts_of(tensor)
 
 
+def stored_shape(tensor: Any) -> tuple[int, ...]:
+    """Return the shape of `stored(tensor)` without reading the tensor."""
+    if tensor.is_floating_point() or tensor.is_complex():
+        return (*tensor.shape, 2) if tensor.is_complex() else tuple(tensor.shape)
+    return (-(-8 * tensor.element_size() // BITS), *tensor.shape)
+
+
 def stored(tensor: Any) -> NDArray[Any]:
     """Return `as_real` of a tensor as a host array."""
     real = as_real(tensor).cpu()

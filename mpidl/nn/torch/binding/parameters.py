@@ -44,6 +44,8 @@ class ParameterBinding:
         names: See `Binding`.
     """
 
+    _gradient_class = Gradients
+
     def __init__(
         self, module: Any, prefix: str, parameters: FlatParameters, device: TorchDevice
     ) -> None:
@@ -75,7 +77,7 @@ class ParameterBinding:
         bound = {f"{prefix}.{name}": tensor for name, tensor in self.trained.items()}
         self.names = [*bound, *self._frozen]
         self._tensors = list(bound.values())
-        self._gradients = Gradients(bound, parameters, device, self._observe)
+        self._gradients = self._gradient_class(bound, parameters, device, self._observe)
         self._structure = Structure(module, prefix)
         self._dtype = getattr(torch, parameters.dtype.name)
         # float32 parameters in a float64 buffer are copies, which every pass renews

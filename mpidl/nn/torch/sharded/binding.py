@@ -24,8 +24,7 @@ OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has be
 
 def _change_error(where: str) -> ConfigError:
     return ConfigError(
-        "with ZeRO stage 3, the module must not change its parameters unless it does so in its "
-        "first pass",
+        "with ZeRO stage 3, a pass must not change the parameters of the module",
         where=where,
         setting="sync.stage",
         remedy=STAGE_2,
@@ -52,8 +51,9 @@ class _BucketPager(pager.Pager):
         self._windows: list[Any] = []
         self.buckets = self._shards.layout.buckets
         self.members: list[dict[str, Any]] = [{} for _ in self.buckets]
+        self.bucket_of = {name: self._shards.layout.bucket_index(name) for name in tensors}
         for name, tensor in tensors.items():
-            self.members[self._shards.layout.bucket_index(name)][name] = tensor
+            self.members[self.bucket_of[name]][name] = tensor
             self.parameters[id(tensor)] = tensor
         dtype = getattr(torch, parameters.dtype.name)
         for bucket, members in zip(self.buckets, self.members, strict=True):
@@ -119,8 +119,8 @@ class _BucketGradients(Gradients):
         self._waiting.discard(index)
         if self._ready is None:
             return
-        name, shards = self._names[index], self._parameters.storage
-        number = shards.layout.bucket_index(name)  # type: ignore[attr-defined]
+        name = self._names[index]
+        number = self.pages.bucket_of[name]
         if number not in self._open:
             self.pages.trim()
             if len(self._open) == OPEN_BUCKETS:

@@ -68,17 +68,21 @@ class Requests:
             yield
             return
         self._is_open, self._has_diverged, self._has_failed_peer = True, False, False
-        error: Exception | None = None
         try:
             yield
             self._check_agreement()
-        except Exception as caught:
-            error = None if self._has_failed_peer else caught  # else a mere consequence
-            kind = RequestKind.FAILED
+        except Exception as error:
+            # After the failure of another rank, this one is a mere consequence.
+            self._leave(RequestKind.FAILED, None if self._has_failed_peer else error, activity)
+        except BaseException as signal:
+            if not isinstance(signal, KeyboardInterrupt | SystemExit):  # a pass is abandoned
+                self._leave(RequestKind.DONE, None, activity)
+            raise
         else:
-            kind = RequestKind.DONE
-        finally:
-            self._is_open = False
+            self._leave(RequestKind.DONE, None, activity)
+
+    def _leave(self, kind: RequestKind, error: Exception | None, activity: str) -> None:
+        self._is_open = False
         while max(self._round(kind)) > RequestKind.FAILED:
             pass
         if self._has_failed_peer:
@@ -139,9 +143,9 @@ SHARDING: ContextVar[Requests | None] = ContextVar("sharding", default=None)
 
 
 @contextmanager
-def sharding_modules(context: Context, bucket_bytes: int) -> Iterator[None]:
-    """Shard the PyTorch modules of the models that are built in this block. Collective."""
-    token = SHARDING.set(Requests(context, bucket_bytes))
+def sharding_modules(requests: Requests | None) -> Iterator[None]:
+    """Shard the PyTorch modules of the models that are built in this block; None: do not."""
+    token = SHARDING.set(requests)
     try:
         yield
     finally:

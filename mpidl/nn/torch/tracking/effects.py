@@ -135,8 +135,10 @@ def overlapping_tensors(module: Any) -> list[str]:
             last = sum(
                 (n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)
             )
-            span = tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size(), path
-            spans.setdefault(tensor.untyped_storage().data_ptr(), []).append(span)
+            start = tensor.storage_offset() * tensor.element_size()
+            span = start, start + (last + 1) * tensor.element_size(), path
+            # Not by address: a sharded parameter has none.
+            spans.setdefault(torch._C._storage_id(tensor), []).append(span)
     return [
         display_name(path)
         for group in spans.values()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from itertools import groupby, pairwise
 
 import numpy as np
@@ -31,16 +32,16 @@ class ShardLayout:
         edges = np.cumsum([0, *(stop - start for start, stop in self.owned)])
         self.placed = [(int(low), int(high)) for low, high in pairwise(edges)]
         self.length = int(edges[-1])
+        starts = [bucket.start for bucket in self.buckets]
+        self._unit = _submodule if parameters.on_demand else _layer
         self._of_layer = {
-            _layer(name): index
+            self._unit(name): bisect_right(starts, slot.start) - 1
             for name, slot in parameters.slots.items()
-            for index, bucket in enumerate(self.buckets)
-            if bucket.start <= slot.start < bucket.stop
         }
 
     def bucket_index(self, name: str) -> int | None:
         """The bucket of a layer or parameter; None for a layer without parameters."""
-        return self._of_layer.get(_layer(name))
+        return self._of_layer.get(self._unit(name))
 
 
 def _piece(bucket: Bucket, rank: int, size: int) -> tuple[int, int]:
@@ -49,7 +50,7 @@ def _piece(bucket: Bucket, rank: int, size: int) -> tuple[int, int]:
 
 
 def layer_buckets(parameters: FlatParameters, nbytes: int) -> list[Bucket]:
-    """Cut the flat buffer between layers of the model.
+    """Cut the flat buffer between layers of the model, or submodules of a sharded module.
 
     Args:
         nbytes: A bucket has as many layers as it takes to reach this size.
@@ -60,9 +61,10 @@ def layer_buckets(parameters: FlatParameters, nbytes: int) -> list[Bucket]:
     buckets: list[Bucket] = []
     names: list[str] = []
     start = 0
+    unit = _submodule if parameters.on_demand else _layer
     layers = [
         (layer, list(slots))
-        for layer, slots in groupby(parameters.slots.values(), lambda slot: _layer(slot.spec.name))
+        for layer, slots in groupby(parameters.slots.values(), lambda slot: unit(slot.spec.name))
     ]
     for index, (layer, slots) in enumerate(layers):
         names.append(layer)
@@ -74,6 +76,10 @@ def layer_buckets(parameters: FlatParameters, nbytes: int) -> list[Bucket]:
             start = stop
             names = []
     return buckets
+
+
+def _submodule(name: str) -> str:
+    return name.rpartition(".")[0]
 
 
 def _layer(name: str) -> str:

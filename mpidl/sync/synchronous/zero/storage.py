@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from mpidl.backend import Array
 from mpidl.nn import FlatParameters, Storage
@@ -19,7 +20,7 @@ class PartitionedStorage(Storage):
 
     Args:
         parameters: The model's parameters, whose buffers this replaces.
-        values: Whether values are partitioned too, not only gradients (stage 3).
+        values: This rank's shard of the values if they are partitioned too (stage 3), else None.
         gather: Fills a window (bucket length,) with the values of a bucket from the shards of all
             ranks; called in the middle of a pass. Collective.
         stays: Windows are never freed, since a graph of the device may hold their addresses: each
@@ -34,7 +35,7 @@ class PartitionedStorage(Storage):
         parameters: FlatParameters,
         layout: ShardLayout,
         *,
-        values: bool,
+        values: Array | None,
         gather: Callable[[int, Array], None],
         stays: bool = False,
     ) -> None:
@@ -42,10 +43,11 @@ class PartitionedStorage(Storage):
         self.dtype = parameters.dtype
         self.layout = layout
         self.gather = gather
-        self.gathers_in_passes = values
+        self.gathers_in_passes = values is not None
+        self._shard: Any = values
         self.message = self.xp.zeros(parameters.spare.size, self.dtype)
         self.gradients = self.message[:0]
-        self.values = self.xp.zeros(0, self.dtype) if values else parameters.values
+        self.values = self.xp.zeros(0, self.dtype) if values is not None else parameters.values
         self.largest = 0
         self._least = max(one.stop - one.start for one in layout.buckets) if stays else 0
         self._values: Windows = {}
@@ -57,6 +59,20 @@ class PartitionedStorage(Storage):
         if not self.gathers_in_passes:
             return slot.view(self.values)
         return self._view(self._values, slot)
+
+    def assign(self, slot: Slot, values: Array) -> None:
+        """In stage 3, keep the elements that belong to this rank's shard."""
+        index = self.layout.bucket_index(slot.spec.name)
+        if not self.gathers_in_passes or index is None:
+            super().assign(slot, values)
+            return
+        self.drop_values()
+        first, last = self.layout.owned[index]
+        start, stop = max(first, slot.start), min(last, slot.stop)
+        if start < stop:
+            offset = self.layout.placed[index][0] - first
+            piece = values.reshape(-1)[start - slot.start : stop - slot.start]
+            self._shard[start + offset : stop + offset] = piece
 
     def gradient(self, slot: Slot) -> Array:
         """In the window of its bucket."""

@@ -21,6 +21,7 @@ from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
 from mpidl.sync.synchronous.zero.layout import ShardLayout
+from mpidl.sync.synchronous.zero.on_demand import OnDemandStorage
 from mpidl.sync.synchronous.zero.storage import PartitionedStorage
 
 
@@ -31,7 +32,8 @@ class Zero(SynchronousStrategy):
     whole layers, and each bucket into one piece a rank. A rank keeps its pieces of all buckets one
     behind the other: its shard, on which its optimizer works. From stage 2 on gradients of a bucket
     exist only while backward is at its layers; then they are reduce-scattered into the shards. In
-    stage 3 so do parameters: a bucket is gathered when a pass comes to its first layer.
+    stage 3 so do parameters: a bucket is gathered when a pass comes to its first layer. The
+    buckets of a PyTorch module then consist of submodules (see `mpidl.nn.torch.sharded`).
 
     Micro-batches of a rank are added up in its shard, so each is exchanged: use one for each rank
     where the network is slow.
@@ -98,14 +100,19 @@ class Zero(SynchronousStrategy):
         self.shard = parameters.make_shard(self.layout.owned, self._sum_over_shards)
         self.storage: PartitionedStorage | None = None
         queues = self.queues and parameters.ops.xp is not np
-        if self.options.stage > 1:
+        if parameters.on_demand:
+            self.storage = OnDemandStorage(
+                parameters, self.layout, self.shard, self._gather, self._reduce
+            )
+        elif self.options.stage > 1:
             self.storage = PartitionedStorage(
                 parameters,
                 self.layout,
-                values=self.options.stage > 2,
+                values=self.shard.values if self.options.stage > 2 else None,
                 gather=self._gather,
                 stays=queues,
             )
+        if self.storage is not None:
             parameters.use(self.storage)
         each = divmod(self.run.micro_batches, context.size)
         self.micro_batches = 1 if each[1] else each[0]  # of this rank in a step
@@ -125,6 +132,9 @@ class Zero(SynchronousStrategy):
     # --- a step ---
     def on_gradients_ready(self, start: int, stop: int) -> None:
         """Buckets whose first layer backward has passed leave for their owners."""
+        if isinstance(self.storage, OnDemandStorage):
+            self.storage.send(start, stop)
+            return
         while self._next >= 0 and self.layout.buckets[self._next].start >= start:
             self._send(self._next)
             self._next -= 1
@@ -155,14 +165,18 @@ class Zero(SynchronousStrategy):
 
     def _scatter(self, index: int) -> None:
         """Reduce-scatter the gradients of a bucket, and add this rank's piece to its shard."""
-        bucket, (low, high) = self.layout.buckets[index], self.layout.placed[index]
+        bucket = self.layout.buckets[index]
         if self.storage is not None:
             whole = self.storage.gradient_window(index)
         else:
             whole = self.parameters.gradients[bucket.start : bucket.stop]
+        self._reduce(index, whole, self._done == 0)
+
+    def _reduce(self, index: int, whole: Array, is_first: bool) -> None:
+        bucket, (low, high) = self.layout.buckets[index], self.layout.placed[index]
         own = reduce_scatter(whole, comm=self.group, name=bucket.name)
         self.sent += (self.group.size - 1) * whole.nbytes // self.group.size
-        if self._done == 0:
+        if is_first:
             self.shard.gradients[low:high] = own
         else:
             self.shard.gradients[low:high] += own
@@ -204,6 +218,9 @@ class Zero(SynchronousStrategy):
 
     def queue_exchange(self) -> None:
         """Sum what is left of the gradients, and the scalars behind them."""
+        if isinstance(self.storage, OnDemandStorage):
+            self.storage.finish_step()
+            self._done = self.micro_batches
         while self._done < self.micro_batches:  # this rank has failed: the others wait for it
             self.on_gradients_ready(0, self.parameters.length)
         self._done = 0
@@ -253,19 +270,11 @@ class Zero(SynchronousStrategy):
         self.load_shard(whole, self.shard.values)
 
     def initialize(self, seed: int) -> None:
-        """In stage 3 bucket by bucket, since no rank has memory for all."""
-        if self.storage is None or not self.storage.gathers_in_passes:
+        """In stage 3 one parameter at a time, since no rank has memory for all."""
+        if self.parameters.gathers_in_passes:
+            self.parameters.initialize(seed)
+        else:
             super().initialize(seed)
-            return
-        for index, bucket in enumerate(self.layout.buckets):
-            slots = self.parameters.slots.items()
-            names = [name for name, slot in slots if bucket.start <= slot.start < bucket.stop]
-            self.parameters.initialize(seed, names)
-            (start, stop), (low, high) = self.layout.owned[index], self.layout.placed[index]
-            window = self.storage.value_window(index)
-            self.shard.values[low:high] = window[start - bucket.start : stop - bucket.start]
-            self.storage.drop_values()
-        self.parameters.initialize(seed, self.parameters.state_slots)
 
     def report(self) -> dict[str, Any]:
         item = self.parameters.dtype.itemsize
