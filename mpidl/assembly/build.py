@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from hashlib import sha256
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import ml_dtypes
 import numpy as np
@@ -17,15 +18,18 @@ from mpidl import checkpoint as ckpt
 from mpidl.assembly.python_state import align_construction, load_python_state
 from mpidl.backend import Ops
 from mpidl.comm.context import Context
-from mpidl.config import LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
+from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.models.base import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
+from mpidl.nn.torch.sharded.requests import Requests, sharding_modules
 from mpidl.optim import Optimizer, Parameters
+from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
+from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
 
 Shape = tuple[int, ...]
@@ -38,6 +42,15 @@ class Divide(Protocol):
         self, layers: Sequence[Layer], shape: Shape, rules: Mapping[str, Split], ops: Ops, /
     ) -> tuple[list[Layer], list[range]]:
         """All layers as this rank has them, and which of them are in its stages."""
+
+
+def shard_modules(config: Config, context: Context) -> AbstractContextManager[None]:
+    """Return the block in which a run builds its model, sharded if it is a module. Collective."""
+    options: Any = config.sync.options
+    is_sharded = config.sync.strategy == "zero" and options.stage == 3 and context.size > 1
+    if not (is_sharded and is_code(config.model.name)) or config.parallel.divides_model:
+        return nullcontext()
+    return sharding_modules(Requests(context, bucket_bytes(options.bucket_mib)))
 
 
 def build_for_data(

@@ -155,7 +155,8 @@ def evaluate(
         if isinstance(data, Reader)
         else data
     )
-    with context.fail_together("evaluating"), _own_key(model.runtime, loss):
+    serving = model.parameters.storage.serving("evaluating")
+    with context.fail_together("evaluating"), serving, _own_key(model.runtime, loss):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         for piece in pieces:
             model.runtime.key = 0, EVALUATION, piece[0]

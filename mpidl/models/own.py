@@ -68,9 +68,11 @@ def _call_for_layers(make: Callable[[], Any]) -> list[Layer] | None:
     """Return the layers that a model function returns, or None if it returns something else."""
     if (torch := sys.modules.get("torch")) is not None:
         from mpidl.nn.torch.device import PROCESSORS
+        from mpidl.nn.torch.sharded.construction import construction_pager
 
+        pager = construction_pager()
         with PROCESSORS.seeded(0, exact=True):  # a discarded module must not use up random numbers
-            if isinstance(make(), torch.nn.Module):
+            if isinstance(pager.construct(make) if pager else make(), torch.nn.Module):
                 return None
     result = make()
     layers = [result] if isinstance(result, Layer) else result

@@ -13,6 +13,7 @@ from mpidl.assembly.build import (
     check_same_activations,
     check_same_model,
     say_small_statistics,
+    shard_modules,
     try_loss,
 )
 from mpidl.assembly.inputs import Inputs, choose_task
@@ -188,7 +189,7 @@ def _build_model(
 ) -> tuple[Task, Inputs, RunInfo]:
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
-    with context.fail_together("setting up the model"):
+    with shard_modules(config, context), context.fail_together("setting up the model"):
         task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
         if division is not None:
             check_divisible(config, task)

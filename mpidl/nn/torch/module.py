@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -30,7 +30,8 @@ from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
-from mpidl.nn.torch.state import BufferState, stored
+from mpidl.nn.torch.sharded.binding import ShardedBinding
+from mpidl.nn.torch.state import BufferState, stored, stored_shape
 from mpidl.nn.torch.state_dict import from_numpy
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
@@ -91,7 +92,7 @@ class TorchModule(Layer, PythonState):
         keep_memory()
         self.title = title
         self._blueprint = ModuleBlueprint(make, title, arguments or Arguments())
-        self._initial: dict[str, NDArray[Any]] = {}  # drawn, but not asked for yet
+        self._initial: dict[str, Any] = {}  # drawn, but not asked for yet
         self._initial_seed = 0
         self._reduction = NormReduction()
         self._compile = compile
@@ -114,7 +115,7 @@ class TorchModule(Layer, PythonState):
 
     def new_module(self, *, other_seed: bool = False) -> Any:
         """Return a new, unbound instance; unless `other_seed`, with the constants of `module`."""
-        return self._blueprint.factory.create(self._blueprint.seed + other_seed)
+        return self._blueprint.factory.create_whole(self._blueprint.seed + other_seed)
 
     # --- what it is ---
     def output_shape(self, shape: Shape) -> Shape:
@@ -149,7 +150,7 @@ class TorchModule(Layer, PythonState):
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         tensors = _flat_tensors(self.module)
-        self._sizes = {name: stored(tensor).shape for name, tensor in tensors.items()}
+        self._sizes = {name: stored_shape(tensor) for name, tensor in tensors.items()}
         aliases: dict[int, list[str]] = {}
         for name, parameter in self.module.named_parameters(remove_duplicate=False):
             aliases.setdefault(id(parameter), []).append(name)
@@ -158,27 +159,37 @@ class TorchModule(Layer, PythonState):
                 name,
                 self._sizes[name],
                 trainable=is_trainable(tensor),
+                on_demand=self._is_sharded,
                 draw=partial(self._draw, name),
                 module_names=(tuple(aliases.get(id(tensor), [name])),),
             )
             for name, tensor in tensors.items()
         ]
 
+    @cached_property
+    def _is_sharded(self) -> bool:
+        """Whether ZeRO stage 3 gathers the module bucket by bucket, and not as a whole."""
+        pager = self._blueprint.factory.pager
+        return pager is not None and not self._compile and pager.can_shard(self.module)
+
     def _draw(self, name: str, seed: int) -> NDArray[Any]:
         """Return the initial value of a parameter or buffer in a run with this seed."""
+        pager = self._blueprint.factory.pager
         if name not in self._initial or seed != self._initial_seed:
             module = self._construct(seed)
-            self._initial = {key: stored(tensor) for key, tensor in _flat_tensors(module).items()}
+            paged = pager.release(module, self._device.kind) if pager else {}
+            self._initial = {key: t.detach() for key, t in _flat_tensors(module).items()} | paged
             self._initial_seed = seed
             # Constants outside the flat buffers may be derived from those inside.
             if self._is_bound and (seed != self._blueprint.seed or not self.is_reproducible):
                 self._attach(module, seed)
-        return self._initial.pop(name)
+        tensor = self._initial.pop(name)
+        return stored(pager.read(tensor) if pager else tensor)
 
     def _construct(self, seed: int) -> Any:
         """Return a new module that has the declared tensors."""
         module = self._blueprint.factory.create(seed)
-        sizes = {name: stored(tensor).shape for name, tensor in _flat_tensors(module).items()}
+        sizes = {name: stored_shape(tensor) for name, tensor in _flat_tensors(module).items()}
         for name in {**self._sizes, **sizes}:
             if self._sizes.get(name) != sizes.get(name):
                 raise ConfigError(
@@ -223,11 +234,16 @@ class TorchModule(Layer, PythonState):
         names = {path: f"{self.name}.{path}" for path in _flat_tensors(module)}
         state = {path: name for path, name in names.items() if name in self.parameters.state_slots}
         with self._device.working():
+            if (pager := self._blueprint.factory.pager) is not None:
+                pager.release(module, self._device.kind)
             for tensor in named_tensors(module).values():  # `to` would separate shared buffers
                 tensor.data = tensor.data.to(self._device.kind)
             module.to(self._device.kind)
             if self._is_bound:
                 self._binding.rebind(module)
+            elif pager is not None and self.parameters.on_demand:
+                place = self.name, self.parameters, self._device
+                self._binding = ShardedBinding(module, *place, pager.requests)
             else:
                 self._binding = ParameterBinding(module, self.name, self.parameters, self._device)
             resized = self._trial.effects.resized
@@ -319,7 +335,7 @@ class TorchModule(Layer, PythonState):
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         absent = len(x) == 0
         x = self._company(x) if absent else x
-        with self._device.working():
+        with self._device.working(), self._binding.gathering():
             self.refresh()
             self._binding.begin_pass(train=train, absent=absent)
             self._prepare(train)
@@ -377,11 +393,14 @@ class TorchModule(Layer, PythonState):
             self._reduction.lockstep = False
 
     def _to_array(self, tensor: Any) -> Array:
-        return to_array(tensor.detach().to(self._dtype), self._device)
+        # The output may be a view of a parameter, whose memory a sharded module is about to free.
+        tensor = tensor.detach().to(self._dtype, copy=self.parameters.on_demand)
+        return to_array(tensor, self._device)
 
     def _sum(self, statistics: Any) -> None:
         """Sum a tensor over the ranks."""
         assert self.runtime.reduce is not None
+        self._binding.before_collective()
         self.runtime.reduce(self._device.array(statistics))
 
     def _company(self, x: Array) -> Array:
@@ -393,7 +412,7 @@ class TorchModule(Layer, PythonState):
 
     def _backward(self, this: _Pass, dy: Array) -> Array | None:
         inputs, outputs, binding = this.inputs, this.outputs, self._binding
-        with self._device.working():
+        with self._device.working(), binding.gathering():
             binding.before_backward(self.runtime.ready)
             if outputs.requires_grad:
                 slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)

@@ -16,6 +16,7 @@ from mpidl.nn.torch.convert.static import check_construction
 from mpidl.nn.torch.convert.weights import ConvertedWeights, WeightOrigin
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.module import TorchModule
+from mpidl.nn.torch.sharded.requests import sharding_modules
 
 
 class OwnCounterpart:
@@ -41,7 +42,8 @@ class OwnCounterpart:
         arguments: Arguments | None = None,
         check: bool = True,
     ) -> None:
-        self._module = TorchModule(make, title, arguments, synchronized=synchronized)
+        with sharding_modules(None):
+            self._module = TorchModule(make, title, arguments, synchronized=synchronized)
         module = self._module.module
         if check:
             with PROCESSORS.seeded(1, exact=True):

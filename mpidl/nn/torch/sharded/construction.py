@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -86,11 +86,23 @@ class ConstructionPager(pager.Pager):
             trainable = [tensor for tensor in trainable if type(tensor) is Parameter]
             before = pager.storages_in(trainable)
             self._trainable = WeakSet(before)
-            for tensor in trainable:
-                tensor.register_hook(partial(_forget_gradient, tensor))
-                tensor.register_post_accumulate_grad_hook(_shrink_gradient)
-            yield
+            with ExitStack() as hooks:
+                for tensor in trainable:
+                    hooks.enter_context(tensor.register_hook(partial(_forget_gradient, tensor)))
+                    hooks.enter_context(tensor.register_post_accumulate_grad_hook(_shrink_gradient))
+                yield
             self.changes_parameters |= before != pager.storages_in(trainable)
+
+    def can_shard(self, module: Any) -> bool:
+        """Return whether training can keep a module's parameters in several buckets."""
+        trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
+        return (
+            sum(tensor.nbytes for tensor in trainable if id(tensor) in self.parameters)
+            > self.requests.bucket_bytes
+            and all(id(tensor) in self.parameters for tensor in trainable)
+            and len({tensor.dtype.to_real() for tensor in trainable}) == 1
+            and not self.changes_parameters
+        )
 
     def read(self, tensor: Any) -> Any:
         """Return a copy of a detached parameter. Collective."""

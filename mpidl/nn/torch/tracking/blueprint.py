@@ -65,7 +65,8 @@ class ModuleBlueprint:
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
         module = self.factory.create(0) if module is None else module
         separate(module, self.factory.shared)
-        return try_module(module, shape, self.arguments, self.title)
+        with self.factory.trying(module):
+            return try_module(module, shape, self.arguments, self.title)
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
         factory = self.factory
@@ -73,7 +74,8 @@ class ModuleBlueprint:
         if share_parts(self.module, disposable):
             factory.copies = True
             self.module, disposable = factory.create(0), factory.create(0)
-        self._compare(disposable)
+        with factory.trying(disposable):
+            self._compare(disposable)
         factory.shared = shared_paths(self.module, disposable)
         try:
             trial = self._try(shape, disposable)
@@ -94,7 +96,8 @@ class ModuleBlueprint:
             module = self.factory.create(0)
             separate(module, self.factory.shared)
             try:
-                with PROCESSORS.seeded(index, exact=True), torch.enable_grad():
+                seeded = PROCESSORS.seeded(index, exact=True)
+                with self.factory.trying(module), seeded, torch.enable_grad():
                     for number in range(2):
                         trial.input.call(module.train(), 2 * index + number, SAMPLES + index)
             except Exception:

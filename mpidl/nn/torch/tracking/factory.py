@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import torch
 from torch.nn.parameter import is_lazy
 
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.sharded.construction import construction_pager
 from mpidl.nn.torch.tracking.attributes import Attributes
 from mpidl.nn.torch.tracking.walk import Path, Walk, is_buffer, is_mutable
 
@@ -37,6 +40,7 @@ class ModuleFactory:
         copies: `make` returns parts that exist already, so its result is copied.
         shared: Entries that all instances have in common, such as a global tensor.
         is_lazy: The module is constructed with lazy parameters.
+        pager: Shards the parameters of new instances among the ranks; None: each rank has all.
     """
 
     def __init__(self, make: Callable[[], Any]) -> None:
@@ -47,8 +51,19 @@ class ModuleFactory:
         self.copies = False
         self.is_lazy = False
         self.shared: Collection[Path] = ()
+        self.pager = construction_pager()
 
     def create(self, seed: int) -> Any:
+        """Return a new module. Collective if there is a `pager`."""
+        if self.pager is None:
+            return self.create_whole(seed)
+        return self.pager.construct(partial(self.create_whole, seed))
+
+    def trying(self, module: Any) -> AbstractContextManager[None]:
+        """Return the block for the passes of a disposable instance; collective like `create`."""
+        return nullcontext() if self.pager is None else self.pager.trying(module)
+
+    def create_whole(self, seed: int) -> Any:
         """Return a new module. Half-precision parameters become float32 master weights."""
         with PROCESSORS.seeded(seed, exact=True):
             module = deepcopy(self._make()) if self.copies else self._make()
