@@ -11,6 +11,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl import fleet as fleet
     from mpidl import nn as nn
     from mpidl import optim as optim
+    from mpidl import step as step
     from mpidl.api.fitting import fit as fit
     from mpidl.api.run import Run as Run
     from mpidl.api.run import load as load
@@ -71,6 +72,7 @@ _PUBLIC = {
     "optim": "",
     "parameter_array": "mpidl.inference.export.graph",
     "simulate_pipeline": "mpidl.parallel.pipeline.simulate",
+    "step": "",
 }
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Protocol
@@ -109,12 +109,26 @@ def build_model(
     Raises:
         ConfigError: An option of the model is impossible.
     """
-    try:
+    with _building(config):
         layers = config.chosen(fields or shape, outputs, **asdict(config.options))
         own = None
         if part is not None:
             layers, own = part(layers, shape, config.chosen.split, ops)
-        casts = any(one.autocasts for layer in layers for one in layer.walk())
+    return model_of_layers(layers, config, shape, ops, precision, input_gradient, own)
+
+
+def model_of_layers(
+    layers: Sequence[Layer],
+    config: ModelConfig,
+    shape: Shape,
+    ops: Ops,
+    precision: str,
+    input_gradient: bool = False,
+    part: Sequence[range] | None = None,
+) -> Model:
+    """Return the model of these layers; see `build_model` and `Model`."""
+    with _building(config):
+        casts = any(inner.autocasts for layer in layers for inner in layer.walk())
         dtype = _parameter_dtype(layers, shape)
         compute_dtype = dtype if casts else getattr(ml_dtypes, precision, precision)
         model = Model(
@@ -125,13 +139,19 @@ def build_model(
             compute_dtype=compute_dtype,
             input_gradient=input_gradient,
             frozen=config.frozen,
-            part=own,
+            part=part,
         )
-        model.runtime.precision = precision
-        if not model.parameters.whole.slots and config.frozen:
-            what, remedy = "nothing is left to train", "leave some layer out of it"
-            raise ConfigError(what, setting="model.frozen", remedy=remedy)
-        return model
+    model.runtime.precision = precision
+    if not model.parameters.whole.slots and config.frozen:
+        what, remedy = "nothing is left to train", "leave some layer out of it"
+        raise ConfigError(what, setting="model.frozen", remedy=remedy)
+    return model
+
+
+@contextmanager
+def _building(config: ModelConfig) -> Iterator[None]:
+    try:
+        yield
     except (ValueError, OverflowError, MemoryError) as error:
         what = f"cannot build {config.name!r}: {error}"
         raise ConfigError(what, setting="model.name", remedy="check the options") from error

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
+import msgspec
 import numpy as np
 
 from mpidl.assembly.divided_forward import DividedForward
@@ -17,14 +18,17 @@ from mpidl.data.order.sampler import contiguous_batches
 from mpidl.data.prepare.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.optim import RunState
+from mpidl.options import Rate
 from mpidl.task import Evaluation, Task
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
+TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each term
 
 
 class CheckedSamples(Protocol):
@@ -61,20 +65,29 @@ class EpochAverage:
 
     def __init__(self, task: Task) -> None:
         self.task = task
+        self._terms: dict[str, tuple[float, float]] = {}
         self.seen = self._average(math.nan, 0.0, 0)
 
     def _average(self, loss: float, accuracy: float, samples: int) -> Evaluation:
-        metrics = step_metrics(self.task, accuracy)
+        metrics = step_metrics(self.task, accuracy, self._terms)
         return Evaluation(loss, samples, metrics, self.task.score(loss, metrics))
 
-    def add(self, loss: float, correct: float, count: int, *, first: bool) -> None:
+    def add(
+        self, loss: float, correct: float, count: int, *, first: bool, terms: TermSums | None = None
+    ) -> None:
         """Add a batch.
 
         Args:
             loss: Sum over its samples.
             count: Number of samples.
             first: Whether it is the first batch of an epoch.
+            terms: The further terms of a custom step.
         """
+        if first:
+            self._terms = {}
+        for name, (total, weight) in (terms or {}).items():
+            old_total, old_weight = self._terms.get(name, (0.0, 0.0))
+            self._terms[name] = old_total + total, old_weight + weight
         before = 0 if first else self.seen.samples
         samples = before + count
         total_loss = (self.seen.loss * before if before else 0.0) + loss
@@ -90,18 +103,29 @@ class EpochAverage:
             accuracy=self.seen.metrics.get("accuracy", 0.0),
             samples=self.seen.samples,
         )
+        if self._terms:
+            encoded = np.frombuffer(msgspec.json.encode(self._terms), np.uint8)
+            state.shared["terms"] = state.own["terms"] = encoded
         return state
 
     def load_state(self, state: RunState) -> None:
         """Resume from a saved average."""
+        saved = state.take("terms")
+        try:
+            data = b"{}" if saved is None else saved.tobytes()
+            self._terms = msgspec.json.decode(data, type=dict[str, tuple[float, Rate]])
+        except UNDECODABLE as error:
+            what = f"cannot read the saved terms of the epoch: {error}"
+            raise CheckpointError(what, remedy="use an earlier checkpoint") from error
         loss = state.take_number("loss", math.nan)
         accuracy = state.take_number("accuracy", 0.0)
         self.seen = self._average(loss, accuracy, int(state.take_number("samples", 0)))
 
 
-def step_metrics(task: Task, accuracy: float) -> dict[str, float]:
+def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> dict[str, float]:
     """The metrics of a training batch, besides the loss."""
-    return {"accuracy": accuracy} if task.counts_correct else {}
+    means = {name: total / count for name, (total, count) in sorted((terms or {}).items())}
+    return {"accuracy": accuracy} if task.counts_correct else means
 
 
 def pass_size(model: Model, through: Forward) -> int:

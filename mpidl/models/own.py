@@ -151,6 +151,67 @@ class OwnModel:
                 return layers
         return self._as_layers(make, shape, fields, own)
 
+    def has_step(self, options: Mapping[str, Any]) -> bool:
+        """Return whether the model is a module with `training_step`; a function is called for it.
+
+        A function that needs the shape of a sample cannot make such a module.
+        """
+        if inspect.isclass(self.function):
+            return hasattr(self.function, "training_step")
+        make, _ = self._without_data(options)
+        torch = sys.modules.get("torch")
+        if self._positional() or self._missing(options):
+            return False
+        if torch is None:
+            return hasattr(make(), "training_step")
+        from mpidl.nn.torch.device import PROCESSORS
+
+        with PROCESSORS.seeded(0, exact=True):
+            return hasattr(make(), "training_step")
+
+    def step_layer(self, options: Mapping[str, Any]) -> Layer:
+        """Return the layer of a module with `training_step`.
+
+        Raises:
+            ConfigError: The code makes something else, or an option does not apply.
+        """
+        torch = load_extra("torch", f"the model {self.code.name!r}")
+        from mpidl.nn.torch.step.layer import StepModule
+
+        make, settings = self._without_data(options)
+        for name in self._missing(options):
+            what = f"the argument {name!r} must be set: a custom step takes no sizes from the data"
+            raise self._error(what, f"model.{name}", f"set model.{name}, or give it a default")
+        if settings.pop("kernels", "pytorch") == "mpidl":
+            what = "a module with training_step cannot run on the kernels of mpidl"
+            raise self._error(what, "model.kernels", "remove model.kernels")
+
+        def make_module() -> Any:
+            module = make()
+            if not (isinstance(module, torch.nn.Module) and hasattr(module, "training_step")):
+                what = f"must be a module with training_step, but is a {type(module).__name__}"
+                raise self._error(what, "task.name", "define the method, or remove task.name")
+            return module
+
+        layer = StepModule(make_module, self.code.name, **settings)
+        layer.has_batch_statistics |= settings.get("synchronized", False)  # for F.batch_norm
+        return layer
+
+    def _without_data(self, options: Mapping[str, Any]) -> tuple[Callable[[], Any], dict[str, Any]]:
+        """Return the call of the function with its own options, and the options of modules."""
+        given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
+        settings = {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
+        return lambda: self._run(lambda: self.function(**given)), settings
+
+    def _missing(self, options: Mapping[str, Any]) -> list[str]:
+        """Return the required arguments that only a stored dataset would give."""
+        arguments = parameters_of(self.function)
+        unset = [name for name in GIVEN if options.get(name, msgspec.UNSET) is msgspec.UNSET]
+        return [n for n in unset if n in arguments and arguments[n].default is arguments[n].empty]
+
+    def _error(self, what: str, setting: str, remedy: str) -> ConfigError:
+        return ConfigError(what, where=self.code.name, setting=setting, remedy=remedy)
+
     def _refuse_unused(self, own: Mapping[str, Any]) -> None:
         for name in own:
             raise ConfigError(

@@ -84,6 +84,8 @@ class Task(ABC):
         has_rows: Whether targets have the rows of a field, and metrics are sums over them (with
             `Metric.join`): ranks can compare parts of samples.
         leaves_out: Whether metrics leave out targets that are missing.
+        declares_metrics: Whether `metric_names` is complete before anything is evaluated.
+        maximized: The setting `task.maximize`.
         soft: How outputs are compared with those of a teacher; None: they cannot be.
     """
 
@@ -100,6 +102,8 @@ class Task(ABC):
     divisible: ClassVar[bool] = True
     has_rows: ClassVar[bool] = False
     leaves_out: ClassVar[bool] = False
+    declares_metrics: ClassVar[bool] = True
+    maximized: tuple[str, ...] | None = None
     soft: ClassVar[type[SoftLoss] | None] = None
 
     def __init__(self, options: Any, spec: InputSpec) -> None:
@@ -274,7 +278,11 @@ class Task(ABC):
 
     def choose_best(self, metric: str) -> None:
         """Let another metric, or "loss", say which checkpoint is the best."""
-        self.best, self.maximize = metric, is_larger_better(metric)
+        self.best, self.maximize = metric, self.is_larger_better(metric)
+
+    def is_larger_better(self, metric: str) -> bool:
+        """Return whether a metric grows as the model improves."""
+        return is_larger_better(metric) if self.maximized is None else metric in self.maximized
 
     def scored(self, outputs: NDArray[Any], result: LossResult, arrays: Arrays) -> Scored:
         """A batch for the metrics.

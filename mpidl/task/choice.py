@@ -30,6 +30,7 @@ TASKS: Registry[type[Task]] = Registry(
         "segmentation": "mpidl.task.segmentation:Segmentation",
         "rollout": "mpidl.task.rollout:Rollout",
         "language_model": "mpidl.task.language_model:LanguageModel",
+        "custom": "mpidl.task.custom:CustomTask",
     },
 )
 
@@ -40,12 +41,14 @@ class TaskConfig(Choice, frozen=True):
     Attributes:
         name: "auto": the label decides. One class a sample: classification; real numbers:
             regression; a class for each pixel of a field: segmentation; tokens without a label:
-            language_model.
+            language_model; a module with `training_step`: custom.
         distill: A trained model to learn from besides the targets, see docs/reference/models.md.
         best: Validation metric that chooses `best.h5` and that `train.patience` goes by, or
             "loss". "auto": that of the task (docs/reference/models.md), but the macro F1 in place
             of the accuracy if the validation set has three times as many samples of one class as of
-            another.
+            another. With a custom step: any term that the validation step returns.
+        maximize: The terms of a custom step for which larger is better, in `task.best` and
+            `optim.plateau.metric`. By default "accuracy", "r2" and the like.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS
@@ -54,6 +57,14 @@ class TaskConfig(Choice, frozen=True):
     name: Annotated[str, OneOf(TASKS, AUTO)] = AUTO
     distill: DistillConfig = DistillConfig()
     best: str = AUTO
+    maximize: tuple[str, ...] | None = None
+
+    def to_tree(self) -> dict[str, Any]:
+        """As `Choice.to_tree`, without `maximize` if it is not set."""
+        tree = super().to_tree()
+        if self.maximize is None:
+            tree.pop("maximize", None)
+        return tree
 
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]
@@ -71,7 +82,9 @@ class TaskConfig(Choice, frozen=True):
     def create(self, spec: InputSpec) -> Task:
         """The task of a run whose data have been looked at."""
         options = self.options if self.name != AUTO else TASKS[spec.task].Options()
-        return TASKS[spec.task](options, spec)
+        task = TASKS[spec.task](options, spec)
+        task.maximized = self.maximize
+        return task
 
 
 def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]) -> str:
@@ -91,7 +104,7 @@ def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field
 
 def check_loss(task: str, loss: str) -> None:
     """Refuse a loss that the task cannot be trained with."""
-    if loss != AUTO and not is_code(loss) and loss not in TASKS[task].losses:
+    if loss != AUTO and not is_code(loss) and loss not in (TASKS[task].losses or [loss]):
         fitting = ", ".join(TASKS[task].losses)
         kind = "classes" if LOSSES[loss].targets == "classes" else "real values"
         raise ConfigError(

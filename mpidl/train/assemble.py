@@ -16,10 +16,12 @@ from mpidl.assembly.build import (
     shard_modules,
     try_loss,
 )
+from mpidl.assembly.custom.build import build_step_model, is_custom
 from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.assembly.own_rows import find_own_rows
 from mpidl.assembly.rank_samples import RankSamples
 from mpidl.assembly.samples import verify_conversion
+from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
@@ -38,6 +40,7 @@ from mpidl.privacy.steps import PrivateSteps, prepare
 from mpidl.security.section import SecurityConfig
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
+from mpidl.task.custom import SPEC, CustomTask
 from mpidl.train.evaluator import Evaluator, open_evaluator
 from mpidl.train.feed.augmentation import AugmentedInputs, augment
 from mpidl.train.feed.batches import Feed
@@ -47,6 +50,7 @@ from mpidl.train.feed.teacher import Teacher, open_teacher
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.ema import WeightAverage
 from mpidl.train.optimization.groups import build_grouped_optimizer
+from mpidl.train.step.custom.settings import check_settings, check_standard
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.divided import DividedStep, check_divisible
 from mpidl.train.step.engine import StepOptions, TrainingStep
@@ -122,22 +126,70 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
     say_small_statistics(config.train, model, feed.own_micro_batches, context, say)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context, say)
-    through = task.through_steps(model)
-    chosen = _build_loss(config.loss, task, model, through, data.train, context)
-    loss = task.loss_of_sample(chosen)
-    evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
-    if teacher is not None:
-        through, loss = teacher.teach(through, loss, task, config.task.distill)
-    options = _step_options(config, feed, through, private)
+    options = _step_options(config, feed, task.through_steps(model), private)
     if shares is not None:
         options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
     optimizer = build_grouped_optimizer(config.optim, strategy, context, say)
-    step = _build_step(model, loss, strategy, optimizer, division or context, options, observers)
-    _track_python_state(step, chosen, evaluator, private is not None)
+    pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
+    if isinstance(task, CustomTask):
+        step, evaluator = _build_custom(config, pieces, say)
+    else:
+        step, evaluator = _build_standard(config, pieces, teacher, division)
+    _track_python_state(step, evaluator, private is not None)
     rate = Rates(config.optim, config.train, feed.loader.steps, optimizer, task)
     ema = WeightAverage(config.optim.ema, step, evaluator) if config.optim.ema else None
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
+
+
+@dataclass(frozen=True)
+class _Pieces:
+    """The parts that the step and the evaluator are built from."""
+
+    data: DataSets
+    task: Task
+    feed: Feed
+    strategy: AnyStrategy
+    optimizer: Optimizer
+    options: StepOptions
+    observers: Observers
+
+
+def _build_standard(
+    config: Config, pieces: _Pieces, teacher: Teacher | None, division: Division | None
+) -> tuple[TrainingStep, Evaluator | None]:
+    """Build the step and the evaluator of a model with a loss and a built-in task. Collective."""
+    data, task, options = pieces.data, pieces.task, pieces.options
+    inputs, context = pieces.feed.inputs, data.context
+    model, through = inputs.model, options.through or inputs.model
+    chosen = _build_loss(config.loss, task, model, through, data.train, context)
+    loss = task.loss_of_sample(chosen)
+    data_ranks = division.data_ranks if division else context
+    evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
+    if teacher is not None:
+        through, loss = teacher.teach(through, loss, task, config.task.distill)
+        options = replace(options, through=through)
+    ranks = division or context
+    step = _build_step(
+        model, loss, pieces.strategy, pieces.optimizer, ranks, options, pieces.observers
+    )
+    step.shared.python.add_loss(chosen)
+    return step, evaluator
+
+
+def _build_custom(
+    config: Config, pieces: _Pieces, say: Say
+) -> tuple[TrainingStep, Evaluator | None]:
+    """Build the step and the evaluator of a module with `training_step`. Collective."""
+    from mpidl.train.step.custom.assemble import describe_run, open_step_evaluator
+    from mpidl.train.step.custom.engine import CustomStep
+
+    inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
+    step = CustomStep(
+        inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
+    )
+    step.position = describe_run(config, steps)
+    return step, open_step_evaluator(config, pieces.data, inputs, steps, say)
 
 
 def _build_loss(
@@ -156,15 +208,12 @@ def _build_loss(
     return loss
 
 
-def _track_python_state(
-    step: TrainingStep, loss: Loss, evaluator: Evaluator | None, is_private: bool
-) -> None:
-    """Include a user's loss in the state of the run, and warn of state that is not exact."""
+def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_private: bool) -> None:
+    """Keep the state of the user's code equal on all ranks, and warn if it is not exact."""
     replicas = step.shared.python
     replicas.unfrozen = step.dynamic.unfrozen.optimizers
     replicas.is_private = is_private
     replicas.check_evaluation(is_needed=evaluator is not None)
-    replicas.add_loss(loss)
     replicas.warn_at_start(step.micro_batches)
     if evaluator is not None:
         evaluator.afterwards = replicas.synchronize
@@ -190,15 +239,10 @@ def _build_model(
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     with shard_modules(config, context), context.fail_together("setting up the model"):
-        task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
-        if division is not None:
-            check_divisible(config, task)
-        reader.select(task.spec.field_names)
-        part = None if division is None else division.divide
-        model = build_for_data(config.model, task, ops, config.train.precision, part)
-        verify_conversion(reader, task, model)
-        say_remarks(model, say)
-        _note_rounded_fields(model, task, reader.fields, say)
+        if is_custom(config):
+            task, model = _build_custom_model(config, reader, ops)
+        else:
+            task, model = _build_standard_model(config, reader, division, ops, say)
         if division is not None:
             division.connect(model)
             for note in division.notes():
@@ -215,6 +259,31 @@ def _build_model(
     if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
         rows.select(reader)
     return task, Inputs(task, model, rows), run
+
+
+def _build_standard_model(
+    config: Config, reader: Reader | Mixture, division: Division | None, ops: Ops, say: Say
+) -> tuple[Task, Model]:
+    task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
+    if division is not None:
+        check_divisible(config, task)
+    reader.select(task.spec.field_names)
+    part = None if division is None else division.divide
+    model = build_for_data(config.model, task, ops, config.train.precision, part)
+    check_standard(config, model)
+    verify_conversion(reader, task, model)
+    say_remarks(model, say)
+    _note_rounded_fields(model, task, reader.fields, say)
+    return task, model
+
+
+def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> tuple[Task, Model]:
+    check_settings(config)
+    model = build_step_model(config.model, ops, config.train.precision)
+    from mpidl.train.step.custom.assemble import select_fields
+
+    select_fields(config.data, reader, ", ".join(config.data.folders))
+    return config.task.create(SPEC), model
 
 
 def _note_rounded_fields(model: Model, task: Task, fields: Mapping[str, Field], say: Say) -> None:
@@ -294,6 +363,10 @@ def _build_feed(
         sampler = private.sampler(sampler) if private else sampler
         changed = augmented()
     loader = Loader(reader, sampler, context=data_ranks)
+    if isinstance(inputs.task, CustomTask):
+        from mpidl.train.step.custom.feed import FieldFeed
+
+        return FieldFeed(loader, sampler, inputs, train.micro_batches)
     return Feed(loader, sampler, inputs, train.micro_batches, augmented=changed)
 
 

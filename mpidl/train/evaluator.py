@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -26,7 +27,7 @@ class Evaluator:
     """Evaluates a model on a validation or test set.
 
     Args:
-        loss: What the model is trained with, without a teacher.
+        loss: What the model is trained with, without a teacher; None for a custom step.
         inputs: Makes inputs of the model from the dataset.
         reader: The dataset.
         ranks: The ranks over which the dataset is partitioned.
@@ -39,7 +40,7 @@ class Evaluator:
     """
 
     def __init__(
-        self, loss: Loss, inputs: Inputs, reader: Reader, ranks: Context, division: Division | None
+        self, loss: Any, inputs: Inputs, reader: Reader, ranks: Context, division: Division | None
     ) -> None:
         self.inputs = inputs
         self.reader = reader
@@ -58,13 +59,19 @@ class Evaluator:
         apart = self.inputs.rows is not None
         return DividedForward(self.inputs.model, self._division, apart=apart)
 
-    def run(self) -> Evaluation:
-        """Evaluate the model as it is now. Collective."""
-        model, inputs = self.inputs.model, self.inputs
+    def run(self, step: int = 0) -> Evaluation:
+        """Evaluate the model as it is now, after `step` training steps. Collective."""
         with self.weights():
-            result = evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+            result = self._evaluate(step)
         self.afterwards()
         return result
+
+    def _evaluate(self, step: int) -> Evaluation:
+        model, inputs = self.inputs.model, self.inputs
+        return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+
+    def try_out(self, step: int) -> None:
+        """Check before training that evaluations will work; `open_evaluator` has done so."""
 
 
 def open_evaluator(

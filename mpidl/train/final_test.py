@@ -47,7 +47,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
         phases.enter("finish")
         return None
     phases.enter("evaluate")
-    quality = evaluator.run()
+    quality = evaluator.run(best_step)
     if best_step != step:
         phases.enter("checkpoint")
         _load(last, saver)

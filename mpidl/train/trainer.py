@@ -135,6 +135,9 @@ class Trainer:
                 fill_model(self.parts.model, weights, gate, self.context, self._say)
                 self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
         self.start(state)
+        if self.parts.evaluator is not None:
+            with self._closing_if_failed():
+                self.parts.evaluator.try_out(self.at.step)
 
     def start(self, state: RunState | None) -> None:
         """Begin at step `at` with the arrays as they are now, and with this state. Collective."""
@@ -322,15 +325,16 @@ class Trainer:
         """
         self._lock.verify()
         count, loss = max(sums.count, 1), sums.mean_loss
+        terms = self.parts.step.terms
         if sums.count:
             first = (step - 1) % self._steps == 0
-            self._average.add(loss * count, sums.correct, int(count), first=first)
+            self._average.add(loss * count, sums.correct, int(count), first=first, terms=terms)
         record = StepRecord(
             step=step,
             epoch=(step - 1) // self._steps,
             epochs=self.config.train.epochs,
             loss=loss,
-            metrics=step_metrics(self.parts.task, sums.correct / count),
+            metrics=step_metrics(self.parts.task, sums.correct / count, terms),
             lr=lr,
             samples=samples,
             totals=self._totals(step),
@@ -363,7 +367,7 @@ class Trainer:
             return
         phases.enter("evaluate")
         self._synchronize()
-        found = parts.evaluator.run()
+        found = parts.evaluator.run(step)
         self.at.add(found, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
         parts.rate.observe(found, step)
         self._lock.verify()

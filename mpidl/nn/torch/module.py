@@ -77,6 +77,7 @@ class TorchModule(Layer, PythonState):
     kind = "torch"
     autocasts = True
     reports_gradients = True
+    blueprint_type = ModuleBlueprint
 
     def __init__(
         self,
@@ -91,7 +92,7 @@ class TorchModule(Layer, PythonState):
         _follow_threads()
         keep_memory()
         self.title = title
-        self._blueprint = ModuleBlueprint(make, title, arguments or Arguments())
+        self._blueprint = self.blueprint_type(make, title, arguments or Arguments())
         self._initial: dict[str, Any] = {}  # drawn, but not asked for yet
         self._initial_seed = 0
         self._reduction = NormReduction()

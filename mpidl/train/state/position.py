@@ -82,7 +82,7 @@ def choose_best_metric(
     task, evaluator = parts.task, parts.evaluator
     known = ["loss", *task.metric_names]
     if wanted != AUTO:
-        if wanted not in known:
+        if wanted not in known and task.declares_metrics:
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {wanted!r}",
                 setting="task.best",

@@ -66,6 +66,7 @@ class Saver:
             "dynamic": parts.step.dynamic,
             "average": average,
             "rate": parts.rate,
+            **parts.step.stateful,
             "begun": FormerRelease(config.data.window_bytes, parts.feed, parts.step.optimizer),
         }
         self.output = Path(config.train.output)

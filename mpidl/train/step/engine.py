@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
+from types import MappingProxyType
 from typing import Literal
 
 from mpidl.backend import Array
@@ -16,7 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
-from mpidl.optim import LossScaler, Optimizer, Parameters, clip_by_global_norm
+from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_global_norm
 from mpidl.parallel.ranks import Division
 from mpidl.privacy.noise import GaussianNoise
 from mpidl.privacy.passes import ClippedPasses, PassSums
@@ -177,9 +178,13 @@ class TrainingStep:
         dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or change.
         lag: Steps that may be taken before the scalars of one are asked for.
         division: This rank's place among those that divide the model; None: it has all of it.
+        terms: The sum and the count of each further term of the last step; of a custom step only.
+        stateful: Further parts of the step that checkpoints hold, by name.
     """
 
     lag = 0
+    terms: Mapping[str, tuple[float, float]] = MappingProxyType({})
+    stateful: Mapping[str, Stateful] = MappingProxyType({})
     division: Division | None = None
 
     def __init__(
@@ -212,17 +217,18 @@ class TrainingStep:
             noise=private.noise if private else None,
             dynamic=self.dynamic if self.dynamic.active else None,
         )
-        graphs = options.graphs == "on" or (options.graphs == "auto" and not strategy.overlaps)
-        self._passes: TrainingPasses | ClippedPasses = (
-            private.passes(model, loss, options.through)
-            if private
-            else TrainingPasses(model, loss, graphs=graphs, through=options.through)
-        )
+        self._passes = self._make_passes(options)
         leaves = 1 if strategy.reduces_micro_batches else options.micro_batches
         self._tree = TreeSum(model.parameters, leaves)
         self._error: Exception | None = None  # of this rank, until the ranks meet
         send = strategy.on_gradients_ready
         self._send = send if options.timed is None else options.timed(send)
+
+    def _make_passes(self, options: StepOptions) -> TrainingPasses | ClippedPasses:
+        if options.private:
+            return options.private.passes(self.model, self.loss, options.through)
+        graphs = options.graphs == "on" or (options.graphs == "auto" and not self.strategy.overlaps)
+        return TrainingPasses(self.model, self.loss, graphs=graphs, through=options.through)
 
     def run(
         self,

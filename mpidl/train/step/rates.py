@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 from mpidl.config import OptimConfig, TrainConfig
 from mpidl.errors import ConfigError, nearest
 from mpidl.optim import LearningRate, OneCycle, Optimizer, Plateau, RunState, Schedule
-from mpidl.task import Evaluation, Task, is_larger_better
+from mpidl.task import Evaluation, Task
 
 
 class Rates:
@@ -39,8 +41,13 @@ class Rates:
         self._steps = steps
         self._optimizer = optimizer
         self._metric = optim.plateau.metric
+        self._maximize = task.is_larger_better(self._metric)
         known = ("loss", *task.metric_names)
-        if isinstance(self.schedule, Plateau) and self._metric not in known:
+        if (
+            isinstance(self.schedule, Plateau)
+            and task.declares_metrics
+            and self._metric not in known
+        ):
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {self._metric!r}",
                 setting="optim.plateau.metric",
@@ -58,8 +65,8 @@ class Rates:
     def observe(self, found: Evaluation, step: int) -> None:
         """Take note of an evaluation; only those at the ends of epochs are part of every run."""
         if step % self._steps == 0:
-            value = {**found.metrics, "loss": found.loss}.get(self._metric, found.loss)
-            self.schedule.observe(value, maximize=is_larger_better(self._metric))
+            value = {**found.metrics, "loss": found.loss}.get(self._metric, math.nan)
+            self.schedule.observe(value, maximize=self._maximize)
 
     def state(self) -> RunState:
         """What the schedule has seen."""

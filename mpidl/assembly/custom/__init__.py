@@ -1,0 +1,1 @@
+"""Custom steps: builds their model, runs their forward passes, and evaluates them."""

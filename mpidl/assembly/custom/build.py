@@ -1,0 +1,48 @@
+"""Builds the model of a custom step, which needs no data. Imports PyTorch only for such a model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import asdict
+
+from mpidl.assembly.build import model_of_layers
+from mpidl.backend import Ops
+from mpidl.config import Config, ModelConfig
+from mpidl.errors import ConfigError
+from mpidl.models.own import OwnModel
+from mpidl.nn import Model
+from mpidl.task import AUTO
+from mpidl.task.custom import CUSTOM
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.step.layer import StepModule
+
+
+def is_custom(config: Config) -> bool:
+    """Return whether a run trains with the module's own `training_step`."""
+    if config.task.name != AUTO:
+        return config.task.name == CUSTOM
+    chosen = config.model.chosen
+    return isinstance(chosen, OwnModel) and chosen.has_step(asdict(config.model.options))
+
+
+def build_step_model(config: ModelConfig, ops: Ops, precision: str = "float32") -> Model:
+    """Return the model, with zero parameters.
+
+    Raises:
+        ConfigError: The settings name no module with `training_step`.
+    """
+    if not isinstance(config.chosen, OwnModel):
+        raise ConfigError(
+            f"the task {CUSTOM!r} needs a module with training_step, not the model {config.name!r}",
+            setting="task.name",
+            remedy='set model.name = "job.py:Job", or remove task.name',
+        )
+    layer = config.chosen.step_layer(asdict(config.options))
+    return model_of_layers([layer], config, (), ops, precision)
+
+
+def step_layer(model: Model) -> StepModule:
+    """Return the layer of a model that `build_step_model` has built."""
+    return cast("StepModule", model.layers[0])

@@ -1,0 +1,192 @@
+"""Evaluates a custom step with batches and seeds that do not depend on the number of ranks.
+
+The dataset is cut into consecutive global batches, and these into micro-batches, which the ranks
+share. If the step gathers, a rank runs all micro-batches of each global batch that it has a part
+of, so the passes need no collective.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, pairwise
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.exchange import StepExchange
+from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError, NumericsError
+from mpidl.nn import Model
+from mpidl.nn.torch.step.gather import EncodedTensor, concatenate, list_tensors
+from mpidl.nn.torch.step.layer import VALIDATION, StepModule
+from mpidl.nn.torch.step.terms import LOSS, Terms, malformed, to_number
+from mpidl.step import StepContext
+from mpidl.task import Evaluation, Task
+
+
+@dataclass(frozen=True)
+class EvaluationPlan:
+    """How an evaluation is run.
+
+    Attributes:
+        global_batch: The setting of the run; `step.gather` spans this many samples.
+        micro_batches: The setting of the run.
+        context: What `step.current()` returns, apart from the position in the dataset.
+    """
+
+    global_batch: int
+    micro_batches: int
+    context: StepContext
+
+    def cut(self, batch: int, samples: int) -> list[range]:
+        """Return the samples of each nonempty micro-batch of a global batch."""
+        size, parts = self.global_batch, self.micro_batches
+        edges = [min(batch * size + part * size // parts, samples) for part in range(parts + 1)]
+        return [range(low, high) for low, high in pairwise(edges) if low < high]
+
+
+class _Partial(msgspec.Struct, array_like=True):
+    """The terms of one micro-batch: (sum, count) pairs, and the tensors of `step.over_dataset`."""
+
+    loss: list[tuple[float, float]]
+    named: dict[str, tuple[float, float]]
+    deferred: dict[str, list[EncodedTensor]]
+
+
+def evaluate_steps(
+    model: Model,
+    task: Task,
+    source: BatchSource,
+    context: Context,
+    plan: EvaluationPlan,
+    *,
+    is_trial: bool = False,
+) -> Evaluation:
+    """Run `validation_step` on all samples, and combine its terms. Collective.
+
+    Args:
+        is_trial: Run only the first micro-batch of each rank.
+
+    Raises:
+        MpidlError: The step fails, or a term is malformed or not finite; on all ranks.
+    """
+    layer, samples = step_layer(model), len(source)
+    batches = range(-(-samples // plan.global_batch))
+    pieces = [(batch, piece) for batch in batches for piece in plan.cut(batch, samples)]
+    low, high = (rank * len(pieces) // context.size for rank in (context.rank, context.rank + 1))
+    local = pieces[low:high][: 1 if is_trial else None]
+    run = _LocalEvaluation(layer, source, plan)
+    with context.fail_together("evaluating"):
+        partials = list(run.evaluate(local))
+        if model.parameters.gathers_in_passes:  # all ranks must run the same number of passes
+            for _ in range(len(local), 1 if is_trial else -(-len(pieces) // context.size)):
+                list(run.evaluate(pieces[:1]))
+    every = [part for rank in context.allgather_object(partials, list[_Partial]) for part in rank]
+    with context.fail_together("evaluating"):
+        loss, metrics = _combine(every, layer.title)
+        deferred = {} if is_trial else run.apply_deferred(every)
+    for values in reversed(context.allgather_object(deferred, dict[str, float])):
+        metrics |= values
+    if is_trial:  # a metric of the whole dataset may be undefined on a few samples
+        metrics |= {name: math.nan for part in every for name in part.deferred}
+    metrics = dict(sorted(metrics.items()))
+    return Evaluation(loss, samples, metrics, task.score(loss, metrics))
+
+
+class _LocalEvaluation:
+    """The passes of one rank."""
+
+    def __init__(self, layer: StepModule, source: BatchSource, plan: EvaluationPlan) -> None:
+        self._layer = layer
+        self._source = source
+        self._plan = plan
+        self._where = f"{layer.title}, {VALIDATION}"
+        self._functions: dict[str, Any] = {}
+
+    def evaluate(self, pieces: Sequence[tuple[int, range]]) -> Iterator[_Partial]:
+        """Yield the terms of micro-batches, each given by its global batch and its samples."""
+        for batch, group in groupby(pieces, key=lambda piece: piece[0]):
+            wanted = [samples for _, samples in group]
+            cuts = self._plan.cut(batch, len(self._source))
+            forward = self._passes(is_alone=len(cuts) == 1, clone=False)
+            try:
+                calls = (self._read(batch, cuts.index(samples), samples) for samples in wanted)
+                partials = [self._record(forward.run(call).terms) for call in calls]
+            except GatherPending:
+                partials = self._evaluate_whole(batch, cuts, wanted)
+            yield from partials
+
+    def _evaluate_whole(self, batch: int, cuts: list[range], wanted: list[range]) -> list[_Partial]:
+        calls = [self._read(batch, index, samples) for index, samples in enumerate(cuts)]
+        if self._layer.parameters.gathers_in_passes:
+            raise ConfigError(
+                "step.gather cannot run in an evaluation under stage 3 of zero",
+                where=self._where,
+                setting="sync.stage",
+                remedy="set sync.stage = 2, or define a validation_step without step.gather",
+            )
+        forward = self._passes(is_alone=False, clone=True)
+        forward.resolve_gathers(calls)
+        indices = map(cuts.index, wanted)
+        return [self._record(forward.run(calls[index], index).terms) for index in indices]
+
+    def _passes(self, *, is_alone: bool, clone: bool) -> ForwardPasses:
+        is_alone &= not self._layer.parameters.gathers_in_passes
+        exchange = StepExchange()
+        return ForwardPasses(self._layer, VALIDATION, exchange, is_alone=is_alone, clone=clone)
+
+    def _read(self, batch: int, index: int, samples: range) -> Call:
+        indices: Any = np.arange(samples.start, samples.stop)
+        context = replace(self._plan.context, batch=batch, micro_batch=index, samples=indices)
+        return self._source.batch(samples.start, samples.stop), context
+
+    def _record(self, terms: Terms) -> _Partial:
+        self._functions |= {name: term.function for name, term in terms.deferred.items()}
+        with self._layer.working():
+            deferred = {
+                name: [EncodedTensor.of(part) for part in list_tensors(term.tensors, self._where)]
+                for name, term in terms.deferred.items()
+            }
+        named = {name: (term.total, term.count) for name, term in terms.named.items()}
+        return _Partial([(term.total, term.count) for term in terms.loss], named, deferred)
+
+    def apply_deferred(self, partials: list[_Partial]) -> dict[str, float]:
+        """Compute the terms of `step.over_dataset` whose functions this rank has seen."""
+        values = {}
+        for name, function in self._functions.items():
+            parts = [partial.deferred[name] for partial in partials if name in partial.deferred]
+            tensors = [gathered.values for gathered in concatenate(parts, self._where)]
+            result = self._layer.call_metric(name, function, tensors, self._plan.context)
+            values[name] = to_number(name, result, self._where)
+            if not math.isfinite(values[name]):
+                what = f"the term {name!r} must be finite, but is {values[name]}"
+                remedy = "correct its function; the last checkpoint is intact"
+                raise NumericsError(what, where=self._where, remedy=remedy)
+        return values
+
+
+def _combine(partials: list[_Partial], title: str) -> tuple[float, dict[str, float]]:
+    """Return the loss and the other terms. A term without any count is omitted."""
+    pairs: dict[str | int, list[tuple[float, float]]] = defaultdict(list)
+    for partial in partials:
+        for key, pair in (*enumerate(partial.loss), *partial.named.items()):
+            pairs[key].append(pair)
+    lengths = sorted({len(partial.loss) for partial in partials} - {0})
+    if len(lengths) > 1:
+        raise malformed(
+            f"{LOSS!r} must have the same number of terms in every micro-batch, but has {lengths}",
+            f"{title}, {VALIDATION}",
+            "return (0, 0) for a term that a micro-batch lacks",
+        )
+    sums = {key: [*map(math.fsum, zip(*rows, strict=True))] for key, rows in pairs.items()}
+    means = {key: total / count for key, (total, count) in sums.items() if count}
+    losses = [mean for key, mean in means.items() if isinstance(key, int)]
+    metrics = {key: mean for key, mean in means.items() if isinstance(key, str)}
+    return math.fsum(losses) if losses else math.nan, metrics

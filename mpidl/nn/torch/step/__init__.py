@@ -1,0 +1,1 @@
+"""PyTorch modules that define their own `training_step`."""

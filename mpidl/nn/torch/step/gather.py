@@ -1,0 +1,126 @@
+"""The tensors of `step.gather`: their encoding for other ranks, and their place in autograd."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+import torch
+
+from mpidl.nn.torch.step.batches import map_leaves
+from mpidl.nn.torch.step.terms import malformed
+
+
+class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):
+    """A tensor as it is sent to other ranks."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    requires_grad: bool
+    data: bytes
+
+    @classmethod
+    def of(cls, tensor: Any) -> EncodedTensor:
+        """Encode a tensor."""
+        flat = tensor.detach().resolve_conj().cpu().reshape(-1)
+        flat = flat.clone(memory_format=torch.contiguous_format)  # one element may have any stride
+        data = flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        return cls(dtype, tuple(tensor.shape), tensor.requires_grad, data)
+
+
+@dataclass(frozen=True)
+class Gathered:
+    """A tensor concatenated over micro-batches.
+
+    Attributes:
+        edges: The first row of each micro-batch, and the number of rows.
+        requires_grad: Whether the part of any micro-batch does.
+    """
+
+    values: Any
+    edges: list[int]
+    requires_grad: bool
+
+    def rows(self, index: int) -> slice:
+        """Return the rows of a micro-batch."""
+        return slice(self.edges[index], self.edges[index + 1])
+
+
+def list_tensors(structure: Any, where: str) -> list[Any]:
+    """Return the tensors of an argument of `step.gather`.
+
+    Raises:
+        ConfigError: It holds something else, or a tensor without rows.
+    """
+    tensors: list[Any] = []
+    map_leaves(tensors.append, structure)
+    for tensor in tensors:
+        is_tensor = isinstance(tensor, torch.Tensor)
+        if not is_tensor or not tensor.dim() or tensor.layout != torch.strided:
+            kind = "a scalar or sparse tensor" if is_tensor else f"a {type(tensor).__name__}"
+            what = f"only dense tensors with at least one dimension can be gathered, not {kind}"
+            raise malformed(what, where, "pass a tensor with a row for each item, or scalar[None]")
+    return tensors
+
+
+def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[Gathered]:
+    """Concatenate each tensor of a call over the micro-batches.
+
+    Raises:
+        ConfigError: The micro-batches disagree on the number, dtypes or shapes of the tensors.
+    """
+    forms = [[(part.dtype, part.shape[1:]) for part in tensors] for tensors in parts]
+    for form in forms:
+        if form != forms[0]:
+            raise malformed(
+                "gathered tensors must have the same dtype and the same shape after the first "
+                f"dimension in every micro-batch, but have {forms[0]} and {form}",
+                where,
+                "pad them to a fixed size, or flatten them",
+            )
+    return [_join(column) for column in zip(*parts, strict=True)]
+
+
+def _join(parts: Sequence[EncodedTensor]) -> Gathered:
+    edges = [0, *accumulate(part.shape[0] for part in parts)]
+    data, dtype = bytearray().join(part.data for part in parts), getattr(torch, parts[0].dtype)
+    flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
+    values = flat.reshape(edges[-1], *parts[0].shape[1:])
+    return Gathered(values, edges, any(part.requires_grad for part in parts))
+
+
+def is_repeated(part: Any, recorded: Any) -> bool:
+    """Return whether a repeated forward pass has computed the same tensor, up to rounding."""
+    if (part.shape, part.dtype) != (recorded.shape, recorded.dtype):
+        return False
+    part = part.detach().cpu()
+    if torch.equal(part, recorded):
+        return True
+    if not (part.is_floating_point() or part.is_complex()):
+        return False
+    tolerance = torch.finfo(part.dtype).eps ** 0.5 * recorded.abs().nan_to_num(0, 0).max().item()
+    return bool(torch.allclose(part, recorded, 0, tolerance, equal_nan=True))
+
+
+class Attach(torch.autograd.Function):  # type: ignore[misc]
+    """Returns a gathered tensor, whose gradient goes to a leaf until all ranks have summed it.
+
+    The unused edge to the local part lets `check` see a user's `autograd.grad` through the gather,
+    which would otherwise miss these derivatives silently.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, leaf: Any, part: Any, check: Callable[[], None]) -> Any:
+        """Return a copy of `leaf`."""
+        ctx.check = check
+        return leaf.clone()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Any) -> Any:
+        """Pass the gradient to the leaf."""
+        ctx.check()
+        return gradient, None, None

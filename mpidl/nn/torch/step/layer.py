@@ -1,0 +1,279 @@
+"""A PyTorch module with its own `training_step`, as the only layer of a model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.nn.parameter import is_lazy
+
+from mpidl import step
+from mpidl.backend import Array
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn.layer import Backward, Shape
+from mpidl.nn.torch.binding.gradients import Ready
+from mpidl.nn.torch.device import Seeding
+from mpidl.nn.torch.module import PRECISIONS, TorchModule
+from mpidl.nn.torch.norm import batch_norms
+from mpidl.nn.torch.step.batches import move_batch
+from mpidl.nn.torch.step.terms import describe_samples, malformed
+from mpidl.nn.torch.tracking import failures
+from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
+from mpidl.nn.torch.tracking.effects import Effects
+from mpidl.nn.torch.tracking.factory import named_tensors
+from mpidl.nn.torch.trial import ModuleTrial, TrialInput
+
+TRAINING, VALIDATION = "training_step", "validation_step"
+EVALUATION = -1  # in place of the step, in the key of random numbers
+
+
+@dataclass(eq=False)
+class StepPass:
+    """One call of a step method, whose backward pass may follow.
+
+    Attributes:
+        where: Names the method and the position in messages.
+        result: What the method returned.
+    """
+
+    context: step.StepContext
+    seeding: Seeding
+    where: str
+    result: Any = None
+
+    @property
+    def absent(self) -> bool:
+        """Whether the batch is a placeholder, run only for the collectives of other ranks."""
+        return self.context.split == "train" and not len(self.context.samples)
+
+
+class _UntriedBlueprint(ModuleBlueprint):
+    """Describes a module without running it: only the user's dataset can make its batches."""
+
+    def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
+        module = self.module
+        lazy = [name for name, tensor in named_tensors(module).items() if is_lazy(tensor)]
+        if lazy:
+            remedy = "give the layer its sizes, or call it on an example input in __init__"
+            what = f"a module with training_step cannot have lazy parameters, but {lazy[0]} is lazy"
+            raise malformed(what, self.title, remedy)
+        statistics = {id(tensor) for norm in batch_norms(module) for tensor in norm.buffers()}
+        # Quantization observers resize their buffers to the number of channels.
+        observers = [part for part in module.modules() if part.__module__.startswith("torch.ao.")]
+        resized = {id(tensor) for part in observers for tensor in part.buffers()}
+        buffers = dict(module.named_buffers())
+        effects = Effects(
+            harmless=frozenset(name for name in buffers if id(buffers[name]) in statistics),
+            resized=frozenset(name for name in buffers if id(buffers[name]) in resized),
+        )
+        call = TrialInput(shape, self.arguments, "float32")
+        return ModuleTrial(call, (), (), False, True, True, 0, 0.0, effects, None)
+
+
+class StepModule(TorchModule):
+    """A module whose step methods take whole batches and return losses.
+
+    Attributes:
+        before_norm: Called in a forward pass before each collective of a batch norm.
+        needs_gradient: Whether a loss that does not require a gradient is an error.
+    """
+
+    blueprint_type = _UntriedBlueprint
+    needs_gradient = True
+    before_norm: Callable[[], object] | None = None
+
+    def _attach(self, module: Any, seed: int) -> None:
+        super()._attach(module, seed)
+        self._methods: dict[str, Any] = {}
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        """Reject arrays: the module takes the batches of its own dataset."""
+        raise ConfigError(
+            "a module with training_step takes batches, and cannot be called on one array",
+            where=self.title,
+            setting="task.name",
+            remedy="use 'mpidl predict' or 'mpidl evaluate', or train it with a built-in task.name",
+        )
+
+    def method(self, name: str) -> Any:
+        """Return a method of the module, compiled if `model.compile` is set."""
+        if name not in self._methods:
+            method = getattr(self.module, name)
+            self._methods[name] = torch.compile(method) if self._compile else method
+        return self._methods[name]
+
+    def invoke(self, method: str, batch: Any) -> Any:
+        """Call the user's code. Adapters of other conventions override this method."""
+        is_missing = method == VALIDATION and not hasattr(self.module, method)
+        return self.method(TRAINING if is_missing else method)(batch)
+
+    def seeding(self, context: step.StepContext) -> Seeding:
+        """Return the block that seeds the global generators for a micro-batch."""
+        if context.split == "train":
+            key = self.runtime.seed, context.step, context.micro_batch, context.phase
+        else:
+            key = 0, EVALUATION, int(context.samples[0]) if len(context.samples) else 0, 0
+        return self._device.seeded(*key)
+
+    def run(
+        self,
+        method: str | Callable[[Any], Any],
+        batch: Any,
+        context: step.StepContext,
+        gatherer: step.Gatherer | None = None,
+        *,
+        clone: bool = False,
+    ) -> StepPass:
+        """Run a forward pass, with autograd; in training mode if the split is "train".
+
+        Args:
+            method: The name of a step method, or any function of the batch.
+            gatherer: Implements `step.gather`.
+            clone: Give the method a copy of the batch, which will be used again.
+
+        Raises:
+            MpidlError: The user's code has raised an exception.
+        """
+        train = context.split == "train"
+        name = method if isinstance(method, str) else "forward"
+        place = f"step {context.step + 1}" if train else f"{context.split} data"
+        this = StepPass(context, self.seeding(context), f"{self.title}, {name}, {place}")
+        if self._compile and gatherer is not None:
+            gatherer = torch.compiler.disable(gatherer)
+        self.parameters.refresh(train=train)
+        self.parameters.storage.enter(self.name)
+        with self._device.working(), self._binding.gathering():
+            self.refresh()
+            self._binding.begin_pass(train=train, absent=this.absent)
+            self._prepare(train)
+            self._is_dirty = True
+            batch = move_batch(batch, self._device.kind, clone=clone)
+            precision = PRECISIONS.get(self.runtime.precision)
+            cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
+            try:
+                with self._user_code(this, this.seeding, gatherer), torch.enable_grad(), cast:
+                    is_named = isinstance(method, str)
+                    this.result = self.invoke(name, batch) if is_named else method(batch)
+            except BaseException:
+                self._binding.after_forward(train=False)
+                raise
+            self._binding.after_forward(train=train)
+            if train:
+                self._pending.add(this)
+            self._commit()
+        return this
+
+    def differentiate(
+        self, this: StepPass, roots: Sequence[Any], slopes: Sequence[Any], inputs: Sequence[Any]
+    ) -> Sequence[Any]:
+        """Return the gradients of intermediate tensors (None if unused), and keep the graph."""
+        if not roots or not inputs:
+            return [None] * len(inputs)
+        with self._device.working(), self._binding.gathering(), self._backward_code(this):
+            return torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
+
+    def backward(
+        self, this: StepPass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
+    ) -> None:
+        """Write the gradients of a pass to the flat buffer.
+
+        Args:
+            roots: Tensors of the pass that require gradients.
+            slopes: The gradient of the objective with respect to each root.
+            ready: Called with each range of the flat buffer that is final.
+        """
+        self.parameters.storage.enter(self.name)
+        with self._device.working(), self._binding.gathering():
+            self._binding.before_backward(ready)
+            if roots:
+                with self._backward_code(this):
+                    torch.autograd.backward(roots, slopes)
+            self._binding.after_backward()
+            self._pending.discard(this)
+            self._commit()
+
+    def call_metric(
+        self, name: str, function: Callable[..., Any], tensors: list[Any], context: step.StepContext
+    ) -> Any:
+        """Call the function of a term of `step.over_dataset` on host tensors."""
+        this = StepPass(context, self.seeding(context), f"{self.title}, {VALIDATION}")
+        with (
+            self._device.working(),
+            self._user_code(this, this.seeding, None, f"the term {name!r}"),
+        ):
+            return function(*move_batch(tensors, self._device.kind))
+
+    def discard_passes(self) -> None:
+        """Give up the backward passes that are pending."""
+        self._pending.clear()
+        with self._device.working():
+            self._commit()
+
+    def _backward_code(self, this: StepPass) -> Any:
+        def reject(tensors: Any) -> Any:
+            remedy = "call it outside of torch.utils.checkpoint and of backward hooks"
+            raise malformed("step.gather cannot run in the backward pass", this.where, remedy)
+
+        return self._user_code(this, this.seeding.following(), reject, "the backward pass")
+
+    @contextmanager
+    def _user_code(
+        self,
+        this: StepPass,
+        seeding: Seeding,
+        gatherer: step.Gatherer | None,
+        part: str = "the step",
+    ) -> Iterator[None]:
+        self._reduction.absent, self._reduction.lockstep = this.absent, True
+        try:
+            with step.activate(this.context, gatherer), seeding:
+                yield
+        except Exception as error:
+            # Steps may read files, so an OSError is theirs too.
+            if not failures.is_user_error(error) and not isinstance(error, OSError):
+                raise
+            samples = this.context.samples
+            batch = f" on the {describe_samples(samples)}" if len(samples) else ""
+            raise MpidlError(
+                f"{part} fails{batch}: {failures.describe_failure(error, self.module)}",
+                where=this.where,
+                setting="model.name",
+                remedy="correct the code, or the samples that it cannot process",
+            ) from error
+        finally:
+            self._reduction.lockstep = False
+
+    def before_collective(self) -> None:
+        """Announce a collective that the running pass is about to join."""
+        self._binding.before_collective()
+
+    def _sum(self, statistics: Any) -> None:
+        if self.before_norm is not None:
+            self.before_collective()
+            self.before_norm()
+        super()._sum(statistics)
+
+    def save_state(self) -> Callable[[], None]:
+        """Return a function that restores the current buffers and Python state."""
+        with self._device.working():
+            self.refresh()
+            changes = self._attributes.changes(self._stored_ids())
+        statistics = self.parameters.statistics
+        saved = statistics.copy()
+        changes = [change for change in changes if self._attributes.is_restorable(change)]
+
+        def restore() -> None:
+            self.discard_passes()
+            with self._device.working():
+                self._state.reclaim()
+                self._attributes.restore(changes, self._stored_ids())
+            statistics[...] = saved
+
+        return restore
+
+    def working(self) -> Any:
+        """Return a block in which PyTorch uses the stream of the backend."""
+        return self._device.working()

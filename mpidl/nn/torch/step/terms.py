@@ -1,0 +1,140 @@
+"""Parses what a custom step returns: the loss and further named terms."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from mpidl.errors import ConfigError, NumericsError
+from mpidl.step import DatasetTerm
+
+LOSS = "loss"
+# Keys that records of metrics.jsonl and of checkpoints use themselves
+RESERVED = frozenset(
+    {"kind", "step", "epoch", "lr", "samples", "seconds", "seen", "sent_bytes", "split", "stalled"}
+    | {"epsilon", "checkpoint", "checkpoint_step"}
+)
+SHOWN_SAMPLES = 16
+_FORMS = (
+    'return a scalar tensor (the mean over the samples), a pair (sum, count), or a dict {"loss": '
+    '..., "name": ...} of these; "loss" may also be a list of them, which are added'
+)
+
+
+class Term(NamedTuple):
+    """The part of a term that one micro-batch contributes.
+
+    Attributes:
+        value: The mean or the sum as the step returned it, a tensor or a number.
+        weight: The factor that turns `value` into `total`.
+        total: The sum.
+        count: Its denominator: samples, tokens, atoms or weights.
+    """
+
+    value: Any
+    weight: int
+    total: float
+    count: float
+
+
+@dataclass
+class Terms:
+    """The result of a step for one micro-batch.
+
+    Attributes:
+        loss: The terms that add up to the loss; empty if there is no loss.
+        named: Further terms.
+        deferred: Terms of `step.over_dataset`.
+    """
+
+    loss: list[Term] = field(default_factory=list)
+    named: dict[str, Term] = field(default_factory=dict)
+    deferred: dict[str, DatasetTerm] = field(default_factory=dict)
+
+
+def describe_samples(samples: Sequence[int]) -> str:
+    """Return the dataset indices of a micro-batch, for a message."""
+    shown = ", ".join(str(index) for index in samples[:SHOWN_SAMPLES])
+    return f"samples {shown}{', ...' if len(samples) > SHOWN_SAMPLES else ''}"
+
+
+def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
+    """Check what a step has returned for a micro-batch.
+
+    Args:
+        samples: Dataset indices of the micro-batch; none for a placeholder, which has no weight.
+        where: Names the method and the step in messages.
+
+    Raises:
+        ConfigError: The result has none of the documented forms.
+        NumericsError: A term is not finite.
+    """
+    terms = Terms()
+    for name, value in (result if isinstance(result, Mapping) else {LOSS: result}).items():
+        if not isinstance(name, str) or not name or name in RESERVED:
+            reason = f"cannot be the name of a term, which must be none of {sorted(RESERVED)}"
+            raise malformed(f"{name!r} {reason}", where, "rename the term")
+        if value is None:
+            continue
+        if name == LOSS:
+            parts = value if isinstance(value, list) else [value]
+            terms.loss = [_parse_term(name, part, samples, where) for part in parts]
+        elif isinstance(value, DatasetTerm):
+            terms.deferred[name] = value
+        else:
+            terms.named[name] = _parse_term(name, value, samples, where)
+    return terms
+
+
+def malformed(what: str, where: str, remedy: str = _FORMS) -> ConfigError:
+    """Return the error for a step that does not follow the interface."""
+    return ConfigError(what, where=where, setting="model.name", remedy=remedy)
+
+
+def _parse_term(name: str, term: Any, samples: Sequence[int], where: str) -> Term:
+    is_pair = isinstance(term, tuple) and len(term) == 2
+    value, count = term if is_pair else (term, len(samples))
+    if getattr(count, "requires_grad", False):
+        raise malformed(
+            f"the count of the term {name!r} must not require a gradient",
+            where,
+            "a tuple is a pair (sum, count): return several losses as a list, and use step.gather "
+            "for a denominator that depends on the parameters",
+        )
+    number, count = to_number(name, value, where), to_number(name, count, where)
+    if not len(samples):
+        return Term(value, 0, 0.0, 0.0)
+    if not (math.isfinite(number) and 0 <= count < math.inf):
+        shown = f"({number}, {count})" if is_pair else number
+        raise NumericsError(
+            f"the term {name!r} must be finite{', with a count >= 0' if is_pair else ''}, but is "
+            f"{shown} for the {describe_samples(samples)}",
+            where=where,
+            remedy="check these samples; return (sum, count) for a mean over a selection that can "
+            "be empty; if training has diverged, lower optim.lr. The last checkpoint is intact",
+        )
+    weight = 1 if is_pair else len(samples)
+    return Term(value, weight, number * weight, count)
+
+
+def to_number(name: str, value: Any, where: str) -> float:
+    """Convert a scalar of a term.
+
+    Raises:
+        ConfigError: It is not one real number.
+    """
+    if isinstance(value, torch.Tensor):
+        if value.numel() == 1 and not value.is_complex():
+            return float(value.item())
+        kind = f"a {value.dtype} tensor of shape {tuple(value.shape)}"
+    elif isinstance(value, numbers.Real | np.bool_):
+        return float(value)
+    else:
+        kind = f"of type {type(value).__name__}"
+    raise malformed(f"the term {name!r} must be one real number, but is {kind}", where)

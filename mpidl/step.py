@@ -1,0 +1,103 @@
+"""What a custom `training_step` can ask of its run: the position, and tensors of the global batch.
+
+Outside a run these functions act as in one process, so the same class runs in plain PyTorch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Literal
+
+__all__ = ["StepContext", "current", "gather", "over_dataset"]
+
+Gatherer = Callable[[Any], Any]
+
+
+@dataclass(frozen=True)
+class StepContext:
+    """The position of a call of the user's code in its run. All numbers count from 0.
+
+    Attributes:
+        step: Number of finished training steps.
+        epoch: The current epoch; in an evaluation, the epoch of the last training step.
+        phase: Index of the optimizer that this call computes gradients for.
+        batch: Index of the global batch in its epoch or evaluation.
+        micro_batch: Index of the micro-batch in the global batch.
+        samples: Dataset indices of the samples of the micro-batch.
+        split: The dataset that the samples come from.
+        epoch_steps: Number of steps in an epoch.
+        total_steps: Number of steps in the run.
+        epochs: Number of epochs in the run.
+    """
+
+    step: int = 0
+    epoch: int = 0
+    phase: int = 0
+    batch: int = 0
+    micro_batch: int = 0
+    samples: Sequence[int] = ()
+    split: Literal["train", "validation", "test", "predict"] = "train"
+    epoch_steps: int = 0
+    total_steps: int = 0
+    epochs: int = 0
+
+
+@dataclass(frozen=True)
+class DatasetTerm:
+    """A term that an evaluation computes once, from the tensors of all its micro-batches."""
+
+    function: Callable[..., Any]
+    tensors: tuple[Any, ...]
+
+
+_OUTSIDE = StepContext(), None
+_active: ContextVar[tuple[StepContext, Gatherer | None]] = ContextVar("step", default=_OUTSIDE)
+
+
+def current() -> StepContext:
+    """Return the position in the run; outside a run, zeros."""
+    return _active.get()[0]
+
+
+def gather(tensors: Any) -> Any:
+    """Concatenate a tensor over the micro-batches of the global batch, with gradients.
+
+    Every micro-batch of a step must make the same sequence of calls. The first dimension may differ
+    between micro-batches.
+
+    Args:
+        tensors: A tensor, or a dict, list or tuple of tensors. One call for several tensors is
+            cheaper than several calls.
+
+    Returns:
+        The same structure, each tensor concatenated along its first dimension in batch order.
+    """
+    gatherer = _active.get()[1]
+    return tensors if gatherer is None else gatherer(tensors)
+
+
+def over_dataset(function: Callable[..., Any], *tensors: Any) -> Any:
+    """Return a term for a metric that is not a sum over samples, such as a median or an AUC.
+
+    Args:
+        function: Takes the tensors, concatenated over the whole validation or test set, and returns
+            a number. In training it takes those of the global batch.
+        tensors: Values of this micro-batch.
+    """
+    context, gatherer = _active.get()
+    if gatherer is None or context.split == "train":
+        return function(*gather(tensors))
+    return DatasetTerm(function, tensors)
+
+
+@contextmanager
+def activate(context: StepContext, gatherer: Gatherer | None = None) -> Iterator[None]:
+    """Set what `current` returns and what `gather` calls within the block. For mpidl itself."""
+    token = _active.set((context, gatherer))
+    try:
+        yield
+    finally:
+        _active.reset(token)

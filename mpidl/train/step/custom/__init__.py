@@ -1,0 +1,1 @@
+"""Training with the `training_step` of a PyTorch module."""

@@ -1,0 +1,69 @@
+"""Builds the parts of a run that are particular to a custom step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from mpidl.assembly.custom.batches import StoredBatches
+from mpidl.assembly.custom.evaluate import EvaluationPlan
+from mpidl.assembly.inputs import Inputs
+from mpidl.config import Config, DataConfig
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.step import StepContext
+from mpidl.task import AUTO
+from mpidl.train.evaluator import Evaluator
+from mpidl.train.feed.data_sets import DataSets
+from mpidl.train.step.custom.evaluator import StepEvaluator
+
+
+def describe_run(config: Config, epoch_steps: int) -> StepContext:
+    """Return the part of `step.current()` that is the same throughout a run."""
+    epochs = config.train.epochs
+    total = min(epochs * epoch_steps, config.train.max_steps or epochs * epoch_steps)
+    return StepContext(epoch_steps=epoch_steps, total_steps=total, epochs=epochs)
+
+
+def select_fields(config: DataConfig, reader: Reader | Mixture, where: str) -> None:
+    """Read only the fields of `data.feature` and `data.label`, for each that is set.
+
+    Raises:
+        DataError: The dataset lacks one of them.
+    """
+    names = []
+    for role, wanted in (("feature", config.feature), ("label", config.label)):
+        for name in [wanted] if isinstance(wanted, str) else wanted or ():
+            names.append(reader.manifest.field_with_role(role, name, where))
+        if wanted is None:
+            names += [name for name, field in reader.fields.items() if field.role == role]
+    if config.feature or config.label:
+        reader.select(names)
+
+
+def open_step_evaluator(
+    config: Config, data: DataSets, inputs: Inputs, epoch_steps: int, say: Callable[[str], None]
+) -> Evaluator | None:
+    """Open the held-out datasets, as `open_evaluator` does for built-in tasks. Collective."""
+    needed = {"task.best": "loss" if config.task.best == AUTO else config.task.best}
+    if config.optim.schedule == "plateau":
+        needed["optim.plateau.metric"] = config.optim.plateau.metric
+    for name in sorted({*needed.values()} - {"loss"}):
+        direction = "larger" if inputs.task.is_larger_better(name) else "smaller"
+        say(f"note: a {direction} {name!r} counts as better (see task.maximize)")
+    position, train = describe_run(config, epoch_steps), config.train
+    evaluators: list[Evaluator] = []
+    for split, where in config.data.held_out.items():
+        reader = data.open_held_out(split)
+        with data.context.fail_together(f"checking the {split} data"):
+            select_fields(config.data, reader, where)
+        role = "test" if evaluators else "validation"
+        plan = EvaluationPlan(
+            train.global_batch, train.micro_batches, replace(position, split=role)
+        )
+        terms = {} if evaluators else needed
+        source = StoredBatches(reader)
+        evaluators.append(StepEvaluator(inputs, reader, source, data.context, plan, terms))
+    if len(evaluators) == 2:
+        evaluators[0].final_test = evaluators[1]
+    return evaluators[0] if evaluators else None

@@ -1,0 +1,292 @@
+"""The training step of a module with its own `training_step`.
+
+A loss of one term is divided by the samples of the global batch in each backward pass, and the
+summed gradient is corrected for the true count, so micro-batches run one after another. A list of
+terms or a gather needs results of all micro-batches first: their graphs are kept until then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.exchange import Event, PeerFailure, StepExchange, diverged
+from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending, MicroPass
+from mpidl.comm.context import Context
+from mpidl.comm.monitoring import phases
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn import Model
+from mpidl.nn.torch.step.layer import TRAINING
+from mpidl.nn.torch.step.terms import Term, describe_samples, malformed
+from mpidl.optim import Optimizer, RunState
+from mpidl.step import StepContext
+from mpidl.sync import AnyStrategy, StepScalars
+from mpidl.train.observers.events import Observers
+from mpidl.train.step.custom.gradients import Roots, add_gathered_parts
+from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+
+
+class _Skipped(BaseException):
+    """No micro-batch of any rank has a loss, and the ranks have nothing else to exchange."""
+
+
+class CustomStep(TrainingStep):
+    """Takes the steps of a model that `build_step_model` has built.
+
+    Attributes:
+        position: What `step.current()` returns of the whole run.
+        phase: Index of the optimizer that the next `run` computes gradients for.
+        may_skip: Whether `training_step` may return no loss for a whole global batch.
+        reuses_batch: Whether the caller passes the same batch to `run` several times.
+        is_skipped: Whether the last `run` had no loss. Without flags, it has exchanged nothing.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        strategy: AnyStrategy,
+        optimizer: Optimizer,
+        context: Context,
+        options: StepOptions,
+        observers: Observers = (),
+    ) -> None:
+        no_loss: Any = None
+        super().__init__(model, no_loss, strategy, optimizer, context, options, observers)
+        self.layer = step_layer(model)
+        self.position = StepContext(epoch_steps=strategy.run.epoch_steps)
+        self.phase = 0
+        self.may_skip = self.reuses_batch = self.is_skipped = False
+        peers = None if strategy.averages_locally else context
+        self._exchange = StepExchange(peers, exact=strategy.run.exact)
+        self._where = f"{self.layer.title}, {TRAINING}"
+        self._shares_norms = model.needs_collective and context.size > 1
+        self._names: list[str] = []  # of all terms so far, in the same order on all ranks
+        self._named: list[dict[str, tuple[float, float]]] = []  # terms of each micro-batch
+        self._has_flags = False
+        self._has_gathered = self._is_reported = False
+        self.stateful = {"custom": self}
+
+    def _make_passes(self, options: StepOptions) -> Any:
+        return None
+
+    def state(self) -> RunState:
+        """Return whether the step has gathered, which decides if state is saved before passes."""
+        state = RunState()
+        state.set_numbers(has_gathered=float(self._has_gathered))
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        """Resume from what `state` returned."""
+        self._has_gathered = bool(state.take_number("has_gathered", 0))
+
+    @property
+    def waits_in_passes(self) -> bool:
+        """Whether other ranks wait in a pass, and cannot be told of a failure."""
+        return super().waits_in_passes or (self._shares_norms and not self._is_reported)
+
+    def _run(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> StepScalars:
+        self._has_flags, self._is_reported = flags is not None, False
+        self.is_skipped, self._named = False, []
+        try:
+            sums = super()._run(batches, lr, step, flags)
+        except _Skipped:
+            sums = StepScalars()
+        self.terms = self._sum_terms()
+        return sums
+
+    def _compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
+        exchange = self._exchange
+        exchange.is_expected = True
+        try:
+            return super()._compute(batches, step)
+        except PeerFailure:
+            self._tree.reset()
+            return StepScalars(failed=1.0)
+        except Exception as error:
+            if isinstance(error, MpidlError) and error.agreed:
+                self._is_reported = True
+            elif exchange.is_expected and not super().waits_in_passes:
+                exchange.fail()
+                self._is_reported = exchange.is_shared
+            raise
+        finally:
+            self.layer.before_norm = None
+            self.layer.discard_passes()
+
+    def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
+        calls = self._list_calls(batch, step)
+        forward = self._begin_forward(step)
+        passes, terms = forward.run_all(calls)
+        self._end_forward()
+        if forward.gathers:
+            self._note_gather()
+        if not terms:
+            self._skip(passes)
+        samples = max(batch.count if self.strategy.averages_locally else batch.global_count, 1)
+        counts = self._count_terms(passes, terms) if terms > 1 else [samples] * terms
+        factors = [self.scaler.scale / count if count else 0.0 for count in counts]
+        with self.layer.working():
+            roots = [Roots.of_loss(micro_pass, factors) for micro_pass in passes]
+            if forward.gathers:
+                passes += [None] * (len(calls) - len(passes))
+                add_gathered_parts(self.layer, self._exchange, forward.gathers, passes, roots)
+        leaves = []
+        for index, call in enumerate(calls):
+            if index == len(passes):
+                passes.append(self._stream(forward, call))
+                with self.layer.working():
+                    roots.append(Roots.of_loss(passes[index], factors))
+            leaves.append(self._backward(passes[index], roots[index], counts, samples))
+            passes[index], roots[index] = None, Roots()
+        return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
+
+    def _list_calls(self, batch: StepBatch, step: int) -> list[Call | None]:
+        """Return the micro-batches with their positions."""
+        self.shared.begin(step, 0, self.micro_batches)
+        first = self.model.runtime.micro_batch
+        epoch, index = divmod(step, self.position.epoch_steps)
+        place = partial(replace, self.position, step=step, epoch=epoch, batch=index)
+        micro_batches: Any = batch.micro_batches
+        return [
+            item and (item[0], place(phase=self.phase, micro_batch=number, samples=item[1]))
+            for number, item in enumerate(micro_batches, first)
+        ]
+
+    def _begin_forward(self, step: int) -> ForwardPasses:
+        self._expect_forward()
+        # State that ignores the samples is copied from a rank that has run the latest step.
+        self.layer.has_trained = False
+        is_alone = self.micro_batches == 1
+        may_repeat = not is_alone and (self._has_gathered or step == 0)
+        return ForwardPasses(
+            self.layer,
+            TRAINING,
+            self._exchange,
+            is_alone=is_alone,
+            restore=self.layer.save_state() if may_repeat else None,
+            clone=may_repeat or self.reuses_batch,
+        )
+
+    def _expect_forward(self) -> None:
+        """Let each synchronized batch norm check for failed ranks, which would never join it."""
+        phases.enter("forward")
+        if self._shares_norms and self._exchange.is_shared:
+            self._exchange.is_expected = True
+            self.layer.before_norm = partial(
+                self._exchange.agree, (Event.BATCH_NORM, 0), self._where
+            )
+
+    def _end_forward(self) -> None:
+        self._exchange.is_expected = False
+        self.layer.before_norm = None
+
+    def _stream(self, forward: ForwardPasses, call: Call | None) -> MicroPass | None:
+        """Run a further forward pass of a step whose loss is one term, without gathers."""
+        if call is None:
+            return None
+        self._expect_forward()
+        try:
+            micro_pass = forward.run(call)
+        except GatherPending:
+            raise diverged((Event.RETURN, 1), (Event.GATHER, 0), self._where) from None
+        state = Event.RETURN, len(micro_pass.terms.loss)
+        if state[1] != 1:
+            raise diverged((Event.RETURN, 1), state, self._where)
+        if self._exchange.is_expected:
+            self._exchange.agree(state, self._where)
+        self._end_forward()
+        return micro_pass
+
+    def _note_gather(self) -> None:
+        self._has_gathered = True
+        if self.strategy.averages_locally and self.context.size > 1:
+            raise ConfigError(
+                "step.gather needs a global batch, but with this strategy each rank trains alone",
+                where=self._where,
+                setting="sync.strategy",
+                remedy='set sync.strategy = "allreduce" or "zero"',
+            )
+
+    def _skip(self, passes: Sequence[MicroPass | None]) -> None:
+        if not self.may_skip:
+            error = malformed("the step must return a loss, but returns none", self._where)
+            raise error.replace(agreed=self._exchange.is_shared)
+        self.is_skipped = True
+        if not self._has_flags and not self.strategy.averages_locally:
+            self._named = [_named_terms(micro_pass) for micro_pass in passes]
+            raise _Skipped
+
+    def _count_terms(self, passes: Sequence[MicroPass | None], terms: int) -> list[float]:
+        """Return the denominator of each term of the loss in the global batch. Collective."""
+        rows = [
+            np.array([term.count for term in item.terms.loss] if item else [0.0] * terms)
+            for item in passes
+        ]
+        return list(self._exchange.sum(rows).tolist())
+
+    def _backward(
+        self, micro_pass: MicroPass | None, roots: Roots, counts: Sequence[float], samples: int
+    ) -> StepScalars:
+        """Add the gradients of a micro-batch to the sum of this rank, and return its scalars."""
+        parameters, last = self.model.parameters, self._tree.at_last
+        ready = self._on_final if last else None
+        phases.enter("backward")
+        scalars = StepScalars()
+        if micro_pass is None:
+            self._run_pass(None, samples, ready)
+        else:
+            scalars = self._scalars(micro_pass, roots, counts, samples)
+            self.layer.backward(micro_pass.step_pass, roots.tensors, roots.slopes, ready)
+        if not last:
+            self._unscale(0, parameters.length)
+            self._tree.add_part(0, parameters.length)
+        self._tree.advance()
+        self._named.append(_named_terms(micro_pass))
+        return scalars
+
+    def _scalars(
+        self, micro_pass: MicroPass, roots: Roots, counts: Sequence[float], samples: int
+    ) -> StepScalars:
+        loss: list[Term] = micro_pass.terms.loss
+        indices = micro_pass.step_pass.context.samples
+        if not roots.tensors and self.layer.needs_gradient and any(term.count for term in loss):
+            raise malformed(
+                "the loss must require a gradient, but does not for the "
+                f"{describe_samples(indices)}",
+                micro_pass.step_pass.where,
+                "do not detach it or call .item(); return (0, 0) if a micro-batch has no loss",
+            )
+        scalars = StepScalars(count=len(indices))
+        if len(loss) == 1:
+            scalars.loss, scalars.present = loss[0].total, loss[0].count
+        else:
+            pairs = zip(loss, counts, strict=True)
+            scalars.loss = samples * sum(term.total / count for term, count in pairs if count)
+        return scalars
+
+    def _sum_terms(self) -> dict[str, tuple[float, float]]:
+        """Sum the named terms of the step over micro-batches and ranks. Collective."""
+        named = self._named + [{}] * (self.micro_batches - len(self._named))
+        while True:
+            new = sorted({name for terms in named for name in terms}.difference(self._names))
+            rows = [
+                np.array([(len(new), 0.0), *(terms.get(name, (0.0, 0.0)) for name in self._names)])
+                for terms in named
+            ]
+            flag, *sums = self._exchange.sum([row.ravel() for row in rows]).reshape(-1, 2).tolist()
+            if not flag[0]:
+                pairs = zip(self._names, sums, strict=True)
+                return {name: (total, count) for name, (total, count) in pairs if count}
+            self._names = sorted({*self._names, *self._exchange.collect(new, str)[0]})
+
+
+def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]:
+    named = micro_pass.terms.named if micro_pass else {}
+    return {name: (term.total, term.count) for name, term in named.items()}

@@ -1,0 +1,78 @@
+"""Evaluates a custom step during a run, and tries its evaluation before the first epoch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.evaluate import EvaluationPlan, evaluate_steps
+from mpidl.assembly.inputs import Inputs
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError, nearest
+from mpidl.task import Evaluation
+from mpidl.train.evaluator import Evaluator
+
+
+class StepEvaluator(Evaluator):
+    """Runs `validation_step` on a validation or test set.
+
+    Args:
+        reader: The dataset as it was opened.
+        source: Makes its batches.
+        needed: The names of the terms that the run depends on, by the setting that names each.
+    """
+
+    def __init__(
+        self,
+        inputs: Inputs,
+        reader: Any,
+        source: BatchSource,
+        ranks: Context,
+        plan: EvaluationPlan,
+        needed: Mapping[str, str],
+    ) -> None:
+        super().__init__(None, inputs, reader, ranks, None)
+        self.source = source
+        self.plan = plan
+        self._needed = needed
+
+    def _evaluate(self, step: int, *, is_trial: bool = False) -> Evaluation:
+        position, inputs = self.plan.context, self.inputs
+        epoch = max(step - 1, 0) // position.epoch_steps
+        plan = replace(self.plan, context=replace(position, step=step, epoch=epoch))
+        return evaluate_steps(
+            inputs.model, inputs.task, self.source, self._ranks, plan, is_trial=is_trial
+        )
+
+    def try_out(self, step: int) -> None:
+        """Evaluate a few samples of each held-out dataset, and restore all state. Collective.
+
+        Raises:
+            MpidlError: The evaluation fails, or lacks a term that a setting names; on all ranks.
+        """
+        with self._ranks.fail_together("saving the state of the module"):
+            restore = step_layer(self.inputs.model).save_state()
+        names = _names_of(self._evaluate(step, is_trial=True))
+        if not {*self._needed.values()} <= {*names}:  # a term may come from a few samples only
+            names = _names_of(self._evaluate(step))
+        with self._ranks.fail_together("restoring the state of the module"):
+            restore()
+        for setting, name in self._needed.items():
+            if name not in names:
+                raise ConfigError(
+                    f"{setting} needs the term {name!r}, but the validation step returns "
+                    f"{', '.join(names) or 'no term'}",
+                    setting=setting,
+                    remedy=f"return it, or set {setting}; {nearest(name, names)}",
+                    agreed=True,
+                )
+        if self.final_test is not None:
+            self.final_test.try_out(step)
+
+
+def _names_of(result: Evaluation) -> list[str]:
+    return [*([] if math.isnan(result.loss) else ["loss"]), *result.metrics]

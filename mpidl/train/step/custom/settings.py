@@ -1,0 +1,60 @@
+"""Rejects the settings that a custom step cannot honor."""
+
+from __future__ import annotations
+
+from mpidl.config import Config, DataConfig, TaskConfig
+from mpidl.errors import ConfigError
+from mpidl.nn import Model
+from mpidl.task import AUTO
+
+_IN_STEP = "do it in training_step or in the dataset"
+
+
+def check_settings(config: Config) -> None:
+    """Reject a setting that would have no effect on a custom step, or a wrong one.
+
+    Raises:
+        ConfigError: There is one.
+    """
+    data, plain = config.data, DataConfig(config.data.train)
+    conflicts = {
+        "loss.name": (config.loss.name != AUTO, "compute the loss in training_step"),
+        "task.distill": (
+            config.task.distill != TaskConfig().distill,
+            "run the teacher in the step",
+        ),
+        "augment": (bool(config.augment.entries), _IN_STEP),
+        "privacy": (config.privacy.is_on, "it needs the gradient of each sample"),
+        "parallel": (config.parallel.divides_model, "use ZeRO"),
+        **{
+            f"data.{key}": (getattr(data, key) != getattr(plain, key), _IN_STEP)
+            for key in ("mean", "std", "normalize", "layout")
+        },
+    }
+    for setting, (is_set, advice) in conflicts.items():
+        if is_set:
+            raise ConfigError(
+                f"{setting} cannot be used with a module that has its own training_step",
+                setting=setting,
+                remedy=f"remove it ({advice}), or set task.name to a built-in task, which trains "
+                "with forward() and ignores training_step",
+            )
+
+
+def check_standard(config: Config, model: Model) -> None:
+    """Reject what only a custom step honors in a run with a built-in task.
+
+    Raises:
+        ConfigError: `task.maximize` is set, or a `training_step` would be ignored unasked.
+    """
+    if config.task.maximize is not None:
+        what = "task.maximize names terms of a custom step, but the module has no training_step"
+        raise ConfigError(what, setting="task.maximize", remedy="remove it")
+    if config.task.name == AUTO and hasattr(getattr(model.layers[0], "module", 0), "training_step"):
+        raise ConfigError(
+            "a function that returns a module with training_step cannot take sizes from the data",
+            where=config.model.name,
+            setting="model.name",
+            remedy="replace input_shape and outputs with options of [model], or set task.name to a "
+            "built-in task, which ignores training_step",
+        )
