@@ -8,16 +8,18 @@ from pathlib import Path
 from typing import Any, Literal, TypedDict
 
 import numpy as np
+from msgspec.structs import asdict
 
 from mpidl.assembly.own_model import is_module, name_model
 from mpidl.comm.startup.binding import allowed_cores
-from mpidl.config import Config, build_config
+from mpidl.config import Config, OptimConfig, build_config
 from mpidl.config.beside import EXPANDED
 from mpidl.config.moved import WRITER
 from mpidl.config.suggest import Block, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect
 from mpidl.config.suggest.facts import Setting
 from mpidl.errors import ConfigError, nearest
+from mpidl.own.code import is_code
 from mpidl.paths import expand_settings
 from mpidl.task import AUTO
 
@@ -114,6 +116,8 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
 
 def _meant(name: str, known: Sequence[str]) -> str:
     """The remedy for an unknown argument: it may be a setting within a section."""
+    if name in ("optimizer", "scheduler", "lr_scheduler"):
+        return f'write optim={{"name": "adamw", "schedule": "cosine"}}; {OptimConfig.OTHERS}'
     for section, kind in Config.keys().items():
         if name in kind.keys():
             return f"write {section}={{{name!r}: ...}}"
@@ -169,6 +173,8 @@ def choose_settings(
         for block in suggest(facts, "", model).blocks
         if block.name not in LEFT_OUT
     }
+    if _has_optimizers(given):
+        found["optim"] = {}
     for name, section in given.items():
         found[name] = _merge(name, found.get(name, {}), section)
     if "warmup_epochs" in found["optim"] and "warmup_epochs" not in given.get("optim", {}):
@@ -176,6 +182,15 @@ def choose_settings(
         if isinstance(epochs, int | float) and epochs > 0:  # else `build` reports the epochs
             found["optim"]["warmup_epochs"] = min(0.5, epochs / 20)
     return found
+
+
+def _has_optimizers(given: Tree) -> bool:
+    """Return whether the model defines `configure_optimizers`, which replaces `[optim]`."""
+    if not is_code(given.get("model", {}).get("name")):
+        return False
+    sections = {name: given[name] for name in ("model", "security") if name in given}
+    model = build(sections | {"data": {"train": "-"}}).model
+    return bool(model.chosen.has_step(asdict(model.options), "configure_optimizers"))
 
 
 def _merge(name: str, suggested: Tree, given: Tree) -> Tree:

@@ -233,7 +233,8 @@ class OptimConfig(Choice, frozen=True):
     """The optimizer, with its own options in the same section, and the learning rate.
 
     Attributes:
-        name: The optimizer.
+        name: The optimizer. A module may instead define `configure_optimizers`; then only clip_norm
+            and ema apply (docs/reference/optimization.md).
         lr: The peak learning rate.
         base_batch: The global batch that lr is meant for; with another one the rate is scaled. 0:
             it is not.
@@ -257,6 +258,11 @@ class OptimConfig(Choice, frozen=True):
     """
 
     REGISTRY: ClassVar[Registry[Any]] = OPTIMIZERS
+    FOR_ANY_OPTIMIZER: ClassVar[tuple[str, ...]] = ("clip_norm", "ema")  # also a module's own
+    OTHERS: ClassVar[str] = (
+        "for any other torch.optim optimizer, return it from a method configure_optimizers(self) "
+        "of the module (docs/reference/optimization.md)"
+    )
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = {
         "scaling": ("base_batch", SET),
         "milestones": ("schedule", ("step",)),
@@ -281,6 +287,15 @@ class OptimConfig(Choice, frozen=True):
     one_cycle: OneCycle.Options = OneCycle.Options()
     groups: tuple[dict[str, Any], ...] = ()
     ema: Share = 0.0
+
+    @classmethod
+    def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
+        """As `Choice.read`; the error for an unknown optimizer explains how to use it."""
+        try:
+            OPTIMIZERS.check(tree.get("name", "sgd"), place.origin(place.name("name")))
+        except ConfigError as error:
+            raise error.replace(remedy=f"{error.remedy}; {cls.OTHERS}") from None
+        return super().read(tree, place)
 
     def check(self, place: Place) -> None:
         """Schedules need what they change."""

@@ -151,23 +151,23 @@ class OwnModel:
                 return layers
         return self._as_layers(make, shape, fields, own)
 
-    def has_step(self, options: Mapping[str, Any]) -> bool:
-        """Return whether the model is a module with `training_step`; a function is called for it.
+    def has_step(self, options: Mapping[str, Any], method: str = "training_step") -> bool:
+        """Return whether the model is a module with this method; a function is called for it.
 
         A function that needs the shape of a sample cannot make such a module.
         """
         if inspect.isclass(self.function):
-            return hasattr(self.function, "training_step")
+            return hasattr(self.function, method)
         make, _ = self._without_data(options)
         torch = sys.modules.get("torch")
         if self._positional() or self._missing(options):
             return False
         if torch is None:
-            return hasattr(make(), "training_step")
+            return hasattr(make(), method)
         from mpidl.nn.torch.device import PROCESSORS
 
         with PROCESSORS.seeded(0, exact=True):
-            return hasattr(make(), "training_step")
+            return hasattr(make(), method)
 
     def step_layer(self, options: Mapping[str, Any]) -> Layer:
         """Return the layer of a module with `training_step`.

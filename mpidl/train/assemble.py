@@ -48,8 +48,10 @@ from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
 from mpidl.train.feed.teacher import Teacher, open_teacher
 from mpidl.train.observers.events import Observers
+from mpidl.train.optimization.build import build_rates_and_ema, build_run_optimizer
 from mpidl.train.optimization.ema import WeightAverage
-from mpidl.train.optimization.groups import build_grouped_optimizer
+from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
+from mpidl.train.optimization.phases import PhasedStep
 from mpidl.train.step.custom.settings import check_settings, check_standard
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.divided import DividedStep, check_divisible
@@ -79,7 +81,7 @@ class Parts:
     teacher: Teacher | None
     feed: Feed
     step: TrainingStep
-    rate: Rates
+    rate: Rates | ModuleOptimizers
     evaluator: Evaluator | None
     shares: RankSpeeds | None
     private: PrivateSteps | None
@@ -130,15 +132,14 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     if shares is not None:
         options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
-    optimizer = build_grouped_optimizer(config.optim, strategy, context, say)
+    optimizer = build_run_optimizer(config, model, strategy, context, say)
     pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
     if isinstance(task, CustomTask):
         step, evaluator = _build_custom(config, pieces, say)
     else:
         step, evaluator = _build_standard(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None)
-    rate = Rates(config.optim, config.train, feed.loader.steps, optimizer, task)
-    ema = WeightAverage(config.optim.ema, step, evaluator) if config.optim.ema else None
+    rate, ema = build_rates_and_ema(config, step, task, evaluator, say)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
 
 
@@ -181,11 +182,13 @@ def _build_custom(
     config: Config, pieces: _Pieces, say: Say
 ) -> tuple[TrainingStep, Evaluator | None]:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
+    from mpidl.train.optimization.custom_phases import PhasedCustomStep
     from mpidl.train.step.custom.assemble import describe_run, open_step_evaluator
     from mpidl.train.step.custom.engine import CustomStep
 
     inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
-    step = CustomStep(
+    kind = PhasedCustomStep if isinstance(pieces.optimizer, GradientRecorder) else CustomStep
+    step = kind(
         inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
     )
     step.position = describe_run(config, steps)
@@ -404,4 +407,5 @@ def _build_step(
     loss.check_outputs((options.through or model).output_shape)
     queued = DeviceStep.serves(model.ops, strategy, optimizer, options)
     kind = DeviceStep if queued else TrainingStep
+    kind = PhasedStep if isinstance(optimizer, GradientRecorder) else kind
     return kind(model, loss, strategy, optimizer, ranks, options, observers)

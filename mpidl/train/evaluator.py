@@ -70,6 +70,14 @@ class Evaluator:
         model, inputs = self.inputs.model, self.inputs
         return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
 
+    def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
+        """Return the names of the loss and the metrics, and leave all state unchanged. Collective.
+
+        Args:
+            suffices: Returns whether the names that a few samples have produced are enough.
+        """
+        return ["loss", *self.inputs.task.metric_names]
+
     def try_out(self, step: int) -> None:
         """Check before training that evaluations will work; `open_evaluator` has done so."""
 

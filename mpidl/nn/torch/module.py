@@ -78,6 +78,7 @@ class TorchModule(Layer, PythonState):
     autocasts = True
     reports_gradients = True
     blueprint_type = ModuleBlueprint
+    phases = 0  # the number of optimizers of `configure_optimizers`, once it is known
 
     def __init__(
         self,
@@ -117,6 +118,15 @@ class TorchModule(Layer, PythonState):
     def new_module(self, *, other_seed: bool = False) -> Any:
         """Return a new, unbound instance; unless `other_seed`, with the constants of `module`."""
         return self._blueprint.factory.create_whole(self._blueprint.seed + other_seed)
+
+    @property
+    def has_optimizers(self) -> bool:
+        """Whether the module defines `configure_optimizers`."""
+        return callable(getattr(self.module, "configure_optimizers", None))
+
+    def configure_optimizers(self) -> Any:
+        """Return what the module's method of this name returns."""
+        return self.module.configure_optimizers()
 
     # --- what it is ---
     def output_shape(self, shape: Shape) -> Shape:

@@ -96,6 +96,9 @@ class Binding(Protocol):
     def end_step(self, *, keep_changes: bool) -> None:
         """Clear the records, and undo the recorded changes unless `keep_changes` is set."""
 
+    def accept_update(self) -> None:
+        """Note that an optimizer, and not the layer, has changed the parameters in place."""
+
     def requires_grad(self) -> list[bool]:
         """Return for each of `names` whether it was unfrozen in the last training pass."""
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import weakref
-from collections import deque
 from functools import partial
 from typing import Any
 
 import torch
 
+from mpidl.nn.torch.snapshot.inplace import undo_casts
 from mpidl.torch.gradients.tracking import optimized_tensors
 
 
@@ -68,22 +68,4 @@ class OptimizerExtras:
         if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
             for index, tensor in enumerate(tensors):
                 if tensor.dtype == extras["dtypes"][index] and tensor in optimizer.state:
-                    _undo_casts(optimizer.state[tensor], state_dict["state"].get(index, {}))
-
-
-def _undo_casts(loaded: Any, saved: Any) -> None:
-    """Undo the conversions of `Optimizer.load_state_dict`.
-
-    It casts every tensor to the dtype of its parameter, and rebuilds every iterable from its items.
-    """
-    if not isinstance(saved, dict):
-        return
-    for key in saved.keys() & loaded.keys():
-        value = saved[key]
-        if isinstance(value, torch.Tensor):
-            if value.dtype != loaded[key].dtype:
-                loaded[key] = value.to(loaded[key].device)
-        elif isinstance(value, deque):
-            loaded[key] = deque(loaded[key], value.maxlen)
-        elif isinstance(value, str):
-            loaded[key] = value
+                    undo_casts(optimizer.state[tensor], state_dict["state"].get(index, {}))

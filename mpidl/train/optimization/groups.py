@@ -5,32 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from mpidl.assembly.build import build_optimizer
-from mpidl.comm.context import Context
 from mpidl.config import OptimConfig
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.nn.frozen import check_patterns, is_selected
 from mpidl.nn.specs import ParameterSpec
-from mpidl.optim import Optimizer, ParameterGroup
+from mpidl.optim import ParameterGroup
 from mpidl.own.python_state import list_names
-from mpidl.sync import AnyStrategy
 
 SETTING = "optim.groups"
 
 
-def build_grouped_optimizer(
-    config: OptimConfig, strategy: AnyStrategy, context: Context, say: Callable[[str], None]
-) -> Optimizer:
-    """Return the optimizer of `[optim]` with its parameter groups. Collective."""
-    optimizer = build_optimizer(config, strategy.shard, strategy.parameters.ops)
-    if config.groups:
-        with context.fail_together("assigning parameter groups"):
-            optimizer.groups = _assign_groups(config, strategy.parameters, say)
-    return optimizer
-
-
-def _assign_groups(
+def assign_groups(
     config: OptimConfig, parameters: FlatParameters, say: Callable[[str], None]
 ) -> list[ParameterGroup]:
     """Return the configured groups and one for the remaining parameters.

@@ -8,7 +8,6 @@ from mpidl.config import build_config
 from mpidl.data import LaneSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.inference.predict import Predictor
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.optimization import models
@@ -66,9 +65,15 @@ class Job:
 
     def weights(self, path, *, ema=False):
         """Return the `state_dict` of a checkpoint."""
-        (layer,) = Predictor(path, self.context.alone(), backend="numpy", ema=ema).model.layers
-        layer.refresh()
-        return {name: tensor.clone() for name, tensor in layer.module.state_dict().items()}
+        buffers, layout = (
+            ckpt.read_checkpoint(path, ema=ema).buffers,
+            self.trainer.parts.model.parameters,
+        )
+        return {
+            name.partition(".")[2]: torch.from_numpy(slot.view(buffers[key]))
+            for key, slots in (("parameters", layout.slots), ("state", layout.state_slots))
+            for name, slot in slots.items()
+        }
 
     def check_resume(self, last):
         """Check that a run that starts on one rank and is resumed twice ends in the same bits."""
@@ -91,5 +96,5 @@ def batches():
             yield epoch * STEPS + index, X[rows], Y[rows]
 
 
-def assert_close(actual, module):
-    torch.testing.assert_close(actual, dict(module.state_dict()), rtol=1e-4, atol=1e-5)
+def assert_close(actual, module, tolerance=1e-5):
+    torch.testing.assert_close(actual, dict(module.state_dict()), rtol=tolerance, atol=tolerance)

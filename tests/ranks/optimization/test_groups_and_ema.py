@@ -10,6 +10,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E
 
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.errors import ConfigError  # noqa: E402
+from mpidl.inference.predict import Predictor  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization.models import Net  # noqa: E402
 from tests.ranks.optimization.runs import EPOCHS, STEPS, Job, X, Y, assert_close, batches  # noqa: E402
@@ -61,6 +62,9 @@ def test_equals_pytorch(context, shared_path, strategy, late):
     average, losses = train_reference(net)
     assert_close(job.weights(last), net)
     assert_close(job.weights(last, ema=True), average)
+    (layer,) = Predictor(last, context.alone()).model.layers
+    layer.refresh()
+    assert_close(dict(layer.module.state_dict()), average)
     evaluated = [quality.loss for quality in job.history.evaluations]
     assert [evaluated[0], *evaluated[2:]] == pytest.approx(losses, rel=1e-4)
 

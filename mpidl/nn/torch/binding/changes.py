@@ -156,6 +156,10 @@ class ChangeTracker:
         self._watched |= changed
         self._touched |= changed
 
+    def accept_versions(self) -> None:
+        """Ignore the in-place operations since the last `scan`."""
+        self._versions = [tensor._version for tensor in self._tensors]
+
     def observe(self, index: int, gradient: Any) -> None:
         """Record which elements of a possibly changed parameter have influenced the loss."""
         if index in self.originals:

@@ -307,6 +307,10 @@ class ParameterBinding:
                 self._restore(changes.originals)
         changes.reset()
 
+    def accept_update(self) -> None:
+        if self._changes is not None:
+            self._changes.accept_versions()
+
     def requires_grad(self) -> list[bool]:
         return self._flags
 

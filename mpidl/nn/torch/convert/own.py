@@ -8,6 +8,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from mpidl.errors import ConfigError
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.check import check_agreement
@@ -45,6 +46,9 @@ class OwnCounterpart:
         with sharding_modules(None):
             self._module = TorchModule(make, title, arguments, synchronized=synchronized)
         module = self._module.module
+        if check and self._module.has_optimizers:
+            what, remedy = "configure_optimizers requires PyTorch's kernels", "remove model.kernels"
+            raise ConfigError(what, where=title, setting="model.kernels", remedy=remedy)
         if check:
             with PROCESSORS.seeded(1, exact=True):
                 check_construction(module, make(), title)

@@ -72,3 +72,21 @@ def _into_tensor(present: Any, saved: Any) -> Any:
         return saved.to(present.device)
     present.detach().copy_(saved)
     return present
+
+
+def undo_casts(loaded: Any, saved: Any) -> None:
+    """Undo the conversions of `Optimizer.load_state_dict`.
+
+    It casts every tensor to the dtype of its parameter, and rebuilds every iterable from its items.
+    """
+    if not isinstance(saved, dict):
+        return
+    for key in saved.keys() & loaded.keys():
+        value = saved[key]
+        if isinstance(value, torch.Tensor):
+            if value.dtype != loaded[key].dtype:
+                loaded[key] = value.to(loaded[key].device)
+        elif isinstance(value, deque):
+            loaded[key] = deque(loaded[key], value.maxlen)
+        elif isinstance(value, str):
+            loaded[key] = value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -18,6 +18,7 @@ from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding
 from mpidl.nn.torch.module import PRECISIONS, TorchModule
 from mpidl.nn.torch.norm import batch_norms
+from mpidl.nn.torch.optimizers.forms import read_optimizers
 from mpidl.nn.torch.step.batches import move_batch
 from mpidl.nn.torch.step.terms import describe_samples, malformed
 from mpidl.nn.torch.tracking import failures
@@ -157,6 +158,8 @@ class StepModule(TorchModule):
                 with self._user_code(this, this.seeding, gatherer), torch.enable_grad(), cast:
                     is_named = isinstance(method, str)
                     this.result = self.invoke(name, batch) if is_named else method(batch)
+                    if name == VALIDATION and this.result is None:
+                        this.result = self._invoke_later_phases(batch, context, gatherer)
             except BaseException:
                 self._binding.after_forward(train=False)
                 raise
@@ -165,6 +168,20 @@ class StepModule(TorchModule):
                 self._pending.add(this)
             self._commit()
         return this
+
+    def _invoke_later_phases(
+        self, batch: Any, context: step.StepContext, gatherer: step.Gatherer | None
+    ) -> Any:
+        """Without `validation_step`, evaluate the first phase that is not skipped."""
+        if hasattr(self.module, VALIDATION) or not self.has_optimizers:
+            return None
+        if not self.phases:  # no run has created the optimizers
+            self.phases = len(read_optimizers(self.configure_optimizers())[0])
+        for phase in range(1, self.phases):
+            with step.activate(replace(context, phase=phase), gatherer):
+                if (result := self.invoke(VALIDATION, batch)) is not None:
+                    return result
+        return None
 
     def differentiate(
         self, this: StepPass, roots: Sequence[Any], slopes: Sequence[Any], inputs: Sequence[Any]

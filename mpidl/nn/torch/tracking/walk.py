@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -20,6 +21,9 @@ Kind = Literal["value", "stored", "alias", "structure"]
 EXTRA_STATE = "_extra_state"
 MAX_DEPTH = 6  # of objects and containers below a registered submodule
 ATOMS = (type(None), bool, int, float, str)
+
+# By id, the optimizers and schedulers of a run. If a module refers to them, it is saved with None.
+SAVED_BY_RUN: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
 _REGISTRIES = ("_parameters", "_buffers", "_modules")
 # Hooks, the training flag, and attributes that PyTorch or mpidl add to a module
@@ -110,7 +114,9 @@ class Walk:
                 self._visit(holder, (*path, key), value, depth)
 
     def _visit(self, holder: Any, path: Path, value: Any, depth: int) -> None:
-        if type(value) in ATOMS or is_function_or_class(value):
+        if id(value) in SAVED_BY_RUN:
+            self.entries[path] = Entry(holder, None, "value")
+        elif type(value) in ATOMS or is_function_or_class(value):
             self.entries[path] = Entry(holder, value, "value")
         elif id(value) in self._seen:
             self.entries[path] = Entry(holder, value, "alias", self._seen[id(value)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -48,19 +48,24 @@ class StepEvaluator(Evaluator):
             inputs.model, inputs.task, self.source, self._ranks, plan, is_trial=is_trial
         )
 
+    def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
+        """Evaluate a few samples, or all if these do not suffice; see `Evaluator`."""
+        with self._ranks.fail_together("saving the state of the module"):
+            restore = step_layer(self.inputs.model).save_state()
+        names = _names_of(self._evaluate(step, is_trial=True))
+        if not suffices(names):  # a term may come from a few samples only
+            names = _names_of(self._evaluate(step))
+        with self._ranks.fail_together("restoring the state of the module"):
+            restore()
+        return names
+
     def try_out(self, step: int) -> None:
         """Evaluate a few samples of each held-out dataset, and restore all state. Collective.
 
         Raises:
             MpidlError: The evaluation fails, or lacks a term that a setting names; on all ranks.
         """
-        with self._ranks.fail_together("saving the state of the module"):
-            restore = step_layer(self.inputs.model).save_state()
-        names = _names_of(self._evaluate(step, is_trial=True))
-        if not {*self._needed.values()} <= {*names}:  # a term may come from a few samples only
-            names = _names_of(self._evaluate(step))
-        with self._ranks.fail_together("restoring the state of the module"):
-            restore()
+        names = self.list_metrics(step, lambda seen: {*self._needed.values()} <= {*seen})
         for setting, name in self._needed.items():
             if name not in names:
                 raise ConfigError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import fields
 from itertools import accumulate, pairwise
 from typing import Any
@@ -44,6 +44,8 @@ class DynamicParameters:
         gradients: The reduced gradients of unfrozen parameters, concatenated; None if there are
             none. Whatever scales or measures the flat gradients must include them.
         unfrozen: Updates the parameters that were frozen at first.
+        optimized: The parameters of the current optimizer, if it does not have all. The gradients
+            of the others become zero, so that clipping and loss scaling ignore them.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class DynamicParameters:
         self.active = bool(self._names)
         self.gradients: Array | None = None
         self.unfrozen = UnfrozenParameters(parameters, optimizer)
+        self.optimized: Container[str] | None = None
         self._track(extra=extra and strategy.allows_extra_gradients and not private)
 
     def divide(self, groups: Sequence[Group], rank: int) -> None:
@@ -126,6 +129,16 @@ class DynamicParameters:
             self._deferred.exchange(set(usage.unused))
         if usage:
             self._skip(usage)
+        if self.optimized is not None:
+            self._discard_others(self.optimized)
+
+    def _discard_others(self, optimized: Container[str]) -> None:
+        for name in self._parameters.slots:
+            if name not in optimized:
+                self._parameters.gradient(name)[...] = 0
+        for name, gradient in self._unfrozen_gradients.items():
+            if name not in optimized:
+                gradient[...] = 0
 
     def _skip(self, usage: ParameterUsage) -> None:
         """Select the parameters to skip, and warn about what cannot be exact."""

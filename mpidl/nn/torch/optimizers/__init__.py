@@ -1,0 +1,1 @@
+"""The optimizers and schedulers that a module returns from `configure_optimizers`."""

@@ -1,0 +1,100 @@
+"""Builds the optimizer and the learning rate of a run, from `[optim]` or from its module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from mpidl.assembly.build import build_optimizer
+from mpidl.comm.context import Context
+from mpidl.config import Config, OptimConfig
+from mpidl.errors import ConfigError
+from mpidl.nn import Model
+from mpidl.optim import Optimizer
+from mpidl.options import Place
+from mpidl.sync import AnyStrategy
+from mpidl.task import Task
+from mpidl.train.evaluator import Evaluator
+from mpidl.train.optimization.ema import WeightAverage
+from mpidl.train.optimization.groups import assign_groups
+from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
+from mpidl.train.optimization.phases import PhasedStep
+from mpidl.train.step.engine import TrainingStep
+from mpidl.train.step.rates import Rates
+
+Say = Callable[[str], None]
+
+
+def build_run_optimizer(
+    config: Config, model: Model, strategy: AnyStrategy, context: Context, say: Say
+) -> Optimizer:
+    """Return the optimizer; a `GradientRecorder` if the module has its own. Collective.
+
+    Raises:
+        ConfigError: A setting is invalid, or would be ignored; on all ranks.
+    """
+    with context.fail_together("building the optimizer"):
+        if _find_configuring_layer(model) is not None:
+            _check_settings(config, strategy)
+            return GradientRecorder(strategy)
+        optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
+        if config.optim.groups:
+            optimizer.groups = assign_groups(config.optim, model.parameters, say)
+        return optimizer
+
+
+def build_rates_and_ema(
+    config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None, say: Say
+) -> tuple[Rates | ModuleOptimizers, WeightAverage | None]:
+    """Return what sets the learning rate, and the moving average of the weights if there is one."""
+    ema = WeightAverage(config.optim.ema, engine, evaluator) if config.optim.ema else None
+    steps = engine.strategy.run.epoch_steps
+    if not isinstance(engine, PhasedStep):
+        return Rates(config.optim, config.train, steps, engine.optimizer, task), ema
+    from mpidl.train.step.custom.assemble import describe_run  # imports PyTorch
+
+    say("note: the optimizer and the learning rate come from the module's configure_optimizers")
+    engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
+    layer, position = _find_configuring_layer(engine.model), describe_run(config, steps)
+    engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator, say)
+    return engine.rates, ema
+
+
+def _find_configuring_layer(model: Model) -> Any:
+    """Return the layer whose module defines `configure_optimizers`, or None."""
+    return next((layer for layer in model.layers if getattr(layer, "has_optimizers", False)), None)
+
+
+def _check_settings(config: Config, strategy: AnyStrategy) -> None:
+    """Reject the settings that the optimizers of a module would ignore or cannot work with."""
+    defaults = OptimConfig.read({}, Place()).to_tree()
+    given = config.optim.to_tree()
+    ignored = [
+        f"optim.{key}"
+        for key, value in given.items()
+        if value != defaults.get(key) and key not in OptimConfig.FOR_ANY_OPTIMIZER
+    ]
+    if "optim.name" in ignored:  # its options differ from the defaults of another optimizer
+        ignored = [key for key in ignored if key.removeprefix("optim.") in OptimConfig.keys()]
+    if ignored:
+        raise ConfigError(
+            f"{', '.join(ignored)} would be ignored: the module defines configure_optimizers",
+            setting=ignored[0],
+            remedy="keep only clip_norm and ema in [optim], or remove configure_optimizers",
+        )
+    is_replicated = strategy.shard is strategy.parameters and strategy.has_identical_parameters(
+        False
+    )
+    conflicts = {
+        "parallel": (strategy.run.parts > 1, "[parallel]"),
+        "privacy": (config.privacy.is_on, "[privacy]"),
+        "sync.strategy": (not is_replicated, f"sync.strategy = {config.sync.strategy!r}"),
+    }
+    for setting, (is_used, name) in conflicts.items():
+        if is_used:
+            raise ConfigError(
+                f"configure_optimizers cannot be used with {name}",
+                setting=setting,
+                remedy=f"remove {name}; or remove configure_optimizers, and describe the "
+                "optimizer in [optim] and [[optim.groups]]",
+            )

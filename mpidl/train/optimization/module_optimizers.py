@@ -1,0 +1,200 @@
+"""The optimizers and schedulers of `configure_optimizers` as parts of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from mpidl.backend import Array, StepRate
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError, MpidlError, nearest
+from mpidl.optim import Optimizer, RunState
+from mpidl.own.python_state import list_names
+from mpidl.step import StepContext, activate
+from mpidl.sync import AnyStrategy
+from mpidl.task import Evaluation
+from mpidl.train.evaluator import Evaluator
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.optimizers.bound import BoundOptimizers
+    from mpidl.nn.torch.optimizers.forms import SchedulerConfig
+
+
+class GradientRecorder(Optimizer):
+    """Takes the place of the run's optimizer, and only notes the gradients that it is given.
+
+    Attributes:
+        gradients: The reduced and clipped gradients by name, as flat views. The copies that serve
+            unfrozen parameters add to the same dict.
+    """
+
+    momentum_option = ""
+    uses_spans = True
+
+    def __init__(self, strategy: AnyStrategy) -> None:
+        super().__init__(strategy.shard, strategy.parameters.ops)
+        self.gradients: dict[str, Array] = {}
+
+    def _update(self, lr: StepRate) -> None:
+        for name, slot in self.parameters.slots.items():
+            if name not in self._skipped:
+                self.gradients[name] = self.parameters.gradients[slot.start : slot.stop]
+
+
+class ModuleOptimizers:
+    """Creates a module's optimizers, steps their schedulers, and saves both; in place of `Rates`.
+
+    Args:
+        layer: The `TorchModule`.
+        position: What `step.current()` returns in `configure_optimizers`.
+        evaluator: None if the run has no validation set.
+    """
+
+    warmup = 0
+
+    def __init__(
+        self,
+        layer: Any,
+        context: Context,
+        position: StepContext,
+        evaluator: Evaluator | None,
+        say: Callable[[str], None],
+    ) -> None:
+        self._layer = layer
+        self._context = context
+        self._position = position
+        self._steps = position.epoch_steps
+        self._say = say
+        self._bound: BoundOptimizers | None = None
+        self._metrics: dict[str, dict[str, float]] = {"val": {}, "train": {}}  # the latest values
+        self._evaluator = evaluator
+
+    @property
+    def bound(self) -> BoundOptimizers:
+        """The optimizers. Collective at first use, when the module has its initial weights."""
+        if self._bound is None or self._bound.module is not self._layer.module:
+            from mpidl.nn.torch.optimizers.bound import BoundOptimizers
+
+            with self._context.fail_together("configure_optimizers"), activate(self._position):
+                self._bound = BoundOptimizers(self._layer)
+            self._warn(self._bound)
+        return self._bound
+
+    def _warn(self, bound: BoundOptimizers) -> None:
+        optimized = {
+            name for phase, _ in enumerate(bound.optimizers) for name in bound.tensors(phase)
+        }
+        if names := [name for name in self._layer.parameters.slots if name not in optimized]:
+            self._say(f"warning: no optimizer of configure_optimizers trains {list_names(names)}")
+        if any(config.is_suspicious for config in bound.schedulers):
+            self._say('warning: OneCycleLR steps once per epoch; it may need "interval": "step"')
+
+    @contextmanager
+    def together(self, activity: str, step: int, phase: int = 0) -> Iterator[None]:
+        """Run an optimizer or scheduler, and raise its error on all ranks. Collective."""
+        error = None
+        try:
+            with self.bound.running(activity, step, phase):
+                yield
+        except MpidlError as caught:
+            if caught.agreed or not str(caught.what).startswith(activity):
+                raise  # from the passes of a closure, in which other ranks may wait
+            error = caught
+        self._context.raise_on_all(error, activity)
+
+    # --- schedulers ---
+    def at(self, step: int) -> float:
+        """Return the learning rate of the first optimizer for the next step."""
+        return self.bound.learning_rate(0)
+
+    def finish_step(self, step: int, updated: set[int], terms: Mapping[str, float]) -> None:
+        """Step the schedulers that are due. Collective.
+
+        Args:
+            step: The step that has just been taken, from 0.
+            updated: Its phases that were not skipped.
+            terms: Its loss and other terms.
+        """
+        self._metrics["train"].update(terms)
+        epoch, index = divmod(step, self._steps)
+        due = []
+        for config in self.bound.schedulers:
+            waits = bool(config.monitor) and self._evaluator is not None
+            if config.interval == "step":
+                is_due = config.phase in updated and (index + 1) % config.frequency == 0
+            else:
+                is_due = index + 1 == self._steps and (epoch + 1) % config.frequency == 0
+                is_due &= not waits
+            due += [config] if is_due else []
+        self._advance(due, step)
+
+    def observe(self, found: Evaluation, step: int) -> None:
+        """Step the schedulers that monitor a metric, after the evaluation that ends an epoch."""
+        epochs, index = divmod(step, self._steps)
+        if index == 0:
+            self._metrics["val"] = {**found.metrics, "loss": found.loss}
+            waiting = [c for c in self.bound.schedulers if c.monitor and c.interval == "epoch"]
+            self._advance(
+                [config for config in waiting if epochs % config.frequency == 0], step - 1
+            )
+
+    def _advance(self, configs: list[SchedulerConfig], step: int) -> None:
+        if not configs:
+            return
+        metrics = _with_prefixes(self._metrics)
+        for config in configs:
+            _check_monitor(config, list(metrics))
+        with self.together("the scheduler's step", step, len(self.bound.optimizers)):
+            for config in configs:
+                if not config.monitor:
+                    config.scheduler.step()
+                elif config.monitor in metrics:
+                    config.scheduler.step(metrics[config.monitor])
+
+    def check_monitors(self, step: int) -> None:
+        """Reject a metric that neither a step nor the validation has. Collective."""
+        known = list(_with_prefixes(self._metrics))
+        wanted = {c.monitor for c in self.bound.schedulers if c.monitor and c.strict} - {*known}
+        if wanted and self._evaluator is not None:
+            names = self._evaluator.list_metrics(
+                step, lambda seen: wanted <= _validation_names(seen)
+            )
+            known += sorted(_validation_names(names))
+        for config in self.bound.schedulers:
+            _check_monitor(config, known)
+
+    # --- checkpoints ---
+    def state(self) -> RunState:
+        """Return the state of the optimizers and schedulers, which is the same on all ranks."""
+        return RunState({"torch": self._bound.save(self._metrics)} if self._bound else {})
+
+    def load_state(self, state: RunState) -> None:
+        """Resume from what `state` returned. Collective."""
+        if (raw := state.take("torch")) is not None:
+            bound = self.bound
+            with self._context.fail_together("restoring the optimizers"):
+                self._metrics = bound.load(raw)
+
+
+def _with_prefixes(metrics: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+    """Return each metric as NAME and as val_NAME or train_NAME; validation takes precedence."""
+    prefixed = {
+        f"{split}_{name}": value for split in metrics for name, value in metrics[split].items()
+    }
+    return {**prefixed, **metrics["train"], **metrics["val"]}
+
+
+def _check_monitor(config: SchedulerConfig, known: list[str]) -> None:
+    if config.monitor and config.strict and config.monitor not in known:
+        raise ConfigError(
+            f"a scheduler monitors {config.monitor!r}, but the run has no such metric",
+            where="configure_optimizers",
+            setting="model.name",
+            remedy=nearest(config.monitor, known),
+            agreed=True,
+        )
+
+
+def _validation_names(names: list[str]) -> set[str]:
+    return {*names, *(f"val_{name}" for name in names)}

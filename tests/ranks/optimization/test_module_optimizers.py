@@ -1,0 +1,142 @@
+"""`configure_optimizers` against plain PyTorch in one process."""
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch.nn.functional import mse_loss  # noqa: E402
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
+
+from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.errors import ConfigError, MpidlError  # noqa: E402
+from mpidl.step import StepContext, activate  # noqa: E402
+from tests.raising import raises  # noqa: E402
+from tests.ranks.optimization import models  # noqa: E402
+from tests.ranks.optimization.runs import STEPS, Job, X, Y, assert_close, batches  # noqa: E402
+
+pytestmark = pytest.mark.mpi
+
+
+def take_step(optimizer, net, compute_loss, clip=0.0):
+    def closure():
+        net.zero_grad()
+        with torch.enable_grad():
+            loss = compute_loss()
+            loss.backward()
+        if clip:
+            optimized = [p for group in optimizer.param_groups for p in group["params"]]
+            torch.nn.utils.clip_grad_norm_(optimized, clip)
+        return loss
+
+    return optimizer.step(closure)
+
+
+def train_reference(net, clip):
+    """Train with one optimizer, and return the learning rate of each step."""
+    result, rates = net.configure_optimizers(), []
+    optimizer = result["optimizer"] if isinstance(result, dict) else result
+    optimizer = optimizer[0][0] if net.recipe == "fused" else optimizer
+    for step, x, y in batches():
+        rates.append(optimizer.param_groups[0]["lr"])
+        take_step(optimizer, net, lambda x=x, y=y: mse_loss(net(x), y), clip)
+        if net.recipe == "radam" and step % STEPS == 2:
+            result["lr_scheduler"]["scheduler"].step()
+        if net.recipe == "fused" and step % STEPS == STEPS - 1:
+            result[1][0].step()
+        if net.recipe == "plateau" and step % STEPS == STEPS - 1:
+            result["lr_scheduler"].step(mse_loss(net(X), Y).item())
+    return rates
+
+
+@pytest.mark.ranks(1, 2, 4)
+@pytest.mark.quick("radam-Configured")
+@pytest.mark.parametrize("module", ["Configured", "Custom"])
+@pytest.mark.parametrize("recipe", ["radam", "fused", "plateau", "lbfgs", "subclass"])
+def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
+    options, clip = {"recipe": recipe, "late": recipe == "radam"}, 0.3 * (recipe != "lbfgs")
+    job = Job(context, shared_path, module, model=options, optim={"clip_norm": clip})
+    last, net = job.train(), getattr(models, module)(**options)
+    assert [record.lr for record in job.history.steps] == train_reference(net, clip)
+    assert_close(job.weights(last), net, 1e-3 if recipe == "lbfgs" else 1e-5)
+    job.check_resume(last)
+
+
+@pytest.mark.ranks(1, 2, 3, 4)
+def test_alternating_phases_equal_pytorch(context, shared_path):
+    job = Job(context, shared_path, "Adversarial", optim={"clip_norm": 0.2, "ema": 0.7})
+    last, net = job.train(), models.Adversarial()
+    critic, generator = net.configure_optimizers()
+    average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.7))
+    for (step, x, y), record in zip(batches(), job.history.steps, strict=True):
+        batch = {"x": x, "label": y}
+        loss = take_step(critic["optimizer"], net, lambda b=batch: net.training_step(b), 0.2)
+        if step % 2:
+            assert record.metrics["lr_1"] == generator["optimizer"].param_groups[0]["lr"]
+            with activate(StepContext(step=step, phase=1)):
+                compute = lambda b=batch: net.training_step(b)["loss"]  # noqa: E731
+                loss = loss + take_step(generator["optimizer"], net, compute, 0.2)
+            generator["lr_scheduler"]["scheduler"].step()
+        average.update_parameters(net)
+        assert record.loss == pytest.approx(loss.item(), abs=1e-5)
+        assert ("fake" in record.metrics) == bool(step % 2)
+    assert_close(job.weights(last), net)
+    assert_close(job.weights(last, ema=True), average.module)
+    if context.size != 3:
+        job.check_resume(last)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(1, 2, 4)
+def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
+    job, net = Job(context, shared_path, "Switching"), models.Switching()
+    last, optimizers = job.train(), net.configure_optimizers()
+    for step, x, y in batches():
+        compute = lambda x=x, y=y: mse_loss(net(2 * x.double()), y.double())  # noqa: E731
+        take_step(optimizers[step >= 6], net, compute)
+    assert_close(job.weights(last), net, 1e-9)
+    assert job.result.quality.loss == pytest.approx(
+        mse_loss(net(2 * X.double()), Y.double()).item()
+    )
+    job.check_resume(last)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(2, 4)
+@pytest.mark.parametrize(("fault", "faulty"), [("skips", 0), ("skips", 3), ("raises", 3)])
+def test_fault_in_a_later_phase_leaves_the_last_checkpoint(context, shared_path, fault, faulty):
+    job = Job(context, shared_path, "Adversarial", model={"fault": fault, "faulty": faulty})
+    with raises(MpidlError, match="training_step"):
+        job.train()
+    expected = ckpt.read_checkpoint(job.train("intact", steps=STEPS))
+    (path,) = ckpt.list_checkpoints(shared_path / "run" / "checkpoints")
+    assert (
+        ckpt.read_checkpoint(path).buffers["parameters"] == expected.buffers["parameters"]
+    ).all()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("module", "sections", "setting"),
+    [
+        ("Configured", {"optim": {"name": "adam"}}, "optim.name"),
+        ("Custom", {"optim": {"weight_decay": 0.1}}, "optim.weight_decay"),
+        ("Custom", {"sync": {"strategy": "zero"}}, "sync.strategy"),
+        ("Configured", {"sync": {"strategy": "local_sgd"}}, "sync.strategy"),
+        ("Adversarial", {"sync": {"compression": "topk"}}, "sync.strategy"),
+        ("Configured", {"model": {"kernels": "mpidl"}}, "model.kernels"),
+        ("Configured", {"model": {"recipe": "misspelled"}}, "model.name"),
+        ("Custom", {"model": {"recipe": "misspelled"}}, "model.name"),
+        ("Custom", {"model": {"recipe": "foreign"}}, "model.name"),
+    ],
+)
+def test_rejected_before_a_step_is_finished(context, shared_path, module, sections, setting):
+    job = Job(context, shared_path, module, **sections)
+    with raises(ConfigError, setting=setting):
+        job.train()
+    assert not job.history.steps
+
+
+@pytest.mark.full
+def test_error_in_configure_optimizers_has_the_traceback(context, shared_path):
+    with raises(MpidlError, match="ZeroDivisionError"):
+        Job(context, shared_path, "Configured", model={"recipe": "raises"}).train()
