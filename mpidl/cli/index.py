@@ -1,7 +1,7 @@
 """Make a data set of HDF5 or NetCDF-4 files that stay where they are: a manifest, and no copy.
 
-Samples lie along the first axis of datasets. Under mpirun the ranks divide the samples that are
-read for classes, means and standard deviations.
+Samples are the rows of datasets, or with --sample-per whole files or groups. Under mpirun the ranks
+divide the samples that are read for classes, means and standard deviations.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from mpidl.cli.arguments import Missing, MissingValues
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
@@ -36,6 +36,8 @@ class IndexCommand(Command, frozen=True):
             data.std.
         sample: Estimate them from evenly spaced samples, as in 0.01 (default: from all).
         overwrite: Replace an existing data set.
+        sample_per: What one sample is: a row along the first axis of the datasets (default), a
+            whole file, or a group. With file or group, a folder stands for its HDF5 files.
     """
 
     DUTY = Duty(("out",), data=("files",), writes="out", ranks=True)
@@ -51,6 +53,7 @@ class IndexCommand(Command, frozen=True):
     missing: Missing = "refuse"
     missing_value: MissingValues = ()
     overwrite: bool = False
+    sample_per: Literal["row", "file", "group"] | None = None
 
     def run(self) -> JsonObject:
         """Index. Collective."""
@@ -114,6 +117,7 @@ def _options(args: IndexCommand) -> IndexOptions:
         sample=args.sample,
         missing=args.missing == "mean",
         overwrite=args.overwrite,
+        sample_per=args.sample_per,
     )
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from mpidl.cli.arguments import ReadingOptions
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.startup import launcher
+from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError, notice
 from mpidl.files import write_file
 from mpidl.options import NotNegative
@@ -57,7 +58,7 @@ class LookCommand(Command, frozen=True):
             raise ConfigError(
                 f"is {str(self.write)!r}", option="--write", remedy="give a name that ends in .toml"
             )
-        found = run_apart(lambda: examine(self), ", ".join(map(str, self.data)))
+        found = run_apart(lambda: examine(self), name_files(self.data))
         if launcher.rank() == 0:
             for note in found["notes"]:
                 notice(printable(note, 1000))
@@ -91,9 +92,7 @@ def examine(args: LookCommand) -> dict[str, Any]:
         }
         plan = {} if part.plan is None else _describe_plan(part.plan)
         reports.append(report | plan)
-    drawn = args.picture is not None and draw(
-        parts, args.picture, ", ".join(map(str, args.data)), notes
-    )
+    drawn = args.picture is not None and draw(parts, args.picture, name_files(args.data), notes)
     picture = str(args.picture) if drawn else None
     return {"data": [str(path) for path in args.data], "parts": reports, "picture": picture} | {
         "notes": notes
@@ -146,6 +145,7 @@ def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> b
         notes.append(f"no picture: {error}")
         return False
     shown = ", ".join(f"{start:,}" for start in starts)
+    arrays |= {n: arrays[n].padded(0, f.shape) for n, f in part.fields.items() if f.ragged}
     plot_samples(part.fields, arrays, path, f"{title}: samples {shown}")
     return True
 
@@ -157,7 +157,7 @@ def print_report(report: dict[str, Any]) -> None:
         print(f"values of {report['scanned']:,} evenly spaced samples (--samples 0 looks at all):")
     for name, field in report["fields"].items():
         shape = str(field["shape"]) if field["shape"] else ""
-        print(f"  {printable(name)}: {field['dtype']}{shape}, {field['role']}")
+        print(f"  {printable(name)}: {field['type'] or field['dtype'] + shape}, {field['role']}")
         for line in describe_columns(field["columns"]) or [describe_values(field)]:
             print(f"    {line}")
         if field["layout"]:

@@ -14,6 +14,7 @@ from mpidl.cli.arguments import Missing, ReadingOptions, Recipients, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.data.formats import describe_formats
+from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, notice
 from mpidl.options import NotNegative
 
@@ -22,14 +23,17 @@ if TYPE_CHECKING:
     from mpidl.data.series.windows import Windows
     from mpidl.data.sources.source import Source
 
+SHARD_BYTES, SHARD_SAMPLES, MOST_SHARDS = 256 << 20, 4096, 1024
+
 
 class ShardCommand(Command, frozen=True):
     """Options of `mpidl shard`.
 
     Attributes:
-        source: Raw files or a folder.
+        source: Raw files, a folder, or a map-style Python dataset as in data.py:Molecules.
         out: Folder of the data set.
-        shards: Number of shard files (default: one per rank, at least 4).
+        shards: Number of shard files (default: one per rank, at least 4; for a Python dataset or
+            --sample-per, by the size of the data).
         shared: One file that all ranks share.
         compress: Compress the shards.
         split: Fractions of the samples that become data sets of their own, as in 0.9,0.1.
@@ -45,6 +49,8 @@ class ShardCommand(Command, frozen=True):
         like: A data set: the files are read as its own were, to be trained on together with it:
             the same columns in the same order, the same categories, classes, windows and
             --missing mean.
+        arguments: A keyword argument of the Python dataset, as in split=train; may be repeated.
+        pad: Pad ragged fields with this value to their longest sample, for built-in tasks.
         overwrite: Replace an existing data set.
     """
 
@@ -68,10 +74,11 @@ class ShardCommand(Command, frozen=True):
     missing: Missing = "refuse"
     like: Annotated[Path | None, Flag(metavar="DATA")] = None
     overwrite: bool = False
+    arguments: Annotated[tuple[str, ...], Flag("--arg", metavar="KEY=VALUE")] = ()
+    pad: Annotated[float | None, Flag(metavar="VALUE")] = None
 
     def run(self) -> JsonObject:
         """Shard. Collective."""
-        from mpidl.data.formats import open_source
         from mpidl.data.prepare.likeness import fit_to, load_earlier
         from mpidl.data.prepare.writer import WriteOptions, write_parts
         from mpidl.observe.progress import Progress
@@ -80,17 +87,16 @@ class ShardCommand(Command, frozen=True):
         with context.fail_together("reading the options"):
             earlier = load_earlier(self.like) if self.like else None
             given = _source_options(self, earlier) | {"context": context}
-        source = open_source(self.source, **given)
+        source = _open(self, given, earlier)
         with context.fail_together("cutting the series"):
             if earlier is not None:
-                source = fit_to(source, earlier, ", ".join(map(str, self.source)))
+                source = fit_to(source, earlier, name_files(self.source))
             fractions = _fractions(self)
             parts = _given_parts(self, source, fractions, given)
             source = _cut(self, source, given)
         if not parts:
             parts = {"": source} if fractions is None else _parts(self, source, fractions, context)
-        smallest = min(part.samples for part in parts.values())
-        shards = self.shards or min(max(4, context.size), smallest)
+        shards = self.shards or _default_shards(parts, context.size)
         replaced = self.overwrite, tuple(self.seal_for), tuple(self.source)
         options = WriteOptions(shards, self.shared, self.compress, *replaced)
         progress = Progress(
@@ -105,6 +111,60 @@ class ShardCommand(Command, frozen=True):
         for note in notes if context.is_root else ():
             notice(note)
         return _summary(self, manifests, notes, show=context.is_root and not self.json)
+
+
+def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -> Source:
+    """Open the raw files or the Python dataset, and pad it if requested. Collective."""
+    from mpidl.data.custom.dataset import names_dataset
+    from mpidl.data.formats import open_source
+    from mpidl.data.sources.samples import pad_ragged
+
+    context = given["context"]
+    if names_dataset(str(args.source[0])):
+        source = _open_code(args, given)
+    else:
+        with context.fail_together("reading the options"):
+            if args.arguments:
+                what = "--arg applies only to a Python dataset, as in data.py:Molecules"
+                raise ConfigError(what, option="--arg", remedy="omit it")
+        source = open_source(args.source, **given)
+    if args.pad is None:
+        return source
+    with context.fail_together("padding the samples"):
+        shapes = {name: field.shape for name, field in earlier.fields.items()} if earlier else {}
+        return pad_ragged(source, args.pad, shapes)
+
+
+def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
+    from mpidl.config.load import read_value
+    from mpidl.data.formats.python_dataset import open_python_dataset
+    from mpidl.data.reading.plan import OPEN, ReadingPlan
+
+    with given["context"].fail_together("reading the options"):
+        pairs = [text.partition("=") for text in args.arguments]
+        if not all(equals for _, equals, _ in pairs):
+            what = f"--arg expects KEY=VALUE, got {' '.join(args.arguments)}"
+            raise ConfigError(what, option="--arg", remedy="as in --arg split=train")
+        if len(args.source) > 1 or args.reading.format or args.reading.formats:
+            what = "a Python dataset takes no further files and no options of file formats"
+            raise ConfigError(what, remedy="pass paths to its constructor with --arg KEY=VALUE")
+    keys = ("context", "label", "features", "channels", "plan", "missing")
+    options = {key: given[key] for key in keys if key in given}
+    if args.reading.real_labels:
+        options["plan"] = given.get("plan", OPEN).with_words(ReadingPlan(labels="number"))
+    arguments = {key: read_value(value) for key, _, value in pairs}
+    return open_python_dataset(str(args.source[0]), arguments, **options)
+
+
+def _default_shards(parts: dict[str, Source], ranks: int) -> int:
+    from mpidl.data.prepare.writer import stored_bytes
+
+    largest = max(parts.values(), key=lambda part: part.samples)
+    count = ranks
+    if largest.separate:  # the same files on any number of ranks
+        size = stored_bytes(largest, largest.fields)
+        count = min(max(size // SHARD_BYTES, largest.samples // SHARD_SAMPLES), MOST_SHARDS)
+    return min(max(4, count), *(part.samples for part in parts.values()))
 
 
 def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, Any]:
@@ -174,7 +234,10 @@ def _cut(args: ShardCommand, source: Source, given: dict[str, Any]) -> Source:
     windows = _windows(args, given)
     if windows is None:
         return source
-    where = ", ".join(map(str, args.source))
+    where = name_files(args.source)
+    if source.sizes:
+        what = f"--frames cannot cut the ragged field {next(iter(source.sizes))!r} into windows"
+        raise ConfigError(what, option="--frames", remedy="add --pad, or drop the field")
     if Windows.known(given.get("known", {}).values()):
         # The columns of the --like dataset already include the label's past.
         return cut_series(source, windows, where)

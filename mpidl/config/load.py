@@ -430,11 +430,11 @@ def override(tree: dict[str, Any], text: str) -> str:
                 option="--set",
                 remedy="check the name",
             )
-    tree[parts[-1]] = _read_value(value.strip())
+    tree[parts[-1]] = read_value(value.strip())
     return ".".join(parts)
 
 
-def _read_value(text: str) -> Any:
+def read_value(text: str) -> Any:
     """A value of the command line: as in TOML, but words, dates and .5 need no more characters."""
     if re.fullmatch(r"[+-]?(\d+\.|\.\d+)", text):
         return float(text)

@@ -12,6 +12,7 @@ import torch
 from mpidl.comm import context as job
 from mpidl.comm.context import Context
 from mpidl.data import LaneSampler, Loader, Reader
+from mpidl.data.schema.ragged import Ragged
 from mpidl.errors import ConfigError
 
 
@@ -72,7 +73,9 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         self.epoch, self.step = self.epoch + 1, 0
 
     def _tensor(self, array: Any) -> Any:
-        """A copy, since the loader uses its memory again."""
+        """Return a copy, since the loader reuses its memory; a list of them for a ragged field."""
+        if isinstance(array, Ragged):
+            return [torch.from_numpy(np.array(sample)) for sample in array]
         if array.dtype in (np.uint16, np.uint32, np.uint64):
             array = array.astype(np.int64)
         tensor = torch.from_numpy(np.array(array))

@@ -195,7 +195,7 @@ def _chosen(
     try:
         wanted = [manifest.field_with_role(role, name, where) for name in asked]
     except DataError as error:
-        if not names:
+        if not names or error.column in manifest.fields:
             raise
         raise error.replace(remedy=f"name one of these with --{role}") from None
     return {name: manifest.fields[name] for name in wanted}

@@ -21,7 +21,7 @@ from mpidl.data.sources.labels import (
     without_missing,
 )
 from mpidl.data.sources.parts import plain_field
-from mpidl.data.sources.source import Importer, Roles, Source, together
+from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
@@ -95,7 +95,7 @@ def open_source(
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
-    where = ", ".join(map(str, paths))
+    where = name_files(paths)
     with together(context, f"opening {where}"):
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
@@ -174,14 +174,16 @@ def _choose_importer(
         if not path.exists():
             remedy = meant(path) or "check the path"
             raise DataError("the file or folder does not exist", file=path, remedy=remedy)
-    name = format or detect_format(paths[0], options)
+    is_hdf5_folder = "sample_per" in options and paths[0].is_dir()
+    name = format or ("hdf5" if is_hdf5_folder else detect_format(paths[0], options))
     IMPORTERS.check(name)
     importer = IMPORTERS[name]
     if len(paths) > 1 and not importer.SEVERAL_FILES:
         raise DataError(
             f"expected one input of the format {name}, got {len(paths)}",
             file=paths[1],
-            remedy="shard each on its own",
+            remedy="shard each on its own; if each file is one sample, load it in a Python "
+            "dataset: mpidl shard data.py:Name",
         )
     return importer, _read_options(name, options)
 
@@ -203,6 +205,7 @@ def _check_words(source: Source, said: ReadingPlan, where: str) -> Source:
     """Refuse axes that no array has; note words for arrays that are none here."""
     found = source.plan or OPEN
     counts = {len(one.axes) for one in found.arrays.values()}
+    counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
     if said.axes and len(said.axes) not in counts:
         held = f"arrays have {', '.join(map(str, sorted(counts)))}" if counts else "there are none"
         raise DataError(
@@ -262,11 +265,12 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
     for key in given:
         if key not in kind.keys():
             holders = [other for other in IMPORTERS if key in IMPORTERS.options(other).keys()]
+            option = f"--{key.replace('_', '-')}"
             raise DataError(
                 f"the format {name} has no such option"
                 + (f", only {', '.join(holders)}" if holders else ""),
-                option=f"--{key}",
-                remedy=f"leave out --{key}, or choose another --format",
+                option=option,
+                remedy=f"leave out {option}, or choose another --format",
             )
     return kind.read(given, Place(origin=lambda key: f"--{key}", remedy="see 'mpidl shard --help'"))
 
@@ -283,13 +287,18 @@ def _check_roles(roles: Roles, where: str) -> None:
         )
 
 
-def _with_roles(source: Source, roles: Roles, where: str) -> Source:
-    """The source with the roles that the user names, and with words in a label as classes."""
+def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
+    """Return the source with the roles that the user names, and without dropped fields."""
     source = _without(source, {n for n, one in roles.plan.arrays.items() if one.kind == "drop"})
     source = _with_named(source, roles.labels, roles.features, where)
     said: dict[str, Role] = dict.fromkeys(_said(roles.plan, "feature"), "feature")
     said |= dict.fromkeys(_said(roles.plan, "other"), "other")
-    source = source.with_metadata({name: {"role": role} for name, role in said.items()})
+    return source.with_metadata({name: {"role": role} for name, role in said.items()})
+
+
+def _with_roles(source: Source, roles: Roles, where: str) -> Source:
+    """Return the source with the named roles, and with the strings of a label as classes."""
+    source = with_named_roles(source, roles, where)
     source = _with_missing_values(without_missing(source, roles.plan), roles.plan)
     amounts = roles.training.label_kind == "number"
     said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan

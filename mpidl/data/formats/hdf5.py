@@ -13,8 +13,10 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.comm.context import Context
 from mpidl.data.conventions.axes import read_axes, sample_axis
 from mpidl.data.conventions.packing import Packing, note_ignored_marks
+from mpidl.data.formats.hdf5_samples import SUFFIXES, Hdf5Samples, SamplePer, is_variable_length
 from mpidl.data.reading.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.reading.training import TrainingData
 from mpidl.data.schema.field import Arrays
@@ -24,17 +26,30 @@ from mpidl.data.sources.examine import (
     ExaminedFile,
     Hdf5Variable,
     check_alike,
+    doubt_rows,
     examine,
     list_variables,
     remarks,
 )
 from mpidl.data.sources.held_arrays import source_of_arrays
 from mpidl.data.sources.parts import PartOptions, choose_part, divide_names
-from mpidl.data.sources.source import Importer, Roles, Source, concatenated
+from mpidl.data.sources.source import Importer, Roles, Source, concatenated, together
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
+from mpidl.errors import DataError
 from mpidl.files import reading
 
 MOST_OPEN = 8  # files at a time
+
+
+class Hdf5Options(PartOptions, frozen=True):
+    """Options of HDF5 files.
+
+    Attributes:
+        sample_per: What one sample is: a row along the first axis of the datasets (default), a
+            whole file, or a group. With file or group, a folder stands for its HDF5 files.
+    """
+
+    sample_per: SamplePer | None = None
 
 
 class Hdf5Importer(Importer):
@@ -44,14 +59,34 @@ class Hdf5Importer(Importer):
     and what has one value for each sample: labels, and what tells samples apart.
     """
 
-    INPUT = "HDF5 files with datasets of equal length, also within groups, joined sample by sample"
-    SUFFIXES = (".h5", ".hdf5", ".hdf")
+    INPUT = "HDF5 files with datasets of equal length, or with one sample per file or group"
+    SUFFIXES = SUFFIXES
     SEVERAL_FILES = True
-    Options = PartOptions
+    COLLECTIVE = True
+    Options = Hdf5Options
 
     @classmethod
-    def open(cls, paths: Sequence[Path], roles: Roles, options: PartOptions) -> Source:
+    def open(
+        cls,
+        paths: Sequence[Path],
+        roles: Roles,
+        options: Hdf5Options,
+        context: Context | None = None,
+    ) -> Source:
         """See `Importer.open`."""
+        with together(context, f"opening {paths[0]}"):
+            per = options.sample_per
+            if per not in ("file", "group"):
+                per = _separate_samples(paths[0], roles, rows=per == "row")
+            if per is None:
+                return cls._open_rows(paths, roles, options)
+            if options.part is not None:
+                what = f"--part cannot be used with one sample per {per}"
+                raise DataError(what, option="--part", remedy="name only the files of that part")
+        return Hdf5Samples(paths, per, roles, context).source(context)
+
+    @classmethod
+    def _open_rows(cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options) -> Source:
         words = _find_words(paths[0], roles.labels)
         chosen = _choose(paths[0], roles, options.part)
         if chosen.whole:
@@ -73,6 +108,7 @@ class Hdf5Importer(Importer):
         packings = {name: one.packing.kept(name in packed) for name, one in first.variables.items()}
         beside = {name for name, path in datasets.items() if path in chosen.beside}
         unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
+        unused += [] if options.sample_per or roles.known else doubt_rows(files, roles.plan)
         source = replace(
             concatenated([_part(found, opened, packings) for found in files]),
             notes=(*chosen.notes, *ignored, *unused),
@@ -83,6 +119,45 @@ class Hdf5Importer(Importer):
             parts=chosen.parts,
         )
         return source.with_metadata({name: {"role": "other"} for name in beside})
+
+
+def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | None:
+    """Return how samples must be read one at a time; None if they are rows of dense datasets.
+
+    Args:
+        rows: Whether the user has specified that samples are rows.
+    """
+    variables, left_out = list_variables(path)
+    named = {name.strip("/") for name in (*roles.features, *roles.labels)}
+
+    def is_named(name: str) -> bool:
+        return not named.isdisjoint((name, name.rpartition("/")[2]))
+
+    arrays = {
+        name: variable
+        for name, variable in variables.items()
+        if not variable.coordinate and _said(name, roles).kind != "drop"
+        if is_named(name) or not roles.features
+    }
+    with reading(path), open_file(path) as file:
+        others = [name for name, reason in left_out.items() if reason == NO_NUMBERS]
+        lists = [name for name in others if is_variable_length(file[name])]
+    dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
+    texts = any(name in roles.features for name in others)
+    if texts or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
+        return "row"
+    whole = [_is_sample(name, variable, roles, path) for name, variable in arrays.items()]
+    return "file" if any(whole) and False not in whole and not rows else None
+
+
+def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> bool | None:
+    """Return whether a dataset is one sample; None if neither axes nor a trained model decide."""
+    name, shape = path.rpartition("/")[2], variable.layout.shape
+    plan = read_axes(name, len(shape), roles.plan, str(file)) or variable.plan
+    if plan.axes:
+        return sample_axis(plan.axes) is None
+    trained = roles.training.features.get(name)
+    return None if trained is None or roles.training.unplanned else sorted(trained) == sorted(shape)
 
 
 def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:

@@ -18,6 +18,7 @@ from mpidl.comm.monitoring.spans import Span
 from mpidl.data.order.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, sample_numbers
 from mpidl.data.prepare.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ragged import Ragged, values_of
 from mpidl.data.staging.garbage import COLLECTOR
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
@@ -35,7 +36,8 @@ class Batch:
     """This rank's part of a global batch.
 
     Attributes:
-        arrays: Field -> (n, *shape), n may be 0; valid until the next batch, not to be written to.
+        arrays: Field -> (n, *shape) or `Ragged`; n may be 0. Read-only, and valid until the next
+            batch.
         epoch: Number of the epoch, from 0.
         step: Number of the step in the epoch, from 0.
         count: n, samples on this rank.
@@ -233,7 +235,7 @@ class Loader:
             arrays = self.reader.read(window.pieces, memory, place, threads=threads)
         check_values(self.reader, arrays, window.pieces, place)
         for array in arrays.values():
-            array.flags.writeable = False
+            values_of(array).flags.writeable = False
         held = _Held(window, arrays, place, in_order=place is not None)
         if self._keep:
             self._kept = held
@@ -253,8 +255,12 @@ class Loader:
         """The samples in some rows of the window, copied."""
         if held.place is not None:
             rows = held.place[rows]
-        batch = {name: _buffer(buffers, name, a, len(rows)) for name, a in held.arrays.items()}
+        batch: Arrays = {}
         for name, array in held.arrays.items():
+            if isinstance(array, Ragged):
+                batch[name] = array[rows]
+                continue
+            batch[name] = _buffer(buffers, name, array, len(rows))
             # mode="clip" writes straight into out; the default goes through a buffer
             np.take(array, rows, axis=0, out=batch[name], mode="clip")
         return batch

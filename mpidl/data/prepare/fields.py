@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -105,7 +105,8 @@ def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, 
 def has_statistics(field: Field) -> bool:
     """Whether mean and standard deviation mean anything: not of classes and tokens."""
     real = np.dtype(field.dtype).kind == "f"
-    return field.classes is None and (field.role == "feature" or (field.role == "label" and real))
+    described = field.role == "feature" or (field.role == "label" and real)
+    return described and field.classes is None and not field.ragged
 
 
 def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Field]:
@@ -161,6 +162,7 @@ def complete_fields(
     *,
     missing: bool = False,
     candidates: Sequence[str] = (),
+    optional: Collection[str] = (),
 ) -> dict[str, Field]:
     """Add what the tallies tell: classes of labels, statistics of real numbers.
 
@@ -171,6 +173,7 @@ def complete_fields(
         note: Called with a sentence for each anomaly in the data.
         missing: Features may lack values, see `Source.missing`.
         candidates: Names that a note suggests where no field is a label.
+        optional: Labels that were inferred from their names, and need not be valid classes.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
@@ -179,10 +182,18 @@ def complete_fields(
     of_table = any(field.columns for field in fields.values())
     for name, field in fields.items():
         tallies = [part[name] for part in parts]
-        if field.role == "label":
-            classes = _count_classes(name, field, tallies, samples, note)
-            names = field.class_names if classes else None
-            field = msgspec.structs.replace(field, classes=classes, class_names=names)
+        if field.ragged and (count := sum(tally.missing for tally in tallies)):
+            note(f"{name!r} holds {count:,} NaN or infinite value(s), which are stored as they are")
+        if field.role == "label" and not field.ragged:
+            try:
+                classes = _count_classes(name, field, tallies, samples, note)
+                names = field.class_names if classes else None
+                field = msgspec.structs.replace(field, classes=classes, class_names=names)
+            except DataError as error:
+                if name not in optional:
+                    raise
+                note(f"{error.what}: it is stored for a training_step, but not as class labels")
+                field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
             field = _with_statistics(name, field, counted, note, missing=missing)
@@ -191,10 +202,17 @@ def complete_fields(
         if not (counted and missing):
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
+    if not any(field.ragged for field in fields.values()):  # else only custom steps can train
+        _note_roles(fields, note, candidates)
+    return completed
+
+
+def _note_roles(fields: Mapping[str, Field], note: Note, candidates: Sequence[str]) -> None:
+    """Note if no field is a feature or a label."""
     if not any(field.role == "feature" for field in fields.values()):
         note(
             MessageText(
-                "no field is a feature, which every task needs: name it with ",
+                "no field is a feature, which every built-in task needs: name it with ",
                 Option("--feature", "NAME"),
             )
         )
@@ -204,13 +222,12 @@ def complete_fields(
         known = ", ".join(candidates or others or fields)
         note(
             MessageText(
-                "no field is a label, which every task but rollout and "
+                "no field is a label, which every built-in task but rollout and "
                 "language_model needs: name it with ",
                 Option("--label", "NAME"),
                 f", one of {known}",
             )
         )
-    return completed
 
 
 def _with_statistics(

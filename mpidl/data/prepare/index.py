@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,8 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.data.conventions.axes import of_samples, seems_first
+from mpidl.data.formats import with_named_roles
+from mpidl.data.formats.hdf5_samples import Hdf5Samples, SamplePer
 from mpidl.data.prepare.fields import (
     Note,
     Tally,
@@ -26,8 +29,17 @@ from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
 from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import MissingValues, with_nan
-from mpidl.data.sources.examine import ExaminedFile, Hdf5Variable, check_alike, examine, remarks
-from mpidl.data.sources.source import infer_role
+from mpidl.data.sources.examine import (
+    ExaminedFile,
+    Hdf5Variable,
+    absolute_path,
+    check_alike,
+    doubt_rows,
+    examine,
+    note_packed,
+    remarks,
+)
+from mpidl.data.sources.source import Roles, infer_role
 from mpidl.data.storage.chunks import repack_command
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
@@ -55,6 +67,7 @@ class IndexOptions:
         missing: Features may lack values: models take their means.
         plan: What the user calls missing.
         overwrite: Whether to replace an existing data set.
+        sample_per: What one sample is; None: a row, with a note if that is doubtful.
     """
 
     features: Sequence[str] = ()
@@ -66,6 +79,7 @@ class IndexOptions:
     missing: bool = False
     overwrite: bool = False
     plan: ReadingPlan = OPEN
+    sample_per: SamplePer | None = None
 
 
 @dataclass
@@ -113,7 +127,11 @@ def index_files(
         lambda: start_folder(folder, paths, overwrite=replaces), f"preparing {folder}", Path
     )
     try:
-        plan = context.on_root(lambda: _plan(paths, options), "looking into the files", _Plan)
+        context.on_root(lambda: _check_options(options), "reading the options")
+        if options.sample_per in ("file", "group"):
+            plan = _plan_groups(paths, options.sample_per, options, context)
+        else:
+            plan = context.on_root(lambda: _plan(paths, options), "looking into the files", _Plan)
         for text in plan.notes:
             note(text)
         context.on_root(lambda: save_manifest(unfinished, plan.manifest), f"writing {unfinished}")
@@ -137,14 +155,16 @@ class _Plan:
         manifest: Without classes, statistics and checksums.
         slow: See `IndexResult.slow`.
         notes: For people.
+        optional: See `Source.optional_labels`.
     """
 
     manifest: Manifest
     slow: dict[str, dict[str, Any]]
     notes: list[str]
+    optional: list[str] = field(default_factory=list)
 
 
-def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
+def _check_options(options: IndexOptions) -> None:
     if not 0 < options.sample <= 1:
         raise DataError(
             f"--sample {options.sample} is not a share of the samples",
@@ -159,6 +179,9 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
             option="--missing",
             remedy="leave out --no-statistics; --sample 0.01 estimates them",
         )
+
+
+def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     wanted = [*options.features, *(options.labels if options.features else ())]
     files = [examine(path, wanted).lacking(options.plan) for path in paths]
     check_alike(files)
@@ -166,17 +189,36 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     fields, chosen = _roles(files[0], options, notes)
     files = [found.only(chosen) for found in files]
     plan = options.plan.with_words(_describe_axes(files[0], fields))
-    manifest = new_manifest("in-place", fields, _take_rows(files, options.rows), plan)
-    if manifest.samples < 1:
-        raise DataError(
-            f"the files hold {sum(found.samples for found in files):,} samples, none of them in "
-            f"the rows {options.rows}",
-            where="",
-            option="--rows",
-            remedy="choose other --rows",
-        )
-    notes += remarks(files[0])
+    rows = _select_rows([file.samples for file in files], options.rows)
+    shards = tuple(files[number].shard(low, high) for number, low, high in rows)
+    manifest = new_manifest("in-place", fields, shards, plan)
+    notes += remarks(files[0]) + ([] if options.sample_per else doubt_rows(files, options.plan))
     return _Plan(manifest, _slow_files(files), notes)
+
+
+def _plan_groups(
+    paths: Sequence[Path], per: SamplePer, options: IndexOptions, context: Context
+) -> _Plan:
+    """Plan a dataset of one sample per file or group. Collective."""
+    roles = Roles(tuple(options.features), tuple(options.labels), plan=options.plan)
+    samples = Hdf5Samples(paths, per, roles, context, raw=True)
+    source = samples.source(context)
+
+    def plan() -> _Plan:
+        named = with_named_roles(source, roles, samples.files[0])
+        counts = [len(samples.groups(number)) for number in range(len(samples.files))]
+        shards = []
+        for number, low, high in _select_rows(counts, options.rows):
+            path = absolute_path(Path(samples.files[number]))
+            state, groups = path.stat(), tuple(samples.groups(number)[low:high])
+            shard = Shard(str(path), high - low, state.st_size, mtime_ns=state.st_mtime_ns)
+            shards.append(replace(shard, datasets=samples.datasets, groups=groups))
+        notes = [*source.notes, *note_packed(samples.variables)]
+        manifest = new_manifest("in-place", named.fields, tuple(shards), options.plan)
+        return _Plan(manifest, {}, notes, named.optional_labels)
+
+    with closing(samples):
+        return context.on_root(plan, "looking into the files", _Plan)
 
 
 def _roles(
@@ -242,17 +284,23 @@ def _channels_first(variable: Hdf5Variable) -> bool:
     return "channel" in of_samples(variable.plan.axes)[:-1]
 
 
-def _take_rows(files: Sequence[ExaminedFile], rows: tuple[int, int | None]) -> tuple[Shard, ...]:
-    """The part of each file that lies in a range of all samples; files without any are left out."""
-    shards, before = [], 0
-    total = sum(found.samples for found in files)
-    start, stop, _ = slice(*rows).indices(total)
-    for found in files:
-        low, high = max(start - before, 0), min(stop - before, found.samples)
+def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tuple[int, int, int]]:
+    """Return (file number, start, stop) for each file with samples in a range of all samples."""
+    selected, before = [], 0
+    start, stop, _ = slice(*rows).indices(sum(counts))
+    for number, count in enumerate(counts):
+        low, high = max(start - before, 0), min(stop - before, count)
         if low < high:
-            shards.append(found.shard(low, high))
-        before += found.samples
-    return tuple(shards)
+            selected.append((number, low, high))
+        before += count
+    if not selected:
+        raise DataError(
+            f"the files hold {before:,} samples, none of them in the rows {rows}",
+            where="",
+            option="--rows",
+            remedy="choose other --rows",
+        )
+    return selected
 
 
 def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
@@ -298,8 +346,9 @@ class _Pass:
     def run(self, note: Note) -> IndexResult:
         """The complete manifest. Collective."""
         manifest = self.plan.manifest
-        labels = [name for name, field in manifest.fields.items() if field.role == "label"]
-        features = [name for name in manifest.fields if name not in labels]
+        dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
+        labels = [name for name, field in dense.items() if field.role == "label"]
+        features = [name for name in dense if name not in labels]
         samples = manifest.samples
         count = max(1, math.ceil(samples * self.options.sample))
         parts = [(labels, samples)]
@@ -358,21 +407,24 @@ class _Pass:
         empty = [
             name
             for name in fields
-            if name not in missing or not (missing[name].good or name in gaps)
+            if not fields[name].ragged
+            and (name not in missing or not (missing[name].good or name in gaps))
         ]
         tallies |= {name: Tally() for name in empty}
         known = fields | {name: replace(fields[name], role="other") for name in empty}
         parts = self.context.allgather_object(tallies, dict[str, Tally])
         samples = self.plan.manifest.samples
         with self.context.fail_together("describing the fields"):
-            completed = complete_fields(known, parts, samples, note, missing=bool(gaps))
+            completed = complete_fields(
+                known, parts, samples, note, missing=bool(gaps), optional=self.plan.optional
+            )
         for name, found in missing.items():
             if found.samples and name not in gaps:
                 note(found.describe(name, fields[name].fill))
         return {
             name: replace(
                 completed[name],
-                role=field.role,
+                role=field.role if name in empty else completed[name].role,
                 absent=absent_classes(completed[name], name, parts),
                 gaps=missing[name].gaps(self.plan.manifest) if name in missing else None,
             )

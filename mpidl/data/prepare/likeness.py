@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.reading.plan import OPEN
 from mpidl.data.reading.training import label_kind, training_options
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.sources.samples import with_variable_axes
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 
@@ -47,7 +48,9 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
     Raises:
         DataError: A class is none of those before.
     """
-    fields = {name: one for name, one in earlier.fields.items() if name in source.fields}
+    source = with_variable_axes(source, {n: field.axes for n, field in earlier.fields.items()})
+    dense = source.fields.keys() - source.sizes.keys()
+    fields = {name: field for name, field in earlier.fields.items() if name in dense}
     tables = {}
     for name, before in fields.items():
         words = source.fields[name].class_names

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from mpidl.data.reading.plan import ReadingPlan
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.moments import Moments
+from mpidl.data.schema.ragged import values_of
 from mpidl.errors import MpidlError, wrap
 
 BLOCKS = 256  # parts of the data, evenly spaced, that the scanned samples come from
@@ -154,7 +155,7 @@ def scan(part: FieldGroup, wanted: int, note: Callable[[str], None]) -> tuple[di
     try:
         for pieces in _amounts(part, choose(part.samples, affordable(part, wanted))):
             for name, array in part.read(pieces).items():
-                values[name].add(array)
+                values[name].add(values_of(array))
                 for place, column in enumerate(columns[name]):
                     column.add(array[..., place])
             scanned += sum(stop - start for start, stop in pieces)
@@ -194,6 +195,7 @@ def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) ->
     found: dict[str, Any] = {
         "dtype": known.dtype,
         "shape": list(known.shape),
+        "type": known.type_name if known.ragged or known.encoded else None,
         "role": part.about.get(name, known.role),
         **values.summary(),
         "layout": part.layouts.get(name),

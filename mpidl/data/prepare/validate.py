@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.missing import replace_missing
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
@@ -42,6 +43,8 @@ def check_values(
         DataError: There is such a value; the message names file and sample.
     """
     for name, array in arrays.items():
+        if isinstance(array, Ragged):
+            continue  # stored as given: NaN and infinities may be masks
         field = reader.fields[name]
         numbers = field.instead if missing is None else missing.get(name, ())
         finite = _all_finite(array)

@@ -17,6 +17,7 @@ from mpidl.data.reading.plan import ReadingPlan, Role
 from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.ragged import join_samples
 from mpidl.data.sources.examine import Hdf5Variable, list_variables
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.chunks import ChunkLayout
@@ -52,10 +53,7 @@ def open_parts(paths: Sequence[Path], note: Note, **options: Any) -> list[FieldG
 
     def read(pieces: Pieces) -> Arrays:
         parts = [source.read(start, stop) for start, stop in pieces]
-        return {
-            name: to_storable(np.concatenate([np.asarray(part[name]) for part in parts]))
-            for name in fields
-        }
+        return {name: to_storable(join_samples([part[name] for part in parts])) for name in fields}
 
     fields = infer_fields(source)
     return [FieldGroup(source.samples, fields, read, plan=source.plan, total=source.total)]
@@ -75,16 +73,18 @@ def _data_set(folder: Path) -> FieldGroup:
     first = manifest.shards[0]
     layouts, slow = {}, {}
     with reading(reader.path(0)), open_file(reader.path(0)) as file:
-        for name in manifest.fields:
-            layout = ChunkLayout.of(trusted_dataset(file, first.dataset(name), reader.path(0)))
+        for name, field in () if first.groups else manifest.fields.items():
+            path = first.dataset(name) + ("/values" if field.ragged else "")
+            layout = ChunkLayout.of(trusted_dataset(file, path, reader.path(0)))
             layouts[name] = layout.describe()
             if layout.is_bad:
                 slow[name] = layout.describe_cost()
     files = {shard.file: shard.samples for shard in manifest.shards}
 
     def read(pieces: Pieces) -> Arrays:
-        found = reader.read(pieces)
-        return {name: with_nan(one, manifest.fields[name].fill) for name, one in found.items()}
+        arrays = reader.read(pieces)
+        dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
+        return arrays | {name: with_nan(arrays[name], field.fill) for name, field in dense.items()}
 
     return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
 

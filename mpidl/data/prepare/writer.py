@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
@@ -30,6 +31,7 @@ from mpidl.data.prepare.fields import (
 from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.ragged import Ragged, offsets_of
 from mpidl.data.series.cut import WrittenSource
 from mpidl.data.sources.source import Source
 from mpidl.data.storage import hdf5
@@ -42,6 +44,7 @@ from mpidl.security.sealing.keys import SealingKey, envelope_for
 from mpidl.security.sealing.reader import content_sha256, content_size
 
 READ_BYTES = 32 << 20  # of the source, in memory at a time
+SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # the same for `Source.separate`
 SHARED_FILE = "shard-00000.h5"
 Progress = Callable[[int], None]
 
@@ -144,10 +147,7 @@ def write_parts(
         )
         for name, part in parts.items()
     }
-    size = sum(
-        part.samples * sum(field.sample_bytes for field in plans[name].values())
-        for name, part in parts.items()
-    )
+    size = sum(stored_bytes(part, plans[name]) for name, part in parts.items())
     unfinished = context.on_root(
         lambda: _prepare(folder, options, parts, size), f"preparing {folder}", Path
     )
@@ -170,6 +170,15 @@ def write_parts(
             shutil.rmtree(unfinished, ignore_errors=True)
         raise
     return manifests
+
+
+def stored_bytes(source: Source, fields: Mapping[str, Field]) -> int:
+    """Return the size of the values of some fields in all samples."""
+    rows = {name: int(sizes.prod(axis=1).sum()) for name, sizes in source.sizes.items()}
+    return sum(
+        rows.get(name, source.samples) * math.prod(field.row_shape) * np.dtype(field.dtype).itemsize
+        for name, field in fields.items()
+    )
 
 
 def _plan(source: Source, options: WriteOptions, note: Note) -> dict[str, Field]:
@@ -242,6 +251,7 @@ class _Writer:
         self.shards: tuple[Shard, ...] = ()
         self.everywhere: list[dict[str, Tally]] = []
         self.tallies = {name: Tally.of(field) for name, field in fields.items()}
+        self.offsets = {n: offsets_of(source.sizes[n]) for n in fields if fields[n].ragged}
 
     def write(self) -> None:
         """Write all files. Collective."""
@@ -270,6 +280,7 @@ class _Writer:
                 note,
                 missing=self.source.missing,
                 candidates=self.source.candidates,
+                optional=self.source.optional_labels,
             )
             for name, field in fields.items():
                 fields[name] = self._with_absent(name, field, together, note)
@@ -305,7 +316,7 @@ class _Writer:
         path = self.folder / f"shard-{index:05d}.h5"
         with writing(path):
             with hdf5.open_file(path, "w", seal=self.seal) as file:
-                self._create(file, stop - start)
+                self._create(file, start, stop)
                 file.flush()  # what HDF5 knows of the chunks: a sealed file writes it once
                 self._fill(file, start, index, (start, stop))
             sync(path)
@@ -339,22 +350,33 @@ class _Writer:
     def _create_shared(self, path: Path) -> None:
         with writing(path):
             with hdf5.open_file(path, "w") as file:
-                self._create(file, self.source.samples)
+                self._create(file, 0, self.source.samples)
             reserve(path, path.stat().st_size)
 
-    def _create(self, file: Any, samples: int) -> None:
-        """Create the datasets, chunks of whole samples; the file says which release did."""
+    def _create(self, file: Any, start: int, stop: int) -> None:
+        """Create the datasets for the samples [start, stop), and write their offsets."""
         file.attrs["mpidl"] = mpidl.__version__
+        for name, field in self.fields.items():
+            if not field.ragged:
+                self._create_rows(file, name, stop - start, field)
+                continue
+            offsets = self.offsets[name][start : stop + 1] - self.offsets[name][start]
+            self._create_rows(file, f"{name}/values", int(offsets[-1]), field)
+            file[f"{name}/offsets"] = offsets
+            if len(field.axes) > 1:
+                file[f"{name}/sizes"] = self.source.sizes[name][start:stop]
+
+    def _create_rows(self, file: Any, path: str, rows: int, field: Field) -> None:
+        """Create a dataset in chunks of whole rows."""
         compression = self.options.compression
         options: dict[str, Any] = (
             {"compression": compression, "shuffle": True}
             if compression
             else {"dcpl": hdf5.early_allocation()}
         )
-        for name, field in self.fields.items():
-            chunk = max(1, min(samples, CHUNK_BYTES // max(1, field.sample_bytes)))
-            shape, chunks = (samples, *field.shape), (chunk, *field.shape)
-            file.create_dataset(name, shape, field.dtype, chunks=chunks, **options)
+        row_bytes = math.prod(field.row_shape) * np.dtype(field.dtype).itemsize
+        options["chunks"] = (max(1, min(rows, CHUNK_BYTES // row_bytes)), *field.row_shape)
+        file.create_dataset(path, (rows, *field.row_shape), field.dtype, **options if rows else {})
 
     def _fill(self, file: Any, first: int, segment: int, samples: tuple[int, int]) -> None:
         """Copy samples [start, stop) of the source into a file whose row 0 is sample `first`.
@@ -366,7 +388,11 @@ class _Writer:
         for low in range(start, stop, self._step):
             high = min(low + self._step, stop)
             for name, array in self._read(low, high).items():
-                file[name][low - first : high - first] = array
+                if not isinstance(array, Ragged):
+                    file[name][low - first : high - first] = array
+                elif len(array.values):
+                    row = int(self.offsets[name][low] - self.offsets[name][first])
+                    file[f"{name}/values"][row : row + len(array.values)] = array.values
             hdf5.check_written(file)
             self.progress(high - low)
         for tally in self.tallies.values():
@@ -375,14 +401,19 @@ class _Writer:
     @property
     def _step(self) -> int:
         """Return the number of samples that are read at a time."""
-        sample_bytes = sum(field.sample_bytes for field in self.fields.values())
-        return max(1, READ_BYTES // max(1, sample_bytes))
+        largest = sum(math.prod(f.shape) * np.dtype(f.dtype).itemsize for f in self.fields.values())
+        if self.source.separate:
+            return max(1, min(SEPARATE_SAMPLES, SEPARATE_BYTES // max(1, largest)))
+        return max(1, READ_BYTES // max(1, largest))
 
     def _read(self, low: int, high: int) -> Arrays:
         """Samples of the source, checked and counted."""
         found = self.source.read(low, high)
         arrays = {name: to_storable(found[name]) for name in self.fields}
         for name, field in self.fields.items():
+            if field.ragged:
+                self.tallies[name].missing += int((~np.isfinite(arrays[name].values)).sum())
+                continue
             if arrays[name].dtype.name != field.dtype or arrays[name].shape[1:] != field.shape:
                 raise DataError(
                     f"field {name!r} changes its dtype or shape at sample "

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl.data.conventions.packing import Fill
 from mpidl.data.reading.plan import Role
 from mpidl.data.schema.meaning import LONGEST, Reference, brief
-from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 
 MAX_CLASSES = 1 << 20
 MAX_CHANNELS = 4096  # of a field whose channels have statistics of their own
@@ -165,6 +165,33 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the shape without the variable axes."""
         return tuple(size for axis, size in enumerate(self.shape) if axis not in self.axes)
 
+    @property
+    def longest(self) -> list[int]:
+        """Return the longest length of each variable axis."""
+        return [self.shape[axis] for axis in self.axes]
+
+    @property
+    def type_name(self) -> str:
+        """Return the dtype and shape for messages, as in "int64[2, <=40]"."""
+        if self.encoded == "text":
+            return "string"
+        sizes = (f"<={n}" if axis in self.axes else str(n) for axis, n in enumerate(self.shape))
+        return f"{self.encoded or self.dtype}[{', '.join(sizes)}]"
+
+    def admits(self, shape: Shape | None) -> bool:
+        """Return whether a sample can have this shape."""
+        if shape is None or len(shape) != len(self.shape):
+            return False
+        sizes = enumerate(zip(shape, self.shape, strict=True))
+        return all(n <= most if axis in self.axes else n == most for axis, (n, most) in sizes)
+
+    def with_sizes(self, axes: tuple[int, ...], sizes: Integers) -> Field:
+        """Return this field as a ragged one, given the lengths (n, len(axes)) of all samples."""
+        longest = dict(zip(axes, sizes.max(axis=0, initial=1).tolist(), strict=True))
+        shape = tuple(longest.get(axis, size) for axis, size in enumerate(self.shape))
+        ragged = RaggedAxes(axes, peak_mean_rows(sizes))
+        return msgspec.structs.replace(self, shape=shape, ragged=ragged)
+
     def decode(self, stored: Any) -> Any:
         """Return samples of this field as their source had them: booleans, or a list of strings."""
         if self.encoded == "text":
@@ -207,11 +234,14 @@ def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Fie
         reference=brief(known.get("reference", {})),
         columns=known.get("columns", ()),
         fill=known.get("fill"),
+        encoded=known.get("encoded", UNSET) if dtype == np.uint8 else UNSET,
     )
 
 
-def to_storable(array: NDArray[Any]) -> NDArray[Any]:
-    """Booleans as bytes, long doubles as doubles, anything else in native byte order."""
+def to_storable(array: Any) -> Any:
+    """Return a dense array or `Ragged` in native byte order, without bool and long double."""
+    if isinstance(array, Ragged):
+        return Ragged(to_storable(array.values), array.sizes, array.axes)
     if array.dtype.kind == "b":
         return array.astype(np.uint8)
     if array.dtype == np.longdouble:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Mapping
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 import numpy as np
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 import mpidl
 from mpidl.data.reading.plan import ReadingPlan
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 4  # earlier ones: see mpidl.migrations
+VERSION = 5  # earlier ones: see mpidl.migrations
+PLAIN_VERSION = 4  # written if no field is ragged or encoded and no file has `groups`
 Layout = Literal["shards", "shared", "in-place"]
 
 
@@ -41,6 +43,8 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         mtime_ns: When the file was modified last, in nanoseconds since 1970; in place only.
         first: The first of its rows that is a sample; in place only.
         datasets: Field -> path of its dataset in the file; None: the names of the fields.
+        groups: In place only: each sample is one HDF5 group ("" is the whole file), and `datasets`
+            are relative to it. By default the samples are rows.
     """
 
     file: str
@@ -50,10 +54,12 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mtime_ns: Count | None = None
     first: Count = 0
     datasets: dict[str, str] | None = None
+    groups: tuple[str, ...] | UnsetType = UNSET
 
-    def dataset(self, field: str) -> str:
-        """The path of a field in the file."""
-        return field if self.datasets is None else self.datasets[field]
+    def dataset(self, field: str, sample: int = 0) -> str:
+        """Return the path of a field in the file; with `groups`, for one of the file's samples."""
+        path = field if self.datasets is None else self.datasets[field]
+        return f"{self.groups[sample]}/{path}" if self.groups else path
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,7 +67,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         format: `FORMAT`.
-        version: `VERSION`.
+        version: `VERSION` or `PLAIN_VERSION`.
         layout: "shards" (one file per shard), "shared" (one file that all ranks share) or
             "in-place" (files of others, where they are).
         samples: Number of samples in all shards.
@@ -114,10 +120,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             wanted: The name that the configuration gives, if it does.
 
         Raises:
-            DataError: There is not exactly one such field.
+            DataError: There is not exactly one such field, or it is ragged.
         """
         fitting = [name for name, field in self.fields.items() if field.role == role]
         names = [wanted] if wanted else fitting
+        require_dense({n: self.fields[n] for n in names if n in self.fields}, where, f"data.{role}")
         if len(names) == 1 and names[0] in self.fields:
             return names[0]
         known = ", ".join(f"{name} ({field.role})" for name, field in self.fields.items())
@@ -145,17 +152,38 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
+def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") -> None:
+    """Reject ragged fields, for code that needs samples of one shape.
+
+    Raises:
+        DataError: A field is ragged.
+    """
+    for name, field in fields.items():
+        if field.axes:
+            raise DataError(
+                f"field {name!r} is ragged ({field.type_name}), but built-in tasks need samples "
+                "of one shape",
+                file=where,
+                column=name,
+                setting=setting,
+                remedy="give the model a training_step method, which receives ragged fields; or "
+                "pad them with 'mpidl shard --pad 0'; or name dense fields in data.feature and "
+                "data.label",
+            )
+
+
 def new_manifest(
     layout: Layout,
     fields: dict[str, Field],
     shards: tuple[Shard, ...],
     plan: ReadingPlan | None = None,
 ) -> Manifest:
-    """A manifest of the current version; the number of samples is the sum over the shards."""
+    """Return a manifest of the lowest version that can describe these fields and shards."""
     samples = sum(shard.samples for shard in shards)
+    extended = any(field.ragged or field.encoded for field in fields.values())
     return Manifest(
         FORMAT,
-        VERSION,
+        VERSION if extended or any(shard.groups for shard in shards) else PLAIN_VERSION,
         layout,
         samples,
         fields,
@@ -196,10 +224,10 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
         head = msgspec.json.decode(raw)
         if not isinstance(head, dict) or head.get("format") != FORMAT:
             raise _bad(path, "it is not a manifest of mpidl")
-        if head.get("version") != VERSION:
+        if head.get("version") not in (PLAIN_VERSION, VERSION):
             from mpidl.migrations.opening import open_tree
 
-            head = open_tree("data set", head, VERSION, str(path), DataError)
+            head = open_tree("data set", head, PLAIN_VERSION, str(path), DataError)
         manifest = msgspec.convert(head, Manifest)
     except msgspec.MsgspecError as error:
         raise _bad(path, " in ".join(at_place(error))) from error
@@ -232,6 +260,8 @@ def _check(path: Path, manifest: Manifest) -> None:
             _check_datasets(path, manifest, shard)
     for name, field in manifest.fields.items():
         _check_field(path, name, field)
+        if field.ragged and manifest.in_place and not all(s.groups for s in manifest.shards):
+            raise _bad(path, f"the ragged field {name!r} needs one group for each sample")
 
 
 def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> None:
@@ -242,6 +272,8 @@ def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> No
             f"it claims {manifest.samples} samples in {manifest.rows} steps, but its windows are "
             f"{windows.samples} and need {windows.steps}",
         )
+    if any(field.ragged for field in manifest.fields.values()):
+        raise _bad(path, "windows of a series cannot have ragged fields")
     for name in (*windows.features, *windows.labels):
         if name not in manifest.fields:
             raise _bad(path, f"its windows name the field {name!r}, which is missing")
@@ -253,7 +285,7 @@ def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> No
 def _check_shard(path: Path, shard: Shard) -> None:
     if Path(shard.file).name != shard.file or shard.file in ("", ".", ".."):
         raise _bad(path, f"shard file {shard.file!r} is not a plain file name")
-    if shard.sha256 is None or shard.first or shard.mtime_ns is not None:
+    if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
         raise _bad(path, f"shard {shard.file!r} has no SHA-256, or entries of files in place")
 
 
@@ -262,12 +294,14 @@ def _check_in_place(path: Path, shard: Shard) -> None:
         raise _bad(path, f"the path {shard.file!r} of a file in place is not absolute")
     if shard.mtime_ns is None or shard.datasets is None:
         raise _bad(path, f"{shard.file!r} lacks mtime_ns or datasets, which files in place need")
+    if shard.groups is not UNSET and (len(shard.groups) != shard.samples or shard.first):
+        raise _bad(path, f"{shard.file!r} must have one group for each sample")
 
 
 def _check_datasets(path: Path, manifest: Manifest, shard: Shard) -> None:
     if set(shard.datasets or ()) != set(manifest.fields):
         raise _bad(path, f"the datasets of {shard.file!r} are not those of the fields")
-    for name in (shard.datasets or {}).values():
+    for name in (*(shard.datasets or {}).values(), *filter(None, shard.groups or ())):
         if not all(plain_name(step) for step in name.strip("/").split("/")):
             raise _bad(path, f"{name!r} is not the path of a dataset")
 
@@ -284,6 +318,13 @@ def _check_field(path: Path, name: str, field: Field) -> None:
     names = len(field.class_names or ())
     if names > (field.classes or 0):
         raise _bad(path, f"field {name!r} has {names} class names for {field.classes} classes")
+    if list(field.axes) != [axis for axis in range(len(field.shape)) if axis in field.axes]:
+        raise _bad(path, f"the variable axes of field {name!r} must be ascending axes of its shape")
+    if field.ragged and (field.classes or field.statistics or field.instead):
+        raise _bad(path, f"the ragged field {name!r} cannot have classes or statistics")
+    text = len(field.shape) == len(field.axes) == 1
+    if field.encoded and (field.dtype != "uint8" or (field.encoded == "text" and not text)):
+        raise _bad(path, f"the dtype or shape of field {name!r} cannot hold {field.encoded}")
     if field.statistics:
         _check_statistics(path, name, field.shape, field.statistics)
 
@@ -323,8 +364,7 @@ def describe(manifest: Manifest) -> dict[str, Any]:
         "shards": len(manifest.shards),
         "layout": manifest.layout,
         "fields": {
-            name: f"{field.dtype}{list(field.shape)} ({field.role})"
-            for name, field in manifest.fields.items()
+            name: f"{field.type_name} ({field.role})" for name, field in manifest.fields.items()
         },
     }
 

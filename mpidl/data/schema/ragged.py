@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 Integers = NDArray[np.int64]
 SHORT = 32  # rows per sample below which an index array is faster than a list of slices
+RUN = 64  # consecutive samples, see `peak_mean_rows`
 
 
 class Ragged:
@@ -135,11 +136,22 @@ class Ragged:
         return dense
 
 
+def values_of(samples: Any) -> NDArray[Any]:
+    """Return the array that holds the elements of a dense array or a `Ragged`."""
+    return samples.values if isinstance(samples, Ragged) else np.asarray(samples)
+
+
 def offsets_of(sizes: Integers) -> Integers:
     """Return the offsets (n + 1,) of samples whose variable axes have the lengths (n, k)."""
     offsets = np.zeros(len(sizes) + 1, np.int64)
     np.cumsum(sizes.prod(axis=1), out=offsets[1:])
     return offsets
+
+
+def peak_mean_rows(sizes: Integers) -> int:
+    """Return the largest mean number of rows in a run of `RUN` samples, rounded up."""
+    offsets, run = offsets_of(sizes), max(1, min(RUN, len(sizes)))
+    return -(-int((offsets[run:] - offsets[:-run]).max(initial=0)) // run)
 
 
 def join_samples(parts: Sequence[Any]) -> Any:

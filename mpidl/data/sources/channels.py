@@ -54,6 +54,7 @@ def channels_last(
         DataError: Images may have their channels first, or there are none to transpose.
     """
     first = source.read(0, min(1, source.samples))
+    first = {name: array for name, array in first.items() if name not in source.sizes}
     if channels is None and training.features:
         source = _with_trained_axes(source, first, said, training)
     found = _find_axes(source, first, channels, where, said)

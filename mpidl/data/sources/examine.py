@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -31,12 +32,16 @@ from mpidl.data.storage.hdf5 import filters, h5py, kind_of, open_file, stored_dt
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
 from mpidl.messages import MessageText, Option
+from mpidl.own.python_state import list_names
 
+Variable = TypeVar("Variable")
 # Attributes of CF conventions without which numbers of two files cannot be compared
 MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add_offset", "crs")
 LARGEST_SAMPLE = 1 << 36  # bytes
 MOST_OBJECTS = 10_000  # datasets and groups of a file
 NO_NUMBERS = "it does not hold numbers"
+PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
+SCALAR = "no first axis"
 REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of its plugin"
 
 
@@ -182,22 +187,19 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     Raises:
         DataError: It cannot be read, lacks what is wanted, or its datasets do not fit together.
     """
-    path = Path(os.path.normpath(path.absolute()))  # links as they are: they may differ on nodes
-    if not _writable_in_json(str(path)):
-        raise DataError(
-            "its name is not UTF-8", where=repr(path), file=path, remedy="rename the file"
-        )
+    path = absolute_path(path)
     with reading(path):
         state = path.stat()
         usable, left_out = list_variables(path)
-        chosen = _choose(usable, left_out, wanted, path)
+        usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
+        chosen = choose_datasets(usable, left_out, wanted or usual, path)
         maps = {n: var for n, var in usable.items() if var.is_map and not var.coordinate}
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
         _check_lengths(chosen, maps, path)
         with open_file(path) as file:
             for name in chosen:
                 _check_readable(trusted_dataset(file, name, path), path)
-    names = _field_names(chosen)
+    names = field_names(chosen)
     return ExaminedFile(
         path,
         state.st_size,
@@ -208,14 +210,28 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     )
 
 
-def list_variables(path: Path) -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
-    """The datasets of numbers in a file by path, and why others are none.
+def absolute_path(path: Path) -> Path:
+    """Return a path as a manifest stores it. Links are kept, because they may differ on nodes.
+
+    Raises:
+        DataError: It is not UTF-8.
+    """
+    path = Path(os.path.normpath(path.absolute()))
+    if not _writable_in_json(str(path)):
+        raise DataError(
+            "its name is not UTF-8", where=repr(path), file=path, remedy="rename the file"
+        )
+    return path
+
+
+def list_variables(path: Path, group: str = "") -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
+    """Return the numeric datasets of a file or group by path, and why the others are unusable.
 
     Raises:
         DataError: The file cannot be read.
     """
     with reading(path), open_file(path) as file:
-        known = dict(_walk(file, path))
+        known = dict(_walk(file[group] if group else file, path))
     return (
         {name: found for name, found in known.items() if isinstance(found, Hdf5Variable)},
         {name: found for name, found in known.items() if isinstance(found, str)},
@@ -232,8 +248,8 @@ def _check_lengths(
             f"{whole[0]!r} has no axis of time or samples in front: {maps[whole[0]].plan.why}",
             file=path,
             column=whole[0],
-            remedy="copy it with 'mpidl shard', which takes a map for one sample and samples along "
-            "--dim",
+            remedy="if each file is one sample, add --sample-per file; or copy it with 'mpidl "
+            "shard', which takes samples along --dim",
         )
     if not chosen:
         raise DataError(
@@ -244,13 +260,17 @@ def _check_lengths(
         )
     lengths = {name: variable.samples for name, variable in chosen.items()}
     if len(set(lengths.values())) > 1:
-        shown = ", ".join(f"{name} ({count:,})" for name, count in lengths.items())
+        shown = list_names([f"{name} ({count:,})" for name, count in lengths.items()])
         raise DataError(
             "its datasets have different lengths along the first axis, that of the samples: "
             f"{shown}",
             file=path,
             remedy=MessageText(
-                "name those to use with ", Option("--feature"), " and ", Option("--label")
+                "name those to use with ",
+                Option("--feature"),
+                " and ",
+                Option("--label"),
+                f"; {PER_SAMPLE}",
             ),
         )
 
@@ -284,7 +304,7 @@ def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
                 raise DataError(
                     f"holds more than {MOST_OBJECTS:,} datasets and groups",
                     file=file,
-                    remedy="samples lie along the first axis of datasets: join them",
+                    remedy=f"join them along their first axis; {PER_SAMPLE}",
                 )
             if not _writable_in_json(path) or not plain_name(name):
                 yield repr(path), "its name cannot be used"
@@ -313,7 +333,7 @@ def _describe(
         beside: Those that describe others.
     """
     if not dataset.shape:
-        return "no first axis"
+        return SCALAR
     if kind_of(dataset.id) != "numbers":
         return NO_NUMBERS
     dtype = stored_dtype(dataset)
@@ -342,26 +362,29 @@ def _describe(
     )
 
 
-def _choose(
-    usable: Mapping[str, Hdf5Variable],
+def choose_datasets(
+    usable: Mapping[str, Variable],
     left_out: Mapping[str, str],
     wanted: Sequence[str],
     file: Path,
-) -> dict[str, Hdf5Variable]:
-    """The datasets to use: by their path, or by a last name that only one of them has."""
+) -> dict[str, Variable]:
+    """Return the wanted datasets, each named by its path or by a unique last part of it.
+
+    Raises:
+        DataError: A name is missing or ambiguous.
+    """
     chosen = {}
-    usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
-    for name in wanted or usual:
+    for name in wanted:
         path = name.strip("/")
         fitting = [path] if path in usable else [
             other for other in usable if other.rpartition("/")[2] == path
         ]  # fmt: skip
         if len(fitting) > 1:
             raise DataError(
-                f"several datasets are named {name!r}: {', '.join(fitting)}",
+                f"several datasets are named {name!r}: {list_names(fitting)}",
                 file=file,
                 column=name,
-                remedy="name one by its path",
+                remedy="name one by its path; if each group is one sample, add --sample-per group",
             )
         if not fitting:
             why = f": {left_out[path]}" if path in left_out else ""
@@ -375,11 +398,12 @@ def _choose(
     return chosen
 
 
-def _field_names(paths: Collection[str]) -> list[str]:
-    """Names of fields: the last part of each path, or all of it where that is not unique."""
+def field_names(paths: Collection[str]) -> list[str]:
+    """Return the field names: the last part of each path, or all of it where that is not unique."""
     last = [path.rpartition("/")[2] for path in paths]
+    counts = Counter(last)
     return [
-        short if last.count(short) == 1 else path.replace("/", ".")
+        short if counts[short] == 1 else path.replace("/", ".")
         for short, path in zip(last, paths, strict=True)
     ]
 
@@ -425,6 +449,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                         Option("--feature"),
                         " and ",
                         Option("--label"),
+                        f"; {PER_SAMPLE}",
                     ),
                 )
             _check_meaning(name, ours, other, (first.path, found.path))
@@ -446,6 +471,37 @@ def _check_meaning(
             )
 
 
+def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
+    """Return a note if files or groups may be the samples, and nothing names the first axis."""
+    first = files[0]
+    variables = first.variables
+    named = (var.plan.axes or plan.array(name).axes for name, var in variables.items())
+    if plan.axes or any(axes[0] != "other" for axes in named if axes):
+        return []
+    name, variable = next(iter(variables.items()))
+    taken = f"each of the {variable.samples:,} rows of {first.paths[name]!r} is a sample; if each"
+    if max(Counter(path.rpartition("/")[2] for path in first.paths.values()).values()) > 1:
+        return [f"{taken} group is one sample, add --sample-per group (else --sample-per row)"]
+    no_column = all(len(var.layout.shape) > 1 for var in variables.values())
+    if len(files) > 1 and (no_column or SCALAR in first.left_out.values()):
+        return [
+            f"{taken} file is one sample, add --sample-per file (else --sample-per row); 'mpidl "
+            "shard --axes' names the axes"
+        ]
+    return []
+
+
+def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
+    """Return a note if variables that are read in place hold packed numbers."""
+    packed = [name for name, variable in variables.items() if variable.packed]
+    note = (
+        f"{', '.join(packed)}: stored as packed numbers (scale_factor, add_offset), and read as "
+        "they are stored; normalized inputs are the same, but predicted values are not in the "
+        "units of the file"
+    )
+    return [note] if packed else []
+
+
 def remarks(
     found: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False
 ) -> list[str]:
@@ -455,14 +511,7 @@ def remarks(
         used: Datasets that are left out of it, and used all the same.
         unpacked: Packed numbers are read as what they stand for.
     """
-    notes = []
-    packed = [name for name, variable in found.variables.items() if variable.packed]
-    if packed and not unpacked:
-        notes.append(
-            f"{', '.join(packed)}: stored as packed numbers (scale_factor, add_offset), and read "
-            "as they are stored; normalized inputs are the same, but predicted values are not in "
-            "the units of the file"
-        )
+    notes = [] if unpacked else note_packed(found.variables)
     left = [f"{name} ({why})" for name, why in found.left_out.items() if name not in used]
     if left:
         more = f" and {len(left) - 8} others" if len(left) > 8 else ""

@@ -120,7 +120,7 @@ def without_missing(source: Source, said: ReadingPlan) -> Source:
     for name, field in source.fields.items():
         dtype, missing = np.dtype(field.dtype), said.missing_in(name)
         whole = dtype.kind in "iu" and field.fill is None and field.role != "label"
-        if missing and (whole or dtype.kind == "f"):
+        if missing and (whole or dtype.kind == "f") and not (field.ragged or field.encoded):
             packing = Packing.of(dtype, {}, unwritten=0).lacking(missing)
             changes[name] = lambda found, start, packing=packing: packing.decode(found)  # type: ignore[misc]
     return _changed(source, changes)
@@ -155,8 +155,11 @@ def _is_one_hot(source: Source, name: str, kind: Kind | None, *, trained: bool) 
 
 def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
     """A field of some samples all over a source."""
+    rows = ROWS
+    if source.separate:
+        rows = min(ROWS, 1 + _PIECE // source.fields[name].sample_bytes)
     for start in range(0, source.samples, max(1, source.samples // BLOCKS)):
-        yield source.read_field(name, start, min(start + ROWS, source.samples))
+        yield source.read_field(name, start, min(start + rows, source.samples))
 
 
 def _fit(found: NDArray[Any]) -> NDArray[np.bool_]:

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.ragged import join_samples
 from mpidl.data.sources.source import Source
 
 READ_BYTES = 32 << 20  # of samples that are copied, at a time
@@ -32,6 +33,7 @@ def subset(source: Source, numbers: Numbers) -> Source:
         values=None if values is None else lambda name: values(name)[numbers],
         spans=None if source.spans is None else source.spans[numbers],
         cut=None if source.cut is None else source.cut.of(numbers),
+        sizes={name: sizes[numbers] for name, sizes in source.sizes.items()},
     )
 
 
@@ -87,13 +89,16 @@ def _gather(source: Source, wanted: Numbers) -> Arrays:
         return source.read(0, 0)
     # As many samples at a time as are wanted: no more memory, also where they lie far apart
     edges = np.arange(wanted[0], wanted[-1] + 1, len(wanted))
+    cuts = np.searchsorted(wanted, edges[1:])
+    if source.separate:
+        cuts = np.flatnonzero(np.diff(wanted) > 1) + 1
     pieces: list[Arrays] = []
-    for inside in np.split(wanted, np.searchsorted(wanted, edges[1:])):
+    for inside in np.split(wanted, cuts):
         if len(inside):
             low = int(inside[0])
             arrays = source.read(low, int(inside[-1]) + 1)
             pieces.append({name: array[inside - low] for name, array in arrays.items()})
-    return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
+    return {name: join_samples([piece[name] for piece in pieces]) for name in pieces[0]}
 
 
 def order_columns(source: Source, wanted: Mapping[str, tuple[str, ...]]) -> Source:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,7 @@ from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
 from mpidl.data.reading.training import UNTRAINED, TrainingData
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, describe_field
 from mpidl.data.schema.meaning import Reference
+from mpidl.data.schema.ragged import Integers
 from mpidl.data.sources.legacy import accept_legacy_arguments
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
@@ -31,6 +32,8 @@ from mpidl.registry import NoOptions
 if TYPE_CHECKING:
     from mpidl.data.series.cut import WindowedSeries
 
+T = TypeVar("T")
+SHOWN_FILES = 4
 LABEL_NAMES = {"label", "labels", "y", "target", "targets", "class", "classes"}
 # What programs write where a value is missing, in lower case
 MISSING = {"", "-", "?", "na", "n/a", "nan", "-nan", "null", "none", "<na>", "#n/a", "#na"}
@@ -115,6 +118,9 @@ class Source:
         spans: (n, 2), when each sample of a series begins and ends, labels included, in seconds or
             steps; None: these are no series.
         cut: How samples lie in the steps of series; None: these are no series.
+        sizes: Name of each ragged field, which `read` returns as `Ragged` -> the `Ragged.sizes` of
+            all samples.
+        separate: Whether samples are read one at a time, so that long ranges have no advantage.
     """
 
     samples: int
@@ -133,15 +139,20 @@ class Source:
     plan: ReadingPlan | None = None
     parts: tuple[str, ...] = ()
     values: Callable[[str], NDArray[Any]] | None = None
+    sizes: Mapping[str, Integers] = field(default_factory=dict)
+    separate: bool = False
 
     @cached_property
     def fields(self) -> dict[str, Field]:
         """The fields by the first sample and `metadata`; classes and statistics are not counted."""
         first = self.read(0, min(1, self.samples))
-        return {
+        fields = {
             name: describe_field(array, self.role(name, array), self.metadata.get(name, {}))
             for name, array in first.items()
         }
+        for name in fields.keys() & self.sizes.keys():
+            fields[name] = fields[name].with_sizes(first[name].axes, self.sizes[name])
+        return fields
 
     @property
     def label(self) -> str | None:
@@ -151,8 +162,13 @@ class Source:
 
     @property
     def labels(self) -> dict[str, Field]:
-        """The fields that are labels."""
-        return {name: one for name, one in self.fields.items() if one.role == "label"}
+        """Return the dense fields that are labels."""
+        return {n: f for n, f in self.fields.items() if f.role == "label" and not f.ragged}
+
+    @property
+    def optional_labels(self) -> list[str]:
+        """Return the labels of `separate` samples that were only inferred from their names."""
+        return [n for n in self.labels if self.separate and "role" not in self.metadata.get(n, {})]
 
     @property
     def class_names(self) -> tuple[str, ...] | None:
@@ -194,7 +210,10 @@ class Source:
 
     def role(self, name: str, array: NDArray[Any]) -> Role:
         """Return the role of a field: the declared role, else a guess from some of its samples."""
-        return self.metadata.get(name, {}).get("role") or infer_role(name, array, self.label)
+        known = self.metadata.get(name, {})
+        if known.get("encoded") == "text":
+            return known.get("role", "other")
+        return known.get("role") or infer_role(name, array, self.label)
 
     def number(self, index: int) -> int:
         """The number in the files of the sample `index`."""
@@ -299,6 +318,8 @@ def read_values(part: Source, name: str) -> NDArray[Any]:
     """
     if part.values is not None:
         return part.values(name)
+    if part.fields[name].encoded == "text":
+        return np.array(part.fields[name].decode(part.read_field(name, 0, part.samples)))
     if part.fields[name].shape:
         raise KeyError(name)
     return part.read_field(name, 0, part.samples)
@@ -330,7 +351,7 @@ def source_from_files(
             raise unusable(error, path, remedy) from error
     if arrays["image"].ndim < 3:
         arrays = {"features" if name == "image" else name: array for name, array in arrays.items()}
-    return join(arrays, ", ".join(map(str, paths)))
+    return join(arrays, name_files(paths))
 
 
 def is_missing(cell: str) -> bool:
@@ -384,6 +405,23 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
             remedy="make them equal, or leave out what has no samples: --read NAME=drop",
         )
     return next(iter(counts.values()))
+
+
+def name_files(paths: Sequence[Path] | Sequence[str]) -> str:
+    """Return the first few paths and the number of the others, for a message."""
+    more = len(paths) - SHOWN_FILES
+    return ", ".join(map(str, paths[:SHOWN_FILES])) + (f" and {more:,} more" if more > 0 else "")
+
+
+def local_range(count: int, context: Context | None) -> range:
+    """Return this rank's part of `range(count)`; the parts are consecutive and may be empty."""
+    rank, size = (0, 1) if context is None else (context.rank, context.size)
+    return range(count * rank // size, count * (rank + 1) // size)
+
+
+def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
+    """Return the values of all ranks; without a context, only `value`. Collective."""
+    return [value] if context is None else context.allgather_object(value, kind)
 
 
 @contextmanager

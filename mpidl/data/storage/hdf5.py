@@ -23,6 +23,7 @@ from mpidl.data.storage.partial import PartialFile
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.files import COPY, read_error
+from mpidl.own.python_state import list_names
 from mpidl.security.sealing.format import MAGIC
 from mpidl.security.sealing.reader import SealedFile, is_sealed, refuse_plain
 
@@ -357,8 +358,8 @@ def _follow(file: Any, name: str, path: Path | str) -> Any:
     for step in name.strip("/").split("/"):
         link = place.get(step, getlink=True) if isinstance(place, h5py.Group) else None
         if link is None:
-            held = sorted(place) if isinstance(place, h5py.Group) else []
-            raise _refused(path, name, f"has no dataset {name!r}, only {held}", COPY)
+            members = list_names(list(map(repr, place)) if isinstance(place, h5py.Group) else [])
+            raise _refused(path, name, f"has no dataset {name!r}, only [{members}]", COPY)
         if not isinstance(link, h5py.HardLink):
             raise _refused(
                 path, name, f"{name!r} is a link to elsewhere, which is not allowed", _COPY_IN

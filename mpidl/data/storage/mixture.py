@@ -17,8 +17,9 @@ from mpidl.data.schema.field import Arrays, Field, Gaps, Part, Statistics
 from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
 from mpidl.data.schema.meaning import refuse_other
 from mpidl.data.schema.missing import stand_ins
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.native import Indices
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import Reader, with_ragged
 from mpidl.errors import DataError
 
 
@@ -83,6 +84,7 @@ class Mixture:
     ) -> Arrays:
         """See `Reader.read`; collective with the driver "mpio-collective"."""
         found = self.readers[0].allocate(sum(stop - start for start, stop in pieces), memory)
+        ragged: dict[str, list[Ragged]] = {}
         row = 0
         for reader, start in zip(self.readers, self.starts, strict=False):
             own = [
@@ -96,8 +98,10 @@ class Mixture:
                 reader.read_into(own, {name: array[here] for name, array in found.items()})
             else:
                 reader.read_into(own, found, place[here], threads=threads)
+            for name, parts in reader.read_ragged(own).items():
+                ragged.setdefault(name, []).extend(parts)
             row += count
-        return found
+        return with_ragged(self.fields, found, ragged, place)
 
     def check_unchanged(self) -> None:
         """See `Reader.check_unchanged`."""
@@ -155,11 +159,14 @@ def _check_agree(
             raise _disagree(lacking, name, f"has no field {name!r}, which {having} has")
         # one that lacks the highest class counts fewer
         counted = all(_has_numbers(fields[name]) for fields in (ours, theirs))
-        same = ["dtype", "shape", "role", "class_names"] + ["classes"] * (not counted)
+        same = ["dtype", "axes", "row_shape" if ours[name].ragged else "shape", "role"]
+        same += ["class_names"] + ["classes"] * (not counted)
+        same += ["encoded"] * ("text" in (ours[name].encoded, theirs[name].encoded))
         same += ["fill"] * bool(ours[name].instead and theirs[name].instead)
         for attribute in same:
             one, two = getattr(ours[name], attribute), getattr(theirs[name], attribute)
             if one != two:
+                attribute = "variable axes" if attribute == "axes" else attribute
                 what = f"field {name!r} has {attribute} {two} here, but {one} in {first}"
                 raise _disagree(folder, name, what)
         refuse_other(name, theirs[name], ours[name], str(Path(folder) / NAME), first)
@@ -195,6 +202,9 @@ def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
     samples = [manifest.samples for manifest in manifests]
     return replace(
         fields[0],
+        shape=tuple(map(max, zip(*(field.shape for field in fields), strict=True))),
+        ragged=max((field.ragged for field in fields), key=lambda r: r.mean_rows if r else 0),
+        encoded=fields[0].encoded if all(field.encoded for field in fields) else msgspec.UNSET,
         classes=classes,
         statistics=statistics,
         missing=means if fields[0].role == "feature" else (),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
 from types import TracebackType
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import Manifest, load_manifest
+from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.native import Indices
@@ -97,8 +99,6 @@ class Reader:
     @property
     def _stored(self) -> dict[str, Field]:
         """The fields as they are in the files: of samples, or of steps."""
-        if self._cutter is None:
-            return self.fields
         return {name: self._steps[name] for name in self.fields}
 
     def _choose(self, driver: str) -> str:
@@ -216,20 +216,30 @@ class Reader:
             threads: Number of threads that read at once, where HDF5 is not needed.
 
         Returns:
-            The samples, (n, *shape) for each field.
+            The samples, (n, *shape) for each dense field and a `Ragged` for each ragged field.
 
         Raises:
             DataError: A read fails, or a file has changed; the message names the file.
         """
         arrays = self.allocate(sum(stop - start for start, stop in pieces), memory)
         self.read_into(pieces, arrays, place, threads=threads)
-        return arrays
+        return with_ragged(self.fields, arrays, self.read_ragged(pieces), place)
+
+    def read_ragged(self, pieces: Sequence[tuple[int, int]]) -> dict[str, list[Ragged]]:
+        """Read the ragged fields of ranges of samples, and return one part for each file."""
+        parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
+        for index, ranges in self._by_shard(pieces).items() if parts else ():
+            with self._using(index) as file:
+                for name, samples in parts.items():
+                    samples.append(file.read_ragged(name, ranges, collective=self._is_collective))
+        return parts
 
     def allocate(self, samples: int, memory: Arrays | None = None) -> Arrays:
-        """Arrays for `samples` samples, in memory of an earlier read where that is large enough."""
+        """Return arrays for the dense fields, reusing `memory` if it is large enough."""
         return {
             name: _allocate(memory, name, (samples, *field.shape), field.dtype)
             for name, field in self.fields.items()
+            if not field.ragged
         }
 
     def read_into(
@@ -240,7 +250,7 @@ class Reader:
         *,
         threads: int = 1,
     ) -> None:
-        """As `read`, into arrays of exactly as many samples; with places, of more."""
+        """Read the dense fields into arrays of as many samples; with `place`, at least as many."""
         if self._cutter is None:
             self._read_rows(pieces, arrays, place, threads=threads)
             return
@@ -273,15 +283,23 @@ class Reader:
             targets = arrays if place is not None else {n: a[rows] for n, a in arrays.items()}
             shard_place = None if place is None else place[rows]
             row += count
-            if (shared_file := self._shared_file) is not None:
-                self._read_file(shared_file, ranges, targets, shard_place, threads)
-                continue
-            entry = self._cache.acquire(index, self._open_shard)
-            try:
-                assert entry.file is not None
-                self._read_file(entry.file, ranges, targets, shard_place, threads)
-            finally:
-                self._cache.release(entry)
+            with self._using(index) as file:
+                self._read_file(file, ranges, targets, shard_place, threads)
+
+    @contextmanager
+    def _using(self, index: int) -> Iterator[ShardFile]:
+        """Keep a file open for reads, and check afterward that it has not changed."""
+        if (shared_file := self._shared_file) is not None:
+            yield shared_file
+            shared_file.check_unchanged()
+            return
+        entry = self._cache.acquire(index, self._open_shard)
+        try:
+            assert entry.file is not None
+            yield entry.file
+            entry.file.check_unchanged()
+        finally:
+            self._cache.release(entry)
 
     def _read_file(
         self,
@@ -295,7 +313,6 @@ class Reader:
         for name, array in arrays.items():
             part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
             file.read(name, ranges, array, place, collective=collective, threads=threads, part=part)
-        file.check_unchanged()
 
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
         """The pieces as row ranges within each shard."""
@@ -348,6 +365,30 @@ class Reader:
     ) -> None:
         if error is None or self.driver == "posix":
             self.close()
+
+
+def with_ragged(
+    fields: Mapping[str, Field],
+    dense: Arrays,
+    parts: dict[str, list[Ragged]],
+    place: Indices | None,
+) -> Arrays:
+    """Return all fields of a read, with the parts of each ragged field joined and put in `place`.
+
+    Empties `parts`, so that at most two copies of one field exist at a time.
+    """
+    if not parts:
+        return dense
+    order = None if place is None else np.argsort(place)
+    ragged = {}
+    for name in list(parts):
+        field = fields[name]
+        values = np.empty((0, *field.row_shape), field.dtype)
+        empty = Ragged(values, np.empty((0, len(field.axes)), np.int64), field.axes)
+        ragged[name] = join_samples(parts.pop(name) or [empty])
+        if order is not None:
+            ragged[name] = ragged[name][order]
+    return {name: ragged[name] if name in ragged else dense[name] for name in fields}
 
 
 def _allocate(memory: Arrays | None, name: str, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate, chain, pairwise
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,6 +19,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Shard
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.direct import DirectRows, RowReader
 from mpidl.data.storage.hdf5 import (
     open_file,
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 Ranges = Sequence[tuple[int, int]]
+OFFSETS_AT_ONCE = 1 << 20
 _COPY = MessageText(
     "copy the file again from where it was made, or ", Phrase("shard_again", "shard the data again")
 )
@@ -140,23 +144,78 @@ def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:
     """Compare the datasets of a file with the manifest.
 
     Raises:
-        DataError: One is missing, cannot be trusted, or has another dtype or shape.
+        DataError: One is missing, cannot be trusted, or has another dtype or shape; or the offsets
+            of a ragged field are invalid.
     """
+    if shard.groups:
+        return  # there may be millions: each is checked when it is read
     with reading(path), open_file(path) as file:
         for name, field in fields.items():
+            if field.ragged:
+                _check_ragged(file, path, shard, name, field)
+                continue
             dataset = trusted_dataset(file, shard.dataset(name), path)
             wanted = (shard.samples, *field.shape)
-            found = dataset.shape
-            if shard.datasets is not None and found:  # a range of its rows
-                found = (min(found[0] - shard.first, shard.samples), *found[1:])
-            if found != wanted or not _holds(dataset, field.dtype):
-                raise DataError(
-                    f"field {name!r} is {dataset.dtype}{list(dataset.shape)}, "
-                    f"the manifest says {field.dtype}{list(wanted)}",
-                    file=path,
-                    column=name,
-                    remedy="the manifest belongs to other files: shard or index the data again",
-                )
+            shape = dataset.shape
+            if shard.datasets is not None and shape:  # a range of its rows
+                shape = (min(shape[0] - shard.first, shard.samples), *shape[1:])
+            if shape != wanted or not _holds(dataset, field.dtype):
+                raise _mismatch(path, name, dataset, f"{field.dtype}{list(wanted)}")
+
+
+def _mismatch(path: Path, name: str, dataset: Any, expected: str) -> DataError:
+    return DataError(
+        f"field {name!r} is {dataset.dtype}{list(dataset.shape or ())}, "
+        f"the manifest says {expected}",
+        file=path,
+        column=name,
+        remedy="the manifest belongs to other files: shard or index the data again",
+    )
+
+
+def _check_ragged(file: Any, path: Path, shard: Shard, name: str, field: Field) -> None:
+    """Check the datasets of a ragged field and all of its offsets."""
+
+    def checked(member: str, dtype: str, shape: tuple[int, ...]) -> Any:
+        dataset = trusted_dataset(file, f"{shard.dataset(name)}/{member}", path)
+        if dataset.shape != shape or stored_dtype(dataset) != dtype:
+            raise _mismatch(path, name, dataset, f"{dtype}{list(shape)} for its {member}")
+        return dataset
+
+    offsets = checked("offsets", "int64", (shard.samples + 1,))
+    rows = int(offsets[-1])
+    checked("values", field.dtype, (rows, *field.row_shape))
+    count = len(field.axes)
+    sizes = checked("sizes", "int64", (shard.samples, count)) if count > 1 else None
+    for low in range(0, shard.samples, OFFSETS_AT_ONCE):
+        block = offsets[low : low + OFFSETS_AT_ONCE + 1]
+        lengths = None if sizes is None else sizes[low : low + OFFSETS_AT_ONCE]
+        _valid_sizes(path, name, field, (block[:-1], block[1:], lengths), rows)
+
+
+def _valid_sizes(
+    path: Path, name: str, field: Field, index: tuple[Indices, Indices, Indices | None], rows: int
+) -> Indices:
+    """Return the lengths (n, k) of the variable axes of some samples, after validating them.
+
+    Args:
+        index: First row and end of each sample, and its stored sizes if there are several axes.
+        rows: Number of rows of the values.
+    """
+    starts, stops, sizes = index
+    sizes = (stops - starts)[:, None] if sizes is None else sizes
+    inside = (starts >= 0) & (starts <= stops) & (stops <= rows)
+    bounded = ((sizes >= 0) & (sizes <= field.longest)).all(axis=1)
+    exact = sizes.prod(axis=1, dtype=np.float64) == stops - starts  # floats do not wrap around
+    if not (inside & bounded & exact).all():
+        raise DataError(
+            f"the offsets of the ragged field {name!r} are damaged: they must ascend from 0 to "
+            f"{rows:,} and agree with its shape {field.type_name}",
+            file=path,
+            column=name,
+            remedy=_COPY,
+        )
+    return sizes
 
 
 def _holds(dataset: Any, dtype: str) -> bool:
@@ -172,11 +231,13 @@ class _FieldAccess(NamedTuple):
     Attributes:
         dtype: The stored dtype; in files indexed in place its sign may differ from the field's.
         dataset: The h5py dataset; None if it is looked up for each read.
+        rows: Length of the dataset.
         direct: Reads rows without HDF5; None if the layout does not allow that.
     """
 
     dtype: np.dtype[Any]
     dataset: Any
+    rows: int
     direct: DirectRows | None
 
 
@@ -255,39 +316,101 @@ class ShardFile:
         """
         first = self.shard.first
         rows = [(start + first, stop + first) for start, stop in ranges] if first else ranges
-        try:
-            dtype, dataset, direct = self._access.get(name) or self._set_up(name)
-            out = out.view(dtype)
-            if direct is not None:
-                direct.read(rows, out, place, threads, part)
+        with self._reading():
+            if not self.shard.groups:
+                path = self.shard.dataset(name)
+                self._read_rows(path, rows, out, place, collective, threads, part)
                 return
-            read = read_ranges_collectively if collective else read_ranges
-            buffer = out if place is None else np.empty((len(place), *out.shape[1:]), out.dtype)
-            read(self._dataset(name) if dataset is None else dataset, rows, buffer, part)
-            if place is not None:
-                out[place] = buffer
+            for row, sample in enumerate(self._read_groups(name, ranges)):
+                piece = sample if part == WHOLE else np.split(sample, part.total)[part.number]
+                out[row if place is None else place[row]] = piece
+
+    def read_ragged(self, name: str, ranges: Ranges, *, collective: bool = False) -> Ragged:
+        """Read samples of a ragged field; for the arguments see `read`.
+
+        Raises:
+            DataError: The file cannot be read or has changed, or its offsets are invalid.
+        """
+        field = self.fields[name]
+
+        def read(member: str, rows: Ranges, dtype: str, *shape: int) -> NDArray[Any]:
+            out = np.empty((sum(stop - start for start, stop in rows), *shape), dtype)
+            self._read_rows(f"{self.shard.dataset(name)}/{member}", rows, out, None, collective)
+            return out
+
+        with self._reading():
+            if self.shard.groups:
+                return Ragged.from_samples(list(self._read_groups(name, ranges)), field.axes)
+            # Two reads, because the ranges of a collective read must not overlap
+            starts = read("offsets", ranges, "int64")
+            stops = read("offsets", [(low + 1, high + 1) for low, high in ranges], "int64")
+            sizes = read("sizes", ranges, "int64", len(field.axes)) if field.axes[1:] else None
+            total = self._set_up(f"{self.shard.dataset(name)}/values", np.dtype(field.dtype)).rows
+            sizes = _valid_sizes(self.path, name, field, (starts, stops, sizes), total)
+            ends = accumulate((stop - start for start, stop in ranges), initial=0)
+            spans = [(int(starts[low]), int(stops[high - 1])) for low, high in pairwise(ends)]
+            spans = [(start, stop) for start, stop in spans if start < stop]
+            values = np.empty((0, *field.row_shape), field.dtype)
+            values = read("values", spans, field.dtype, *field.row_shape) if total else values
+        return Ragged(values, sizes, field.axes)
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
         except (OSError, RuntimeError, KeyError) as error:  # h5py raises all three
             self.check_unchanged()
             raise read_error(error, self.path) from error
 
-    def _dataset(self, name: str) -> Any:
-        return trusted_dataset(self._file, self.shard.dataset(name), self.path)
+    def _read_groups(self, name: str, ranges: Ranges) -> Iterator[NDArray[Any]]:
+        """Yield the samples of a field that has one dataset per sample."""
+        field = self.fields[name]
+        for sample in chain.from_iterable(range(*span) for span in ranges):
+            dataset = self._dataset(self.shard.dataset(name, sample))
+            if not (field.admits(dataset.shape) and _holds(dataset, field.dtype)):
+                raise _mismatch(self.path, name, dataset, field.type_name)
+            yield np.asarray(dataset[()]).astype(field.dtype, copy=False)
 
-    def _set_up(self, name: str) -> _FieldAccess:
-        """Decide how a field is read, once for all threads."""
+    def _read_rows(
+        self,
+        name: str,
+        rows: Ranges,
+        out: NDArray[Any],
+        place: Indices | None,
+        collective: bool,
+        threads: int = 1,
+        part: Part = WHOLE,
+    ) -> None:
+        """Read rows of the HDF5 dataset with the path `name`."""
+        dtype, dataset, _, direct = self._access.get(name) or self._set_up(name, out.dtype)
+        out = out.view(dtype)
+        if direct is not None:
+            direct.read(rows, out, place, threads, part)
+            return
+        read = read_ranges_collectively if collective else read_ranges
+        buffer = out if place is None else np.empty((len(place), *out.shape[1:]), out.dtype)
+        read(self._dataset(name) if dataset is None else dataset, rows, buffer, part)
+        if place is not None:
+            out[place] = buffer
+
+    def _dataset(self, name: str) -> Any:
+        return trusted_dataset(self._file, name, self.path)
+
+    def _set_up(self, name: str, dtype: np.dtype[Any]) -> _FieldAccess:
+        """Decide how an HDF5 dataset is read, once for all threads."""
         with self._setup_lock:
             if name in self._access:
                 return self._access[name]
-            dataset, dtype = self._dataset(name), np.dtype(self.fields[name].dtype)
+            dataset = self._dataset(name)
             if self.shard.mtime_ns is not None and {dtype.kind, dataset.dtype.kind} == {"i", "u"}:
                 dtype = dataset.dtype.newbyteorder("=")
             if self._shared:
                 # HDF5 cannot close a shared file with open datasets at the end of a failed job
-                access = _FieldAccess(dtype, None, None)
+                access = _FieldAccess(dtype, None, len(dataset), None)
             else:
                 self._row_reader = self._row_reader or self._make_row_reader()
                 direct = DirectRows.make(dataset, self._row_reader, dtype, uncounted_bytes(dataset))
-                access = _FieldAccess(dtype, dataset, direct)
+                access = _FieldAccess(dtype, dataset, len(dataset), direct)
             self._access[name] = access
             return access
 

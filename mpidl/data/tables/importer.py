@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from msgspec import structs
 
 from mpidl.comm.context import Context
-from mpidl.data.sources.source import Importer, Roles, Source, together
+from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 
@@ -101,7 +101,7 @@ def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context
     from mpidl.data.tables.read import read_table
 
     total = None
-    where = ", ".join(map(str, paths))
+    where = name_files(paths)
     if roles.few and (file.total or 0) > MANY * roles.few:
         file, total = file.sampled(roles.few), file.total
     source = read_table(file, roles, where, context)

@@ -17,6 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.data.reading.plan import ColumnPlan
 from mpidl.data.reading.words import FORMS, write_option
 from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.source import Roles, Source, together
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
@@ -43,9 +44,11 @@ from mpidl.data.tables.source import RenamedTable, TableFile
 from mpidl.data.tables.stored import (
     RenamedColumns,
     StoredTable,
+    has_any_length,
     is_array,
     is_number_type,
     lists_to_array,
+    lists_to_ragged,
 )
 from mpidl.errors import DataError
 
@@ -126,8 +129,30 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         planner = Planner(file.names, whole.profiles, choice, roles, where, comma, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
     keys = _keys(table, layout, kept)
-    columns = _stored(table, layout) if stored else _held(table, layout, kept)
-    return replace(_source(table, layout, whole.rows, columns), keys=keys)
+    ragged = _ragged_columns(table, layout.fields.arrays)
+    columns = _stored(table, layout, ragged) if stored else _held(table, layout, kept)
+    sizes = {name: column.sizes for name, column in ragged.items()}
+    return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
+
+
+def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
+    """Return the list columns whose lengths differ, with sizes but without values. Collective."""
+    ragged, file = {}, table.file
+    for name in names:
+        assert isinstance(file, StoredTable)
+        if not has_any_length(file.schema.field(name).type):
+            continue
+        sizes, shapes = [np.empty(0, np.int64)], set()
+        with table.together(f"reading the lengths of {name!r}"):
+            for piece in file.pieces([name]):
+                lists = lists_to_ragged(piece.batch.column(0), name, table.where)
+                sizes.append(lists.lengths)
+                shapes |= {lists.values.shape[1:]} if len(lists.values) else set()
+        lengths = np.concatenate(table.gather(np.concatenate(sizes), np.ndarray))
+        shapes = set().union(*table.gather(sorted(shapes), list[tuple[int, ...]]))
+        if lengths.min() < lengths.max() and len(shapes) == 1:
+            ragged[name] = Ragged(np.empty((0, *shapes.pop())), lengths[:, None])
+    return ragged
 
 
 def _as_known(file: TableFile, roles: Roles) -> TableFile:
@@ -334,7 +359,7 @@ def _held(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Colu
 
 
 # --- columns in files ---
-def _stored(table: Table, layout: TableLayout) -> Columns:
+def _stored(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged]) -> Columns:
     """The columns as their files give them whenever they are needed."""
     file = table.file
     assert isinstance(file, StoredTable)
@@ -342,7 +367,9 @@ def _stored(table: Table, layout: TableLayout) -> Columns:
     encoders = {name: table.encoder(name, layout) for name in needed}
     arrays = layout.arrays
 
-    def one(name: str, cells: Any, first: int) -> NDArray[Any]:
+    def one(name: str, cells: Any, first: int) -> Any:
+        if name in ragged:
+            return lists_to_ragged(cells, name, table.where, ragged[name].values.shape[1:])
         if name in arrays:
             return lists_to_array(cells, name, table.where)
         refuse = shifted(partial(table.refuse, name), first - file.own[0])
@@ -355,11 +382,11 @@ def _stored(table: Table, layout: TableLayout) -> Columns:
                 found[name].append(one(name, batch.column(name), start))
             start += batch.num_rows
         for name in arrays:
-            if len({cells.shape[1:] for cells in found.get(name, ())}) > 1:
+            if name not in ragged and len({cells.shape[1:] for cells in found.get(name, ())}) > 1:
                 what = f"the column {name!r} of lists changes their length"
                 raise DataError(
                     what, file=table.where, column=name, remedy="pad the lists to one length"
                 )
-        return {name: joined(pieces) for name, pieces in found.items()}
+        return {n: (join_samples if n in ragged else joined)(parts) for n, parts in found.items()}
 
     return columns

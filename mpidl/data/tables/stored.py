@@ -12,6 +12,7 @@ import pyarrow as arrow
 from numpy.typing import NDArray
 
 from mpidl.data.reading.words import write_option
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.tables.arrays import to_numpy
 from mpidl.data.tables.source import Piece, TableFile, note_names
 from mpidl.errors import DataError
@@ -157,6 +158,28 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
     return to_numpy(column).reshape(rows, *(shape or lists))
 
 
+def has_any_length(kind: Any) -> bool:
+    """Return whether an Arrow type is a list whose length is not fixed."""
+    return bool(arrow.types.is_list(kind) or arrow.types.is_large_list(kind))
+
+
+def lists_to_ragged(column: Any, name: str, where: str, row_shape: Sequence[int] = ()) -> Ragged:
+    """Return a column of lists of any lengths; lists within them must have one length.
+
+    Args:
+        row_shape: The shape of an element, which a column of empty lists does not show.
+
+    Raises:
+        DataError: As `lists_to_array`.
+    """
+    rows = (
+        column if column.null_count else arrow.FixedSizeListArray.from_arrays(column.flatten(), 1)
+    )
+    values = lists_to_array(rows, name, where)[:, 0]
+    values = values if len(values) else values.reshape(0, *row_shape)
+    return Ragged(values, to_numpy(column.value_lengths()).astype(np.int64)[:, None])
+
+
 def is_number_type(kind: Any) -> bool:
     """Whether an Arrow type is one of numbers, or booleans."""
     return bool(
@@ -176,7 +199,7 @@ def _length(column: Any, name: str, where: str) -> int:
     kind = column.type
     if arrow.types.is_fixed_size_list(kind):
         return int(kind.list_size)
-    if not (arrow.types.is_list(kind) or arrow.types.is_large_list(kind)):
+    if not has_any_length(kind):
         raise DataError(
             f"the column {name!r} holds {kind}",
             file=where,
@@ -189,6 +212,6 @@ def _length(column: Any, name: str, where: str) -> int:
             f"the column {name!r} holds lists of {lengths[0]} to {lengths[-1]} elements",
             file=where,
             column=name,
-            remedy="pad the lists to one length",
+            remedy="pad them to one length; only the outermost lists of a feature may differ",
         )
     return int(lengths[0]) if len(lengths) else 1

@@ -158,7 +158,7 @@ def test_options_are_documented_and_refused_elsewhere(name: str, example: Any) -
     assert set(own) <= set(documented(IMPORTERS.options(name)))
     for other in IMPORTERS:
         for key in set(IMPORTERS.options(other).keys()) - set(own):
-            with raises(DataError, match=other, option=f"--{key}"):
+            with raises(DataError, match=other, option=f"--{key.replace('_', '-')}"):
                 open_source(example[0], **{key: True})
 
 

@@ -142,7 +142,7 @@ def test_a_table_without_label_says_what_could_be_one(tmp_path: Path) -> None:
 WRONG: dict[str, tuple[Any, Roles, str, str]] = {
     "a gap": ({"x": [1.0, None, 2.0], "y": [0, 1, 0]}, Roles(), "x", "row 1"),
     "a gap in the label": ({"x": [1.0, 2.0], "y": ["a", None]}, Roles(), "y", "row 1"),
-    "ragged lists": ({"x": [[1], [1, 2]], "y": [0, 1]}, Roles(), "x", "1 to 2"),
+    "ragged lists": ({"x": [[[1]], [[1, 2]]], "y": [0, 1]}, Roles(), "x", "1 to 2"),
     "a gap in a list": ({"x": [[1, None], [1, 2]], "y": [0, 1]}, Roles(), "x", "NaN"),
     "structs": ({"x": [{"a": 1}], "y": [0]}, Roles(), "x", "struct<"),
     "bytes": ({"x": [b"a"], "y": [0]}, Roles(), "x", "binary"),
@@ -191,7 +191,7 @@ def test_files_that_differ(tmp_path: Path) -> None:
     assert open_source([first, other]).samples == 2
     with raises(DataError, match=r"3\.parquet", file=first, column="z"):
         open_source([first, third])
-    ragged = write(tmp_path / "4.parquet", arrow.table({"x": [[1, 2], [1, 2, 3]]}), 1)
+    ragged = write(tmp_path / "4.parquet", arrow.table({"x": [[[1, 2]], [[1, 2, 3]]]}), 1)
     with raises(DataError, match="length", file=ragged, column="x"):
         open_source([ragged]).read(0, 2)
 

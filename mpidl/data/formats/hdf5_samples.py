@@ -1,0 +1,361 @@
+"""HDF5 files with one sample per file, per group, or per row of variable length."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from msgspec import structs
+from numpy.typing import NDArray
+
+from mpidl.comm.context import Context
+from mpidl.data.conventions.axes import read_axes, sample_axis
+from mpidl.data.conventions.packing import Packing
+from mpidl.data.reading.plan import ArrayPlan, ReadingPlan
+from mpidl.data.schema.field import plain_name
+from mpidl.data.sources.attributes import packing_attributes, read_attributes
+from mpidl.data.sources.examine import (
+    MEANING,
+    Hdf5Variable,
+    choose_datasets,
+    field_names,
+    list_variables,
+)
+from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    Roles,
+    Source,
+    gather_ranks,
+    local_range,
+    name_files,
+    read_values,
+    together,
+)
+from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
+from mpidl.errors import DataError
+from mpidl.files import reading
+from mpidl.own.python_state import list_names
+
+SamplePer = Literal["row", "file", "group"]
+SUFFIXES = (".h5", ".hdf5", ".hdf")
+
+
+class Hdf5Samples:
+    """Samples that are read one at a time, with one file open; see `SampleStore`. Collective.
+
+    Args:
+        paths: Files, or folders that contain them.
+        roles: If it names features, only these and the labels are fields.
+        raw: Whether packed numbers stay as they are stored and strings are omitted, as for `index`.
+
+    Attributes:
+        files: Paths of the files.
+        datasets: Field -> path of its dataset within a sample's group.
+        variables: Field -> its attributes and axes in the first sample, unless it is a scalar.
+
+    Raises:
+        DataError: The files have no such samples.
+    """
+
+    def __init__(
+        self,
+        paths: Sequence[Path],
+        per: SamplePer,
+        roles: Roles,
+        context: Context | None,
+        *,
+        raw: bool = False,
+    ) -> None:
+        self._per, self._raw, self._roles = per, raw, roles
+        self._open: tuple[int, Any] = (-1, None)
+        self._members: list[list[str]] = []
+        self._starts: Sequence[int]
+        self.notes: list[str] = []
+        activity = f"listing the samples of {name_files(paths)}"
+        with together(context, activity):
+            self.files = _list_files(paths)
+            local = local_range(len(self.files), context) if per == "group" else ()
+            members = [self._find_groups(number) for number in local]
+        if per == "group":
+            parts = gather_ranks(context, members, list[list[str]])
+            self._members = [groups for part in parts for groups in part]
+        with together(context, activity):
+            self._choose_fields()
+            local = local_range(len(self.files), context) if per == "row" else ()
+            rows = [self._count_rows(number) for number in local]
+        if per == "file":
+            self._starts = range(len(self.files) + 1)
+        else:
+            counts = [n for part in gather_ranks(context, rows, list[int]) for n in part]
+            self._starts = [0, *accumulate(counts or map(len, self._members))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def groups(self, number: int) -> Sequence[str]:
+        """Return the paths of the samples' groups in a file; "" is the file itself."""
+        return self._members[number] if self._members else ("",)
+
+    def file_numbers(self) -> NDArray[np.int64]:
+        """Return the number of each sample's file."""
+        return np.repeat(np.arange(len(self.files)), np.diff(self._starts))
+
+    def locate(self, index: int) -> str:
+        """See `SampleStore`."""
+        number, row, group = self._position(index)
+        inner = f"row {row} of " if self._per == "row" else f"group {group!r} of " if group else ""
+        return inner + self.files[number]
+
+    def describe(self, index: int) -> dict[str, ValueType]:
+        """See `SampleStore`."""
+        number, row, group = self._position(index)
+        types = {}
+        with reading(self.files[number]):
+            for name, dataset in self._datasets(number, group, self.datasets):
+                is_text = kind_of(dataset.id) == "texts"
+                shape = dataset.shape[self._per == "row" :]
+                if is_text or is_variable_length(dataset):
+                    shape = self._value(dataset, row).shape
+                empty = self._decode(name, dataset, np.empty(0, _element(dataset)))
+                keys = () if not len(dataset.attrs) else MEANING if self._raw else ("units",)
+                meaning = read_attributes(dataset, keys)
+                if self._raw and keys and (fill := self._packing(name, dataset).fill) is not None:
+                    meaning["missing"] = str(fill)
+                dtype = TEXT if is_text else empty.dtype.name
+                types[name] = ValueType(dtype, shape, str(meaning or ""))
+            if self._per != "row" and not self._roles.features:
+                self._reject_extra(index)
+        return types
+
+    def load(self, index: int, names: Collection[str]) -> dict[str, NDArray[Any]]:
+        """See `SampleStore`."""
+        number, row, group = self._position(index)
+        with reading(self.files[number]):
+            return {
+                name: self._decode(name, dataset, self._value(dataset, row))
+                for name, dataset in self._datasets(number, group, names)
+            }
+
+    def _position(self, index: int) -> tuple[int, int, str]:
+        """Return the file number, the position in that file, and the group of a sample."""
+        number = bisect_right(self._starts, index) - 1
+        row = index - self._starts[number]
+        return number, row, self._members[number][row] if self._members else ""
+
+    def _file(self, number: int) -> Any:
+        if self._open[0] != number:
+            self.close()
+            self._open = number, open_file(self.files[number])
+        return self._open[1]
+
+    def close(self) -> None:
+        """Close the open file; later reads open it again."""
+        (_, file), self._open = self._open, (-1, None)
+        if file is not None:
+            file.close()
+
+    def _datasets(
+        self, number: int, group: str, names: Collection[str]
+    ) -> Iterator[tuple[str, Any]]:
+        file, path = self._file(number), self.files[number]
+        for name in names:
+            inner = f"{group}/{self.datasets[name]}".strip("/")
+            dataset = trusted_dataset(file, inner, path, records=True)
+            if reason := self._unusable(dataset):
+                raise DataError(
+                    f"{inner!r} cannot be a field: {reason}",
+                    file=path,
+                    column=name,
+                    remedy=f"omit it with --read {name}=drop, or name the others with --feature",
+                )
+            yield name, dataset
+
+    def _unusable(self, dataset: Any) -> str:
+        """Return why a dataset cannot be a field, or ""."""
+        kind, rows = kind_of(dataset.id), self._per == "row"
+        if dataset.shape is None or (rows and not dataset.shape):
+            return "it has no samples"
+        if kind == "numbers":
+            return "" if dataset.dtype.itemsize <= 8 else f"it holds {dataset.dtype}"
+        is_string = dataset.id.get_type().get_class() == h5py.h5t.STRING
+        if (is_string or is_variable_length(dataset)) and dataset.ndim == rows:
+            return "only 'mpidl shard' reads strings and lists" if self._raw else ""
+        return "it holds neither numbers nor one string or list per sample"
+
+    def _value(self, dataset: Any, row: int) -> NDArray[Any]:
+        value = dataset[row] if self._per == "row" else dataset[()]
+        if isinstance(value, bytes):
+            return np.frombuffer(value, np.uint8)
+        return np.asarray(value, _element(dataset))
+
+    def _packing(self, name: str, dataset: Any) -> Packing:
+        named = name in self.variables and self.variables[name].plan.axes
+        unwritten = None if named and dataset.dtype.kind == "f" else dataset.fillvalue
+        attributes = packing_attributes(dataset) if len(dataset.attrs) else {}
+        return Packing.of(dataset.dtype, attributes, unwritten=unwritten)
+
+    def _decode(self, name: str, dataset: Any, stored: NDArray[Any]) -> NDArray[Any]:
+        if dataset.dtype.kind not in "iuf":
+            return stored
+        packing = self._packing(name, dataset)
+        decode = packing.signed if self._raw else packing.decode
+        return decode(stored.reshape(-1)).reshape(stored.shape)
+
+    def _find_groups(self, number: int) -> list[str]:
+        """Return the outermost groups that directly hold a dataset, or the first feature's path."""
+        path = self.files[number]
+        wanted = next((name.strip("/") for name in self._roles.features if "/" in name), "")
+        groups, seen = [], set()
+        with reading(path):
+            waiting = [("", self._file(number)["/"])]
+            while waiting:
+                prefix, parent = waiting.pop()
+                for name, group in _children(parent):
+                    if isinstance(group, h5py.Group) and group.id not in seen:
+                        members = dict(_children(group))
+                        direct = any(isinstance(m, h5py.Dataset) for m in members.values())
+                        if direct or wanted.partition("/")[0] in members:
+                            groups.append(prefix + name)
+                        else:
+                            seen.add(group.id)
+                            waiting.append((f"{prefix}{name}/", group))
+        if not groups:
+            remedy = "if the file is one sample, use --sample-per file"
+            raise DataError("has no groups of datasets", file=path, remedy=remedy)
+        return sorted(groups, key=_natural_key)
+
+    def _choose_fields(self) -> None:
+        """Choose the fields by the datasets of the first sample."""
+        path, group, roles = Path(self.files[0]), self.groups(0)[0], self._roles
+        variables, left_out = list_variables(path, group)
+        usable: dict[str, Hdf5Variable | None] = dict(variables)
+        with reading(path):
+            top = self._file(0)[group or "/"]
+            for name, reason in list(left_out.items()):
+                if "link" not in reason and name in top:
+                    left_out[name] = self._unusable(top[name])
+                    usable |= {} if left_out[name] else {name: None}
+        usual = [
+            name
+            for name, variable in usable.items()
+            if not (variable and variable.coordinate) and not _is_dropped(name, roles.plan)
+        ]
+        wanted = [*usual, *roles.labels]
+        if roles.features:
+            labels = [name for name in usual if name.rpartition("/")[2].lower() in LABEL_NAMES]
+            wanted = [*roles.features, *(roles.labels or labels)]
+        chosen = choose_datasets(usable, left_out, wanted, path)
+        self.datasets = dict(zip(field_names(chosen), chosen, strict=True))
+        self.variables = {n: variables[p] for n, p in self.datasets.items() if p in variables}
+        self._first_members = self._list_members(0, group)
+        if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:
+            self.notes.append(f"cannot be fields: {list_names(omitted)}")
+
+    def _list_members(self, number: int, group: str) -> set[str]:
+        """Return the members of those groups of a sample that hold fields."""
+        parents = {path.rpartition("/")[0] for path in self.datasets.values()}
+        file = self._file(number)
+        return {f"{p}/{name}".strip("/") for p in parents for name in file[f"/{group}/{p}"]}
+
+    def _reject_extra(self, index: int) -> None:
+        number, _, group = self._position(index)
+        extra = self._list_members(number, group) - self._first_members
+        if names := sorted(name for name in extra if not _is_dropped(name, self._roles.plan)):
+            raise DataError(
+                f"{self.locate(index)} has {list_names(names)}, which the first sample lacks",
+                column=names[0],
+                remedy="name the fields that all samples have with --feature and --label",
+            )
+
+    def _count_rows(self, number: int) -> int:
+        with reading(self.files[number]):
+            rows = {name: len(item) for name, item in self._datasets(number, "", self.datasets)}
+        if len(set(rows.values())) > 1:
+            lengths = list_names([f"{name} ({count:,})" for name, count in rows.items()])
+            raise DataError(
+                f"its datasets must have equally many rows, but have {lengths}",
+                file=self.files[number],
+                remedy="name the fields with --feature and --label",
+            )
+        return max(rows.values(), default=0)
+
+    def plan(self) -> ReadingPlan:
+        """Return the axes of the fields, as the user, the file or a trained model names them."""
+        plans = {}
+        for name, variable in self.variables.items():
+            count, stored = len(variable.layout.shape), self._roles.plan.array(name)
+            plan = read_axes(name, count, self._roles.plan, self.files[0]) or variable.plan
+            plan = plan if plan.axes or len(stored.axes) != count else stored
+            if self._per != "row" and sample_axis(plan.axes) is not None:
+                plan = structs.replace(plan, axes=("sample", *plan.axes))
+            plans[name] = ArrayPlan(plan.axes, why=plan.why)
+        return ReadingPlan(arrays={name: plan for name, plan in plans.items() if plan.axes})
+
+    def source(self, context: Context | None) -> Source:
+        """Return the samples as a source, after a pass over their shapes. Collective."""
+        source = source_of_samples(self, name_files(self.files), context)
+        with together(context, f"opening {self.files[0]}"):
+            plan = self.plan()
+        metadata = {n: var.describe(packed=self._raw) for n, var in self.variables.items()}
+        return source.with_metadata(
+            {n: known if self._raw else {**known, "fill": None} for n, known in metadata.items()},
+            plan=plan,
+            notes=tuple(self.notes),
+            values=lambda n: self.file_numbers() if n == "file" else read_values(source, n),
+        )
+
+
+def is_variable_length(dataset: Any) -> bool:
+    """Return whether each element of a dataset is a list of numbers."""
+    kind = dataset.id.get_type()
+    if kind.get_class() != h5py.h5t.VLEN:
+        return False
+    element = kind.get_super()
+    return element.get_class() in (h5py.h5t.INTEGER, h5py.h5t.FLOAT) and element.get_size() <= 8
+
+
+def _element(dataset: Any) -> np.dtype[Any]:
+    """Return the dtype of the numbers of a dataset, in native byte order; uint8 for strings."""
+    if kind_of(dataset.id) == "texts":
+        return np.dtype(np.uint8)
+    return np.dtype(h5py.check_vlen_dtype(dataset.dtype) or dataset.dtype).newbyteorder("=")
+
+
+def _children(group: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the members of a group that are stored in its file."""
+    for name in group:
+        usable = isinstance(name, str) and plain_name(name)
+        if usable and isinstance(group.get(name, getlink=True), h5py.HardLink):
+            yield name, group[name]
+
+
+def _is_dropped(path: str, plan: ReadingPlan) -> bool:
+    names = (path, path.replace("/", "."), path.rpartition("/")[2])
+    return any(plan.array(name).kind == "drop" for name in names)
+
+
+def _natural_key(name: str) -> str:
+    """Return a key that sorts "config_2" before "config_10"."""
+    return re.sub(r"[0-9]+", lambda number: number[0].zfill(20), name) + "\0" + name
+
+
+def _list_files(paths: Sequence[Path]) -> list[str]:
+    """Return the files, with each folder replaced by its HDF5 files in natural order."""
+    files = []
+    for path in paths:
+        if not path.is_dir():
+            files.append(str(path))
+            continue
+        with reading(path):
+            names = [str(file) for file in path.iterdir() if file.suffix.lower() in SUFFIXES]
+        if not names:
+            remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
+            raise DataError("holds no HDF5 files", file=path, remedy=remedy)
+        files += sorted(names, key=_natural_key)
+    return files

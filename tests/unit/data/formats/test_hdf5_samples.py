@@ -1,0 +1,170 @@
+"""HDF5 files with one sample per file, per group, or per row of variable length."""
+
+import json
+import tracemalloc
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.data import Reader
+from mpidl.data.formats import open_source
+from mpidl.data.reading.training import TrainingData
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.errors import DataError
+from tests.raising import raises
+
+COMMANDS = pytest.mark.parametrize("command", ["shard", "index"])
+
+
+def field_map(index):
+    rng = np.random.default_rng(index)
+    return {
+        "climate/data": rng.random((6, 7, 2), "f4"),
+        "climate/label": rng.integers(3, size=(6, 7)),
+    }
+
+
+def molecule(index):
+    rng = np.random.default_rng(index)
+    return {
+        "positions": rng.normal(size=(index % 4, 3)),
+        "edges": rng.integers(9, size=(2, index % 3)),
+        "pbc": rng.random(3) < 0.5,
+        "properties/energy": np.float64(index),
+        "weights/energy": np.float32(1),
+    }
+
+
+def write_files(folder, make, count):
+    folder.mkdir(exist_ok=True)
+    for index in range(count):
+        with h5py.File(folder / f"{index}.h5", "w") as file:
+            file.update(make(index))
+    return [folder / f"{index}.h5" for index in range(count)]
+
+
+def write_groups(folder, make, count):
+    """Write two files of `count` groups each, below a common group."""
+
+    def groups(number):
+        indices = range(number * count, (number + 1) * count)
+        return {f"batch/config_{i}/{k}": v for i in indices for k, v in make(i).items()}
+
+    return write_files(folder, groups, 2)
+
+
+def run(capsys, *words):
+    status = main([*map(str, words), "--json"])
+    out, err = capsys.readouterr()
+    return err if status else json.loads(out)
+
+
+def assert_stored(folder, make, indices):
+    with Reader(folder) as reader:
+        assert len(reader) == len(indices)
+        place = np.arange(len(indices))[::-1].copy()
+        arrays = reader.read([(0, len(reader))], place=place)
+    for path in make(0):
+        name = path.replace("/", ".") if "energy" in path else path.rpartition("/")[2]
+        for sample, index in zip(
+            reader.fields[name].decode(arrays[name])[::-1], indices, strict=True
+        ):
+            np.testing.assert_array_equal(sample, make(index)[path], strict=True)
+
+
+@COMMANDS
+@pytest.mark.parametrize("make", [field_map, molecule])
+@pytest.mark.parametrize("per", ["file", "group"])
+def test_samples_are_exact_and_in_natural_order(tmp_path, capsys, command, make, per):
+    write_files(tmp_path / "raw", make, 12) if per == "file" else write_groups(
+        tmp_path / "raw", make, 6
+    )
+    rows = ["--rows", "1:11"] if command == "index" else []
+    run(capsys, command, tmp_path / "raw", "--sample-per", per, "--out", tmp_path / "set", *rows)
+    assert_stored(tmp_path / "set", make, range(1, 11) if rows else range(12))
+    assert not run(capsys, "look", tmp_path / "set")["notes"]
+
+
+def test_named_axes_or_a_trained_model_mean_one_sample_per_file(tmp_path, capsys):
+    paths = write_files(tmp_path, field_map, 3)
+    names = ["--feature", "climate/data", "--label", "climate/label"]
+    axes = ["--axes", "data=y,x,channel", "--axes", "label=y,x"]
+    run(capsys, "shard", *paths, *names, *axes, "--out", tmp_path / "set")
+    assert_stored(tmp_path / "set", field_map, range(3))
+    training = TrainingData({"data": (6, 7, 2)}, {"label": (6, 7)})
+    assert open_source(paths, known={"data": {}}, training=training).samples == 3
+
+
+@COMMANDS
+@pytest.mark.parametrize(("write", "option"), [(write_files, "file"), (write_groups, "group")])
+def test_doubtful_rows_name_the_option(tmp_path, capsys, command, write, option):
+    paths = write(tmp_path, field_map, 3)[: 1 if option == "group" else None]
+    notes = run(capsys, command, *paths, "--out", tmp_path / "a")["notes"]
+    assert any(f"--sample-per {option}" in note for note in notes)
+    notes = run(capsys, command, *paths, "--out", tmp_path / "b", "--sample-per", "row")["notes"]
+    assert not any("--sample-per" in note for note in notes)
+
+
+@COMMANDS
+def test_errors_are_short(tmp_path, capsys, command):
+    paths = write_files(
+        tmp_path, lambda i: {f"{n}/x": np.ones(1 + n) for n in range(40 * (i < 1))}, 30
+    )
+    for options in ([], ["--feature", "x"]):
+        message = run(capsys, command, *paths, *options, "--out", tmp_path / "set")
+        assert "--sample-per group" in message and len(message) < 600
+
+
+@pytest.mark.parametrize(
+    "odd", [{"x": np.ones(2, "f4")}, {"x": np.ones((2, 2))}, {"y": 1}, {"x": np.ones(2), "y": 1}]
+)
+def test_a_different_file_is_named(tmp_path, odd):
+    paths = write_files(tmp_path, lambda index: odd if index == 2 else {"x": np.ones(2)}, 4)
+    with raises(DataError) as caught:
+        open_source(paths, sample_per="file")
+    assert "2.h5" in str(caught.value)
+
+
+def test_each_file_is_unpacked_by_its_own_attributes(tmp_path):
+    paths = write_files(tmp_path, lambda index: {"x": np.int16([2, 4])}, 2)
+    for path, scale in zip(paths, (0.5, 2.0), strict=True):
+        with h5py.File(path, "r+") as file:
+            file["x"].attrs["scale_factor"] = scale
+    assert open_source(paths, sample_per="file").read(0, 2)["x"].tolist() == [[1, 2], [4, 8]]
+
+
+def test_datasets_of_variable_length(tmp_path, capsys):
+    tokens, names = [[1, 2], [], [3]], ["MK", "", "ÅV"]
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        rows = file.create_dataset("tokens", (3,), h5py.vlen_dtype("i2"))
+        for index, row in enumerate(tokens):
+            rows[index] = np.int16(row)
+        file.update({"name": names, "label": [0, 1, 0]})
+    run(capsys, "shard", tmp_path / "a.h5", "--out", tmp_path / "set")
+    with Reader(tmp_path / "set") as reader:
+        arrays = reader.read([(0, 3)])
+    assert [row.tolist() for row in arrays["tokens"]] == tokens
+    assert reader.fields["name"].decode(arrays["name"]) == names
+    assert reader.fields["label"].classes == 2
+
+
+def test_memory_does_not_grow_with_the_files(tmp_path, capsys):
+    peaks = []
+    for count in (6, 60):
+        write_files(
+            tmp_path / f"raw{count}", lambda i: {"x": np.full((256, 512, 2), i, "f4")}, count
+        )
+        tracemalloc.start()
+        run(
+            capsys,
+            "shard",
+            tmp_path / f"raw{count}",
+            "--sample-per",
+            "file",
+            "--out",
+            tmp_path / f"set{count}",
+        )
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert peaks[1] < 1.1 * peaks[0]
