@@ -174,7 +174,7 @@ def _choose_importer(
         if not path.exists():
             remedy = meant(path) or "check the path"
             raise DataError("the file or folder does not exist", file=path, remedy=remedy)
-    is_hdf5_folder = "sample_per" in options and paths[0].is_dir()
+    is_hdf5_folder = options.get("sample_per") in ("file", "group") and paths[0].is_dir()
     name = format or ("hdf5" if is_hdf5_folder else detect_format(paths[0], options))
     IMPORTERS.check(name)
     importer = IMPORTERS[name]
