@@ -25,6 +25,7 @@ EXTRAS = {
     "h5netcdf": "netcdf",
     "httptools": "serve",
     "matplotlib": "plot",
+    "mlflow": "mlflow",
     "python_calamine": "excel",
     "safetensors": "weights",
     "scipy": "matlab",
@@ -38,6 +39,7 @@ EXTRAS = {
     "shtab": "completion",
     "uvicorn": "serve",
     "uvloop": "serve",
+    "wandb": "wandb",
     "xarray": "netcdf",
     "zarr": "zarr",
 }

@@ -93,7 +93,7 @@ def _call(change: Callable[[str, str], str], setting: str, value: str) -> str:
 def _replace(tree: Any, keys: list[str], change: Callable[[str], str]) -> Any:
     if isinstance(tree, str):
         return change(tree) if not keys or keys in _SHORT_FORMS else tree
-    if isinstance(tree, list | tuple) and not keys:
+    if isinstance(tree, list | tuple) and (not keys or keys in _SHORT_FORMS):
         return [_replace(item, keys, change) for item in tree]
     if not keys or not isinstance(tree, dict) or keys[0] not in tree:
         return tree

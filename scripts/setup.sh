@@ -199,10 +199,12 @@ cuda_environment() {  # made once for each list of packages, kept beside the whe
 }
 
 optional_packages() {  # optional_packages NAME==VERSION...: for tests that are skipped without them
-    local installed='import importlib.util as u, sys; assert all(map(u.find_spec, sys.argv[1:]))'
+    local installed='import importlib.metadata as m, sys; list(map(m.version, sys.argv[1:]))'
     "$VENV/bin/python" -c "$installed" "${@%==*}" 2>/dev/null && return
     say "installing $*"
-    "$VENV/bin/python" -m pip install -qq --retries 1 "$@" ||
+    # The locked packages keep their versions.
+    "$VENV/bin/python" -m pip install -qq --retries 1 --only-binary=:all: \
+        -c <(grep -oE '^[[:alnum:]_.-]+==[^ ]+( ;[^\\]*)?' "$LOCK") "$@" ||
         say "cannot install $*: the tests that need it will be skipped"
 }
 
@@ -249,7 +251,12 @@ case ${1:-} in # what some tests need, on request
 cuda) cuda_environment; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 torch) optional_packages torch==2.13.0; exit 0 ;;
-peers) optional_packages torch==2.13.0 transformers==5.23.0; exit 0 ;;
+peers)
+    optional_packages torch==2.13.0 transformers==5.23.0 peft==0.22.0 lightning==2.6.6 \
+        pytorch-lightning==2.6.6 torchmetrics==1.9.0 mlflow-skinny==3.19.0 sqlalchemy==2.1.10 \
+        alembic==1.20.1 wandb==0.32.0
+    exit 0
+    ;;
 slurm) more=(slurm-wlm munge) ;;
 arm) more=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user) ;;
 links) more=(iproute2 nftables vde2 vde-wirefilter) ;;

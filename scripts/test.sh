@@ -117,7 +117,8 @@ start_sections() {  # start_sections NAME
                 "$venv/cuda/bin/python" -m pytest -q tests/contract
         ;;
     peer)
-        scripts/setup.sh peers
+        needs "tests with PEFT, Lightning and trackers" "run make setup-peers" \
+            installed peft lightning pytorch_lightning torchmetrics mlflow alembic wandb
         needs "PyTorch as a reference" "run make setup-peers" installed torch transformers &&
             section "PyTorch as a reference" tests --tier=both -m peer tests/unit
         ;;
@@ -137,6 +138,8 @@ list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reaso
 }
 
 [ $# != 0 ] || { sed -n '2s/^# /usage: /p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+# Before any section starts, so that all of them find the same packages
+[[ " $* " != *" peer "* ]] || scripts/setup.sh peers
 check_libraries
 for name in "$@"; do start_sections "$name"; done
 wait

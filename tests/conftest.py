@@ -18,6 +18,7 @@ os.environ.setdefault(
     "MPIDL_BACKEND", "numpy"
 )  # the stand-in for CuPy must not be chosen by itself
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # ONNX Runtime would contact its vendor
+os.environ |= {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false"}  # these too
 import mpidl  # noqa: F401  (loads MPI before anything can import h5py)
 
 sys.path.insert(0, str(Path(__file__).parents[1]))

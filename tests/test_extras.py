@@ -86,7 +86,9 @@ def test_each_optional_package_is_an_extra_and_no_dependency() -> None:
     own = [line for line in sets if line.startswith("mpidl[")]
     dev = {extra for line in own for extra in line.removeprefix("mpidl[").rstrip("]").split(",")}
     # scripts/setup.sh installs PyTorch: the lock would take its libraries for GPUs too
-    locked = {package: extra for package, extra in EXTRAS.items() if package != "torch"}
+    # It installs the trackers with the peers.
+    unlocked = ("torch", "mlflow", "wandb")
+    locked = {package: extra for package, extra in EXTRAS.items() if package not in unlocked}
     assert set(locked.values()) <= dev
     lock = (ROOT / "requirements" / "dev.txt").read_text()
     assert all(f"\n{names.get(package, package).lower()}==" in lock for package in locked)

@@ -25,6 +25,7 @@ from mpidl.api.settings import (
     build,
     choose_settings,
     read_arguments,
+    split_callbacks,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
 from mpidl.assembly.own_model import is_module
@@ -113,6 +114,8 @@ def fit(
             partitioned: True: each rank has its own part of the samples, as iterators always give.
             overwrite: Delete an earlier run in `output`.
             resume: Go on with an earlier run in `output`, if there is one.
+            callbacks: A list of callback objects and of entries of `train.callbacks`, such as
+                "mlflow" (docs/reference/callbacks.md).
             optim, train, sync, data, ...: The sections of a TOML file, as optim={"lr": 0.01}.
 
     Returns:
@@ -156,7 +159,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
                 code = Path(sections["model"]["name"].rpartition(":")[0]).resolve()
                 new_files.remove(filter(None, (code, stored.train, stored.validation, stored.test)))
             raise
-        return _train(tree, start, context, tell)
+        return _train(tree, start, context, tell, call)
 
 
 def go_on(call: FitCall, path: Path) -> FinishedRun:
@@ -166,7 +169,7 @@ def go_on(call: FitCall, path: Path) -> FinishedRun:
         sections, _, context = _begin(call, context)
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
         tell = Teller(context, verbose=call.verbose)
-        return _train(tree, StartingPoint(resume=True), context, tell)
+        return _train(tree, StartingPoint(resume=True), context, tell, call)
 
 
 def _expand_paths(call: FitCall, context: Context) -> FitCall:
@@ -287,8 +290,10 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
     return tree
 
 
-def _train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> FinishedRun:
-    found = train(tree, start, context, tell)
+def _train(
+    tree: Tree, start: StartingPoint, context: Context, tell: Teller, call: FitCall
+) -> FinishedRun:
+    found = train(tree, start, context, tell, split_callbacks(call.given)[1])
     result, folder = found.result, tree["train"]["output"]
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"

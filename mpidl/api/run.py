@@ -77,8 +77,11 @@ class Run:
         """
         rows = [one for one in self._records if one["kind"] == "evaluation"]
         if not rows:
-            steps = [one for one in self._records if one["kind"] == "step"]
-            rows = list({one["epoch"]: one | {"epoch": one["epoch"] + 1} for one in steps}.values())
+            epochs: dict[int, dict[str, Any]] = {}
+            for record in self._records:
+                if record["kind"] in ("step", "callback"):
+                    epochs.setdefault(record["epoch"], {}).update(record, epoch=record["epoch"] + 1)
+            rows = list(epochs.values())
         names = dict.fromkeys(["epoch", *(name for row in rows for name in row)] if rows else [])
         names = {name: None for name in names if name not in ASIDE}
         return {name: [row.get(name) for row in rows] for name in names}

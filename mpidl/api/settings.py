@@ -48,6 +48,7 @@ class FitSettings(TypedDict, total=False):
     partitioned: bool
     overwrite: bool
     resume: bool
+    callbacks: Sequence[Any]
     data: Mapping[str, Any]
     stage: Mapping[str, Any]
     loss: str | Mapping[str, Any]
@@ -92,11 +93,12 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
     """
     sections: Tree = {}
     options: Tree = {}
-    known = list(dict.fromkeys([*SHORT, "validation", *FitOptions.__annotations__, *Config.keys()]))
+    arguments = *SHORT, "validation", "callbacks", *FitOptions.__annotations__
+    known = list(dict.fromkeys([*arguments, *Config.keys()]))
     for name, value in given.items():
         if name not in known:
             raise ConfigError(f"has no argument {name!r}", where=WHERE, remedy=_meant(name, known))
-        if value is None or name == "validation":  # samples, not a setting
+        if value is None or name in ("validation", "callbacks"):  # objects, not settings
             continue
         if name == "model":
             if is_module(value):  # it has learned from inputs as they are
@@ -111,7 +113,18 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
             unfolded = {"strategy" if name == "sync" else "name": value}
             tree = value if isinstance(value, Mapping) else unfolded
             sections.setdefault(name, {}).update(_plain(tree))
+    if entries := split_callbacks(given)[0]:
+        train = sections.setdefault("train", {})
+        train["callbacks"] = [*train.get("callbacks", ()), *_plain(entries)]
     return expand_settings(sections, EXPANDED), FitOptions(**options)
+
+
+def split_callbacks(given: Mapping[str, Any]) -> tuple[list[Any], list[Any]]:
+    """Divide the argument `callbacks` into entries of `train.callbacks` and callback objects."""
+    callbacks = given.get("callbacks") or []
+    items = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
+    entries = [item for item in items if isinstance(item, str | Mapping)]
+    return entries, [item for item in items if not isinstance(item, str | Mapping)]
 
 
 def _meant(name: str, known: Sequence[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -58,11 +59,14 @@ class TrainingResult:
     ended: bool
 
 
-def train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> TrainingResult:
+def train(
+    tree: Tree, start: StartingPoint, context: Context, tell: Teller, callbacks: Sequence[Any] = ()
+) -> TrainingResult:
     """Train. Collective.
 
     Args:
         tree: All settings, the same on all ranks.
+        callbacks: Callback objects, which settings cannot hold.
     """
     notes: dict[str, None] = {}
 
@@ -73,8 +77,8 @@ def train(tree: Tree, start: StartingPoint, context: Context, tell: Teller) -> T
             tell.note(text)
 
     def make(config: Config, context: Context, *, again: bool) -> Trainer:
-        observers = default_observers(config, context, say, quiet=True)
-        return Trainer(config, context, say=say, observers=[*observers, *tell.observers()])
+        observers = [*default_observers(config, context, say, quiet=True), *tell.observers()]
+        return Trainer(config, context, say=say, observers=observers, callbacks=callbacks)
 
     def prepare(trainer: Trainer) -> None:
         trainer.prepare(

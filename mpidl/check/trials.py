@@ -140,6 +140,7 @@ class Trials:
             constant: Replace the random numbers of a PyTorch module by constants.
         """
         trainer = Trainer(config, self.context, say=say, observers=[])
+        trainer.callbacks.disable()
         with _closing(trainer):
             trainer.prepare(resume=resume)
             parts, recorder = trainer.parts, _Recorder(trainer)

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 # Settings that name what a run reads
 INPUTS = (
     *("data.train", "data.validation", "data.test"),
-    *("model.name", "model.weights", "loss.name", "task.distill.run"),
+    *("model.name", "model.weights", "loss.name", "task.distill.run", "train.callbacks.name"),
     *("security.key_folder", "security.trusted", "security.seal_for", "security.identity"),
 )
-CODE = "model.name", "loss.name"  # files only where they name code
+CODE = "model.name", "loss.name", "train.callbacks.name"  # files only where they name code
 PEOPLE = "security.trusted", "security.seal_for", "security.identity"  # files only as this:
 PEM = ".pem"
 # Settings in which `~` and variables are expanded. stage.folder and checkpoint.local are not among

@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
 
+from mpidl.config.callbacks import TRACKERS, read_callback
 from mpidl.data.staging.sources import has_secret
 from mpidl.errors import ConfigError, nearest
 from mpidl.models import MODELS
@@ -380,6 +381,8 @@ class TrainConfig(Section, frozen=True):
             after the first steps and again between epochs; or a list of one number a rank, in
             proportion to which they are divided. With allreduce and zero.
         trace: Steps that are recorded for Perfetto, such as "steps 100-120".
+        callbacks: Callbacks and experiment trackers: "log.py:Tracker", "mlflow", "wandb", or tables
+            with `name` and arguments (docs/reference/callbacks.md).
     """
 
     epochs: Positive = 1
@@ -393,6 +396,23 @@ class TrainConfig(Section, frozen=True):
     patience: NotNegative = 0
     shares: Literal["even", "measured"] | tuple[Rate, ...] = "even"
     trace: str | None = None
+    callbacks: tuple[str | dict[str, Any], ...] = ()
+
+    @classmethod
+    def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
+        """As `Section.read_values`, with each callback as a validated table."""
+        values = super().read_values(tree, place)
+        callbacks = tuple(read_callback(entry, place) for entry in values.get("callbacks", ()))
+        for tracker in TRACKERS:
+            if sum(entry["name"] == tracker for entry in callbacks) > 1:
+                what = f"{place.name('callbacks')} lists {tracker!r} more than once"
+                raise place.error(what, "callbacks", remedy="keep one entry")
+        return values | {"callbacks": callbacks}
+
+    def to_tree(self) -> dict[str, Any]:
+        """As `Section.to_tree`, without an empty list of callbacks."""
+        tree = super().to_tree()
+        return {key: tree[key] for key in tree if key != "callbacks" or self.callbacks}
 
     def check(self, place: Place) -> None:
         """Micro-batches are the leaves of a binary tree, and not more than the samples."""

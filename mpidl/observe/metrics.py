@@ -51,7 +51,7 @@ class MetricsLog:
         training.
 
         Args:
-            kind: "step", "evaluation", "test", "recovery" or "resume".
+            kind: "step", "evaluation", "test", "callback", "recovery" or "resume".
             values: The metrics by name.
         """
         if self._broken:
@@ -149,6 +149,15 @@ class History:
     damaged: int
 
 
+def parse_record(line: str) -> dict[str, Any] | None:
+    """Return the record in a line of metrics.jsonl, or None if the line is damaged."""
+    try:
+        record: dict[str, Any] = json.loads(line)
+        return record if type(record["step"]) is int and isinstance(record["kind"], str) else None
+    except (ValueError, RecursionError, KeyError, TypeError):
+        return None
+
+
 def read_history(path: Path) -> History:
     """What the jobs of a run have written.
 
@@ -158,12 +167,8 @@ def read_history(path: Path) -> History:
     records: list[dict[str, Any]] = []
     repeats, damaged = [], 0
     for line in path.read_text(errors="replace").splitlines():
-        try:
-            record = json.loads(line)
-            is_record = type(record["step"]) is int and isinstance(record["kind"], str)
-        except (ValueError, RecursionError, KeyError, TypeError):
-            is_record = False
-        if not is_record:
+        record = parse_record(line)
+        if record is None:
             damaged += bool(line)
             continue
         if record["kind"] == "resume":

@@ -55,8 +55,10 @@ def guarded(guard: Guard) -> Iterator[None]:
 
 
 def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of stored settings in which all code that is named has a checksum."""
+    """Return a copy of stored settings without callbacks, in which all code has a checksum."""
     sections = {name: _with_checksum(tree[name]) for name in ("model", "loss") if name in tree}
+    if isinstance(train := tree.get("train"), Mapping):  # a tracker would send data elsewhere
+        sections["train"] = {key: train[key] for key in train if key != "callbacks"}
     return {**tree, **sections}
 
 

@@ -35,6 +35,7 @@ class Evaluator:
 
     Attributes:
         final_test: The evaluator of the test set, if this one is that of a validation set.
+        needed: The terms that `try_out` must find, by the setting that names each.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
         weights: Returns the block in which the model has the weights to evaluate.
     """
@@ -45,6 +46,7 @@ class Evaluator:
         self.inputs = inputs
         self.reader = reader
         self.final_test: Evaluator | None = None
+        self.needed: dict[str, str] = {}
         self.afterwards: Callable[[], None] = lambda: None
         self.weights: Callable[[], AbstractContextManager[None]] = nullcontext
         self._loss = loss

@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,6 +26,7 @@ from mpidl.security.channel.section import check_open
 from mpidl.security.section import site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
+from mpidl.train.callbacks.runner import CallbackRunner
 from mpidl.train.final_test import run_final_test
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import default_observers as default_observers
@@ -51,6 +53,7 @@ class Trainer:
     Args:
         context: The ranks; None: all of the job.
         observers: Told what happens; None: `default_observers`.
+        callbacks: Callback objects, in addition to those of `train.callbacks`.
 
     Attributes:
         parts: Data, model, strategy and what else the run is made of.
@@ -64,6 +67,7 @@ class Trainer:
         *,
         say: Callable[[str], None] = lambda text: None,
         observers: list[Observer] | None = None,
+        callbacks: Sequence[Any] = (),
     ) -> None:
         self.context = context = context or init()
         phases.enter("setup", 0)
@@ -83,12 +87,16 @@ class Trainer:
             usual = default_observers(config, context, say) if observers is None else observers
             self.observers += usual
             self.observers += security_observers(config, context)
+            self.callbacks = CallbackRunner(self, callbacks)
+            self.observers += [self.callbacks, *self.callbacks.trackers]
             self.parts = assemble(config, context, self.observers, say)
-            choose_best_metric(config.task.best, self.parts, context, say)
+            is_open = self.callbacks.adds_metrics
+            choose_best_metric(config.task.best, self.parts, context, say, is_open=is_open)
         self.at = Position()
         self._guard = ReplicaGuard(self.parts.step)
         self._average = EpochAverage(self.parts.task)
         self.saver = Saver(config, context, self.parts, self._average, self.observers, say)
+        self.saver.add_callbacks = self.callbacks.add_state
         if config.checkpoint.memory_steps:
             self.observers.append(NodeSnapshots(self))
         self._started = time.monotonic()
@@ -100,12 +108,17 @@ class Trainer:
         return self.parts.steps
 
     @property
-    def _total(self) -> int:
-        """Steps of the run: those until now once its patience has ended."""
+    def planned_steps(self) -> int:
+        """Steps of the run unless it stops early."""
         train = self.config.train
         total = train.epochs * self._steps
-        ended = self.at.has_stalled(train.patience)
-        return self.at.step if ended else min(total, train.max_steps or total)
+        return min(total, train.max_steps or total)
+
+    @property
+    def _total(self) -> int:
+        """Steps of the run: the finished ones, once it has stopped early."""
+        ended = self.at.has_stalled(self.config.train.patience) or self.callbacks.has_stopped
+        return self.at.step if ended else self.planned_steps
 
     # --- start and end ---
     def prepare(
@@ -148,6 +161,7 @@ class Trainer:
         self.parts.strategy.start()
         if state is not None:
             self.saver.load_state(state)
+            self.callbacks.load_state(state, self._say)
         if self.parts.ema is not None and not self.at.step:
             self.parts.ema.update(0)
 
@@ -198,12 +212,14 @@ class Trainer:
             self._started = time.monotonic()
             with self.saver.to_the_end():
                 stopped = self._run_epochs()
+                self.callbacks.raise_failure()
             phases.enter("finish")
             self._lock.verify()
             result = self._result(sampler.seen(self.at.step) - sampler.seen(first), stopped)
             if not stopped:
                 test = run_final_test(self.parts.evaluator, self.saver, self.at.step)
                 result = dataclasses.replace(result, test=test)
+            self.callbacks.finish(result)
             for observer in self.observers:
                 observer.run_finished(result)
         finally:
@@ -214,23 +230,26 @@ class Trainer:
     def _run_epochs(self) -> bool:
         """Train, evaluate and save to the end; whether the ranks have agreed to stop before."""
         # a signal came in the last step before it, or ranks were lost before the end of it
+        callbacks = self.callbacks
         if self.at.step and (self._is_due() or self._is_unsaved()):
             state = self._state_of_replicas()
             if self._is_due():
                 self._evaluate()
             self._save(state)
         stopped = False
-        while self.at.step < self._total and not stopped:
+        while self.at.step < self._total and not (stopped or callbacks.has_failed):
             if isinstance(self.parts.strategy, AsynchronousStrategy):
                 stopped = self._run_asynchronous_epoch(self.parts.strategy)
             else:
                 stopped = self._run_epoch()
             state = self._state_of_replicas()
             stopped = bool(self._synchronize().stop) or stopped
-            if self._is_due() and not stopped:
+            if self._is_due() and not (stopped or callbacks.has_failed):
                 self._evaluate()
             if not self.saver.is_current(self.at):
                 self._save(state)
+        if callbacks.has_stopped and self.at.step < self.planned_steps:
+            self._say(f"note: a callback has ended the run at step {self.at.step}")
         return stopped
 
     def _run_epoch(self) -> bool:
@@ -262,6 +281,8 @@ class Trainer:
             if due and self.at.step % self._steps:
                 steps.read()
                 self._save_within()
+            if self.callbacks.is_ending:
+                break
         stopped |= bool(steps.read().stop)
         self._notify_epoch_finished()
         return stopped
@@ -276,7 +297,7 @@ class Trainer:
         end = min(first + self._steps - first % self._steps, self._total)
         most = self._steps if fault.mode == "off" else fault.copy_steps
         stopped = False
-        while self.at.step < end and not stopped:
+        while self.at.step < end and not (stopped or self.callbacks.is_ending):
             stopped = self._run_apart(strategy, min(most, end - self.at.step))
             for observer in self.observers:
                 observer.ranks_met()
@@ -296,6 +317,7 @@ class Trainer:
         stopped = bool(strategy.meet(sums).stop)
         finished = sum(self.context.allgather_object(done, int)) // strategy.workers
         self.at.step = first + (min(finished, steps) if stopped else steps)
+        self.callbacks.agree()
         return stopped
 
     def _flags(self) -> StepScalars:
@@ -352,9 +374,11 @@ class Trainer:
 
     # --- evaluation and checkpoints ---
     def _is_due(self) -> bool:
-        """Whether there should be an evaluation at this step, but is none."""
+        """Whether an evaluation, or else the hook of an epoch's end, is pending at this step."""
+        if self.parts.evaluator is None:
+            return self.callbacks.is_epoch_due(self.at.step)
         due = self.at.step % self._steps == 0 or self.at.step == self._total
-        return self.parts.evaluator is not None and due and self.at.evaluated != self.at.step
+        return due and self.at.evaluated != self.at.step
 
     def _is_unsaved(self) -> bool:
         """Whether there should be a checkpoint at this step, but is none."""
@@ -363,11 +387,14 @@ class Trainer:
 
     def _evaluate(self) -> None:
         parts, step = self.parts, self.at.step
-        if parts.evaluator is None:
-            return
         phases.enter("evaluate")
         self._synchronize()
-        found = parts.evaluator.run(step)
+        if parts.evaluator is None:
+            self.callbacks.end_epoch(step, self._average.seen)
+            return
+        measured = parts.evaluator.run(step)
+        if (found := self.callbacks.extend(measured, step)) is None:
+            return
         self.at.add(found, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
         parts.rate.observe(found, step)
         self._lock.verify()

@@ -56,6 +56,14 @@ def _status(folder: Path) -> Target:
     return Target([b"\n".join(seeds)], by_file(folder / "metrics.jsonl", look))
 
 
+@target("state of a callback", "mpidl.train.callbacks.state")
+def _callback(folder: Path) -> Target:
+    from mpidl.train.callbacks.state import decode_callback_state, encode_callback_state
+
+    seed = encode_callback_state({"best": 0.5, "steps": [1, 2], "name": "a", 3: None}, "Log")
+    return Target([seed], lambda data: decode_callback_state(data, "Log"))
+
+
 @target("flight recorder", "mpidl.fault.flight")
 def _flight(folder: Path) -> Target:
     from mpidl.fault import flight

@@ -30,6 +30,7 @@ INSIDE = {
     "mpidl.fault.recorder": "what this process itself has written",
     "mpidl.extras": "pyproject.toml of the clone that runs",
     "mpidl.data.prepare.apart": "what a child process of our own has written",
+    "mpidl.observe.trackers.follow": "what its parent process has written",
     "mpidl.doctor.probe": "what a child process of our own has written",
     "mpidl.inference.results.output": "the version in metadata, which `store` has compared",
     "mpidl.inference.results.store": "metadata in an HDF5 file, compared with what is expected",

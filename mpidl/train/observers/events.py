@@ -249,6 +249,9 @@ class Observer:
     def evaluated(self, record: EvaluationRecord) -> None:
         """After an evaluation on the validation set."""
 
+    def metrics_added(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
+        """After a callback on this rank has logged metrics that are not part of an evaluation."""
+
     def saved(self, record: SavedRecord) -> None:
         """After a checkpoint was written; on all ranks together."""
 

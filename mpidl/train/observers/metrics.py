@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -90,6 +90,10 @@ class MetricsObserver(Observer):
         if record.split != "test":  # records without the key are of data.test
             values["split"] = record.split
         self._add("evaluation", record.step, values | self._spent(record.step))
+
+    def metrics_added(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
+        """Write the metrics of callbacks."""
+        self._add("callback", step, {"epoch": epoch, **metrics})
 
     def run_finished(self, result: RunResult) -> None:
         """Write the final test."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -82,6 +83,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     old = (path for pattern in patterns for path in folder.glob(pattern))
     for path in (*existing, *old, output / METRICS):
         path.unlink(missing_ok=True)
+    if existing:  # a new run, also for the trackers
+        shutil.rmtree(output / "trackers", ignore_errors=True)
     if overwrite:
         ckpt.forget_attempts(folder)
     for path in (output / "tensorboard").glob("events.*"):

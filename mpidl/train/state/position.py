@@ -64,7 +64,12 @@ class Position:
 
 
 def choose_best_metric(
-    wanted: str, parts: Parts, context: Context, say: Callable[[str], None]
+    wanted: str,
+    parts: Parts,
+    context: Context,
+    say: Callable[[str], None],
+    *,
+    is_open: bool = False,
 ) -> None:
     """Let a task choose the best checkpoint as `task.best` says. Collective.
 
@@ -75,6 +80,7 @@ def choose_best_metric(
         wanted: The setting.
         parts: Task and data. Without a validation set there is the loss of training batches only.
         say: Told what is chosen in place of the usual metric.
+        is_open: Callbacks may add metrics, so the name is checked after the first evaluation.
 
     Raises:
         ConfigError: There is no such metric; on all ranks.
@@ -82,13 +88,15 @@ def choose_best_metric(
     task, evaluator = parts.task, parts.evaluator
     known = ["loss", *task.metric_names]
     if wanted != AUTO:
-        if wanted not in known and task.declares_metrics:
+        if wanted not in known and task.declares_metrics and not is_open:
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {wanted!r}",
                 setting="task.best",
                 remedy=nearest(wanted, known),
                 agreed=True,
             )
+        if is_open and evaluator is not None:
+            evaluator.needed.pop("task.best", None)
         for variant in (task, parts.feed.inputs.task):  # the second may have sample patches only
             variant.choose_best(wanted)
     elif evaluator is not None and task.best == "accuracy" and RARE in known:

@@ -69,6 +69,8 @@ class Saver:
             **parts.step.stateful,
             "begun": FormerRelease(config.data.window_bytes, parts.feed, parts.step.optimizer),
         }
+        # Not among the stateful parts, which are reloaded after checkpoints within an epoch.
+        self.add_callbacks: Callable[[RunState, bool], None] = lambda state, alone: None
         self.output = Path(config.train.output)
         self.private = parts.private
         self._parts = parts
@@ -206,6 +208,7 @@ class Saver:
             guarantee = self.private.guarantee(position.step) if self.private else None
             meta = replace_fields(meta, origins=self._all_origins(), privacy=guarantee)
         state = self._parts.step.shared.complete(state)
+        self.add_callbacks(state, False)
         selected = ckpt.select(meta, self.arrays.collect(), state, self.context)
         self.arrays.refuse_nonfinite(selected.pieces, position.step)
         return selected
@@ -217,6 +220,7 @@ class Saver:
             What any rank could go on from, and the state, which has what is this rank's own.
         """
         state, to_host = self.state(), self.model.ops.to_host
+        self.add_callbacks(state, True)
         state.shared |= {name: array for name, array in state.own.items() if is_python_state(name)}
         held: dict[str, Any] = self.arrays.collect()  # whole arrays, since this is a replica
         arrays = {name: to_host(array) for name, array in held.items()}
@@ -332,6 +336,7 @@ def _describe(config: Config) -> dict[str, Any]:
     """The configuration as checkpoints have it: 0.2.0 reads them, unless a run uses what is new."""
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
+    tree["train"].pop("callbacks", None)
     if not config.backend.tf32:
         del tree["backend"]["tf32"]
     if config.task.best == "auto":

@@ -38,7 +38,7 @@ class StepEvaluator(Evaluator):
         super().__init__(None, inputs, reader, ranks, None)
         self.source = source
         self.plan = plan
-        self._needed = needed
+        self.needed = dict(needed)
 
     def _evaluate(self, step: int, *, is_trial: bool = False) -> Evaluation:
         position, inputs = self.plan.context, self.inputs
@@ -65,8 +65,8 @@ class StepEvaluator(Evaluator):
         Raises:
             MpidlError: The evaluation fails, or lacks a term that a setting names; on all ranks.
         """
-        names = self.list_metrics(step, lambda seen: {*self._needed.values()} <= {*seen})
-        for setting, name in self._needed.items():
+        names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
+        for setting, name in self.needed.items():
             if name not in names:
                 raise ConfigError(
                     f"{setting} needs the term {name!r}, but the validation step returns "

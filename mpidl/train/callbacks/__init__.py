@@ -1,0 +1,1 @@
+"""Callbacks: a user's objects whose hooks the training loop calls."""

@@ -1,0 +1,93 @@
+"""Construct callbacks on the ranks that run them, and validate their hooks."""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+import traceback
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from mpidl.config.callbacks import CALLBACKS, callback_code
+from mpidl.errors import ConfigError, nearest
+
+HOOKS = (
+    *("on_train_start", "on_step_end", "on_validation_end"),
+    *("on_epoch_end", "on_checkpoint", "on_train_end"),
+)
+_STATE = ("state_dict", "load_state_dict")
+_PACKAGE = f"{Path(__file__).parents[2]}/"
+
+
+def load_callbacks(
+    entries: Sequence[Mapping[str, Any]], objects: Sequence[Any], *, is_root: bool
+) -> dict[str, Any]:
+    """Return the callbacks that run on this rank, by the names under which they are saved.
+
+    Args:
+        entries: The entries of `train.callbacks` that name code.
+        objects: Callbacks that the program has constructed.
+
+    Raises:
+        ConfigError: A callback cannot be constructed, or has an invalid hook.
+    """
+    titles = [entry["name"].rpartition(":")[2] for entry in entries]
+    titles += [getattr(item, "__name__", type(item).__name__) for item in objects]
+    sources = [*(callback_code(entry).load() for entry in entries), *objects]
+    callbacks = {}
+    for index, (title, source) in enumerate(zip(titles, sources, strict=True)):
+        if not is_root and not getattr(source, "all_ranks", False):
+            continue
+        name = f"{title}-{count + 1}" if (count := titles[:index].count(title)) else title
+        callback = _construct(name, source, entries[index]) if index < len(entries) else source
+        if getattr(callback, "all_ranks", False) != getattr(source, "all_ranks", False):
+            raise _invalid(name, "all_ranks must be an attribute of the class", "move it there")
+        _check_hooks(name, callback)
+        callbacks[name] = callback
+    return callbacks
+
+
+def _construct(name: str, factory: Any, entry: Mapping[str, Any]) -> Any:
+    try:
+        return factory(**{key: entry[key] for key in entry if key not in ("name", "code")})
+    except Exception as error:
+        raise callback_failure(name, "the constructor", error, "check its arguments") from error
+
+
+def _check_hooks(name: str, callback: Any) -> None:
+    if inspect.isclass(callback):
+        raise _invalid(name, "expected an object, but got its class", f"pass {name}()")
+    known = (*HOOKS, *_STATE)
+    for key in dir(callback):
+        if key in known or key.startswith("_"):
+            continue
+        is_similar = key.startswith("on_") or f"on_{key}" in HOOKS
+        is_similar |= bool(difflib.get_close_matches(key, known, 1, 0.85))
+        if is_similar and inspect.isroutine(inspect.getattr_static(callback, key, None)):
+            remedy = f"{nearest(key, known)}; start the name of a helper with an underscore"
+            raise _invalid(name, f"{key} is not a hook", remedy)
+    hooks = [hook for hook in HOOKS if hasattr(callback, hook)]
+    if not hooks:
+        raise _invalid(name, "a callback must have a hook", f"define one of {', '.join(HOOKS)}")
+    for hook in hooks:
+        try:
+            inspect.signature(getattr(callback, hook)).bind(None)
+        except TypeError:
+            remedy = f"write def {hook}(self, run)"
+            raise _invalid(name, f"{hook} must take one argument", remedy) from None
+    if sum(hasattr(callback, method) for method in _STATE) == 1:
+        what = "a callback must define both or neither of state_dict and load_state_dict"
+        raise _invalid(name, what, "add the missing method")
+
+
+def _invalid(name: str, what: str, remedy: str) -> ConfigError:
+    return ConfigError(what, where=f"callback {name}", setting=CALLBACKS, remedy=remedy)
+
+
+def callback_failure(name: str, method: str, error: BaseException, remedy: str) -> ConfigError:
+    """Return an error with the traceback of a callback's exception."""
+    frames = traceback.extract_tb(error.__traceback__)
+    lines = traceback.format_list([f for f in frames if not f.filename.startswith(_PACKAGE)][-20:])
+    trace = f"\nTraceback (most recent call last):\n{''.join(lines).rstrip()}" if lines else ""
+    return _invalid(name, f"{method} fails: {type(error).__name__}: {error}{trace}", remedy)
