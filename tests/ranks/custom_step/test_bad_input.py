@@ -1,0 +1,73 @@
+"""A faulty step or setting gives one error on all ranks."""
+
+import pytest
+
+pytest.importorskip("torch")
+
+from mpidl import checkpoint as ckpt
+from mpidl.errors import ConfigError, MpidlError, NumericsError
+from tests.ranks.custom_step import runs
+
+pytestmark = pytest.mark.mpi
+full = pytest.mark.full
+
+
+def fails(train, kind, module="Broken", /, **sections):
+    with pytest.raises(kind) as caught:
+        train(module, **sections)
+    assert caught.value.agreed
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    ("fault", "kind", "term"),
+    [
+        ("nan", NumericsError, "'ratio'"),
+        ("raises", MpidlError, 'raise KeyError("unknown species")'),
+        pytest.param("none", ConfigError, "terms", marks=full),
+        pytest.param("lengths", ConfigError, "terms", marks=full),
+        pytest.param("gathers", ConfigError, "step.gather", marks=full),
+        pytest.param("shape", ConfigError, "shape", marks=full),
+        pytest.param("type", ConfigError, "str", marks=full),
+        pytest.param("detached", ConfigError, "gradient", marks=full),
+        pytest.param("name", ConfigError, "'step'", marks=full),
+    ],
+)
+def test_a_fault_in_one_micro_batch(train, folder, fault, kind, term):
+    assert term in str(fails(train, kind, model={"fault": fault}))
+    newest = ckpt.list_checkpoints(folder / "run" / "checkpoints")[0]
+    assert ckpt.read_checkpoint(newest).meta.step == runs.STEPS
+
+
+@full
+@pytest.mark.parametrize(("fault", "kind"), [("raises", MpidlError), ("nan", NumericsError)])
+@pytest.mark.parametrize("strategy", ["allreduce", "zero"])
+def test_other_ranks_do_not_wait_in_a_batch_norm(train, fault, kind, strategy):
+    model, sync = {"fault": fault, "norm": True}, {"strategy": strategy}
+    error = fails(train, kind, model=model, sync=sync, train={"global_batch": 18})
+    assert "step 2" in error.where
+
+
+@full
+def test_a_step_without_a_loss(train):
+    assert "loss" in fails(train, ConfigError, "Forgetful", data={"validation": None}).what
+
+
+def test_evaluation_is_tried_before_training(train, folder):
+    assert "KeyError" in fails(train, MpidlError, model={"fault": "validation"}).what
+    assert not ckpt.list_checkpoints(folder / "run" / "checkpoints")
+
+
+@full
+@pytest.mark.parametrize(
+    ("setting", "sections"),
+    [
+        ("task.best", {"task": {"best": "eror"}}),
+        ("loss.name", {"loss": {"name": "mse"}}),
+        ("data.mean", {"data": {"mean": 0.0}}),
+        ("model.kernels", {"model": {"kernels": "mpidl"}}),
+        ("sync.stage", {"sync": {"strategy": "zero", "stage": 3}}),
+    ],
+)
+def test_settings_are_rejected_by_name(train, setting, sections):
+    assert fails(train, ConfigError, "Metrics", **sections).setting == setting

@@ -1,0 +1,93 @@
+"""A custom step equals one process on the global batch, on any ranks and after a resume."""
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from tests.ranks.custom_step import runs  # noqa: E402
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
+full = pytest.mark.full
+EXACT = ["Forces", "Chained", *(pytest.param(n, marks=full) for n in ("make_job", "Contrastive"))]
+
+
+def check_against_one_rank(run, context, folder, module):
+    def check():
+        run.check_same_bits(runs.Run(context.alone(), folder, module, "alone"))
+
+    if context.size in (2, 4):
+        context.on_root(check, "training on one rank")
+
+
+@pytest.mark.parametrize("module", EXACT)
+def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
+    run = train(module)
+    run.check_against_pytorch()
+    check_against_one_rank(run, context, folder, module)
+
+
+@full
+@pytest.mark.parametrize("module", ["Weighted", "Chained"])
+@pytest.mark.parametrize(
+    "sync", [{"strategy": "zero", "stage": 2}, {"overlap": "layers", "bucket_mib": 1e-5}]
+)
+def test_strategies_that_send_during_backward(train, module, sync):
+    train(module, sync=sync).check_against_pytorch()
+
+
+@full
+@pytest.mark.parametrize("module", ["Weighted", "Chained"])
+def test_zero_stage_3(train, module):
+    sections = {"sync": {"strategy": "zero", "stage": 3}}
+    sections |= {"data": {"validation": None}} if module == "Chained" else {}
+    train(module, **sections).check_against_pytorch()
+
+
+def test_batch_norm_spans_ranks_without_samples(train):
+    run = train("Normalized", train={"micro_batches": 1})
+    expected = run.check_against_pytorch().net[2]
+    torch.testing.assert_close(run.layer.module.net[2].running_var, expected.running_var)
+
+
+@full
+def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, folder):
+    run = train("Random")
+    check_against_one_rank(run, context, folder, "Random")
+    train("Random", "cut", train={"max_steps": 4})
+    run.check_same_bits(train("Random", "cut", resume=True))
+
+
+@full
+def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
+    sections = {"train": {"global_batch": 18, "epochs": 3}}
+    run = train("Stateful", data={"validation": None}, **sections)
+    assert run.layer.module.calls == 3 * (1 if 4 % context.size else 4 // context.size)
+    sections["train"]["epochs"] = 1
+    tried = train("Stateful", "tried", **sections)
+    assert tried.steps == run.steps[:1]
+
+
+def test_terms_are_logged_and_evaluated(train, context, folder):
+    task = {"best": "epoch_index", "maximize": ["epoch_index"]}
+    run = train("Metrics", task=task)
+    for rows, (_, terms) in zip(runs.global_batches(), run.steps, strict=True):
+        assert terms == pytest.approx(
+            {"ids/mean": np.mean(rows)} | ({"first": 7} if 0 in rows else {})
+        )
+    errors = run.check_against_pytorch().errors(runs.batch_of(slice(None))).detach()
+    last = run.evaluations[-1]
+    assert [last["error"], last["median"]] == pytest.approx([errors.mean(), errors.median()], 1e-4)
+    assert last["batch"] == (16 * 8 + 2 * 2) / 18
+    assert run.result.quality.score == last["epoch_index"] == runs.EPOCHS - 1
+    assert run.evaluations[0]["noise"] == last["noise"]
+    again = train("Metrics", task=task, resume=True)  # without a validation loss
+    assert again.result.quality.metrics == run.result.quality.metrics
+
+
+@full
+def test_epoch_means_of_terms_survive_a_resume(train):
+    data = {"validation": None}
+    train("Metrics", data=data, train={"max_steps": 4})
+    metrics = train("Metrics", data=data, resume=True).result.quality.metrics
+    assert metrics == {"first": 7, "ids/mean": pytest.approx(8.5)}
