@@ -29,7 +29,7 @@ class StepContext:
         samples: Dataset indices of the samples of the micro-batch.
         split: The dataset that the samples come from.
         epoch_steps: Number of steps in an epoch.
-        total_steps: Number of steps in the run.
+        total_steps: Number of steps in all epochs; `train.max_steps` does not change it.
         epochs: Number of epochs in the run.
     """
 

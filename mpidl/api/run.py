@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -288,16 +289,16 @@ class Run:
         """Model, data, result, and where it lies."""
         name, metrics = self.settings["model"]["name"], self.metrics
         lines = [f"{name} after {self._about.epoch} epoch(s), {self._about.step:,} steps"]
-        if metrics.get("loss"):
+        if metrics.get("step"):
             known = ("epoch", "step", "loss", "samples", "seconds")
             last = {key: values[-1] for key, values in metrics.items() if values[-1] is not None}
             shown = {key: value for key, value in last.items() if key not in known}
             evaluated = any(record["kind"] == "evaluation" for record in self._records)
             split = name_split(self._records) if evaluated else "training"
-            lines.append(f"{split}: {describe_metrics(last['loss'], shown)}")
+            lines.append(f"{split}: {describe_metrics(last.get('loss', math.nan), shown)}")
         if test := self.test_metrics:
             scores = {key: value for key, value in test.items() if key not in ("loss", "samples")}
-            lines.append(f"test: {describe_metrics(test['loss'], scores)}")
+            lines.append(f"test: {describe_metrics(test.get('loss', math.nan), scores)}")
         if self.stopped:
             lines.append("interrupted: fit() continues it")
         return "\n  ".join([*lines, f"folder: {self.path}"])

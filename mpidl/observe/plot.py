@@ -231,7 +231,7 @@ _COSTS = {"seconds": "wall time (s)", "seen": "samples", "sent_bytes": "bytes se
 
 def _draw_loss(axis: Any, row: dict[str, Any], key: str, color: str) -> None:
     steps = [r for r in row["records"] if r["kind"] == "step" and "seconds" in r]
-    tests = [r for r in row["records"] if r["kind"] == "evaluation"]
+    tests = [r for r in row["records"] if r["kind"] == "evaluation" and "loss" in r]
     losses = _running_mean([r["loss"] for r in steps])
     axis.plot([r[key] for r in steps], losses, _marker(steps), color=color, alpha=0.35, lw=1)
     axis.plot(

@@ -88,13 +88,19 @@ def choose_best(
     """The metric that the best checkpoint is chosen by, and the best evaluation by it."""
     evaluations = [record for record in records if record["kind"] == "evaluation"]
     numbered = [{"epoch": epoch, **record} for epoch, record in enumerate(evaluations, 1)]
-    found = [numbers for record in numbered if "loss" in (numbers := _numbers(record))]
+    found = [
+        numbers
+        for record in numbered
+        if "samples" in (numbers := _numbers(record)) or "loss" in numbers
+    ]
     if not found:
         return "loss", None
     metric, sign = _aim(settings, found[0])
     fitting = (record for record in found if metric in record)
     ties = 1 if settings.get("data.validation") else 0  # the lower loss wins, as for best.h5
-    return metric, max(fitting, key=lambda record: (sign * record[metric], -ties * record["loss"]))
+    return metric, max(
+        fitting, key=lambda record: (sign * record[metric], -ties * record.get("loss", 0))
+    )
 
 
 def read_run(folder: Path) -> TrainingRun:
@@ -133,7 +139,9 @@ def _numbers(record: Record) -> Record:
 def _aim(settings: Mapping[str, Any], record: Record) -> tuple[str, int]:
     """The metric that chooses the best, and 1 where the largest is the best, else -1."""
     if (wanted := settings.get(f"{WRITER}.best")) in record:
-        return str(wanted), 1 if is_larger_better(str(wanted)) else -1
+        larger = settings.get("task.maximize")
+        is_larger = is_larger_better(str(wanted)) if larger is None else wanted in larger
+        return str(wanted), 1 if is_larger else -1
     task = str(settings.get("task.name"))
     # the label has decided, if the settings name none: only these two have a metric for the best
     names = [task] if task in TASKS else ["classification", "segmentation"]

@@ -67,7 +67,8 @@ class Evaluation:
     def record(self) -> dict[str, Any]:
         """Plain values for metrics.jsonl and --json."""
         known = {name: value for name, value in self.metrics.items() if math.isfinite(value)}
-        return {"loss": self.loss, **known, "samples": self.samples}
+        loss = {} if math.isnan(self.loss) else {"loss": self.loss}  # a custom step may have none
+        return {**loss, **known, "samples": self.samples}
 
 
 def describe_metrics(loss: float, metrics: Mapping[str, float]) -> str:
@@ -77,7 +78,7 @@ def describe_metrics(loss: float, metrics: Mapping[str, float]) -> str:
         for name, value in metrics.items()
         if "[" not in name
     ]
-    return ", ".join([*shown, f"loss {loss:.4f}"])
+    return ", ".join(shown if shown and math.isnan(loss) else [*shown, f"loss {loss:.4f}"])
 
 
 def format_metric(name: str, value: float) -> str:

@@ -115,35 +115,39 @@ class _LocalEvaluation:
         for batch, group in groupby(pieces, key=lambda piece: piece[0]):
             wanted = [samples for _, samples in group]
             cuts = self._plan.cut(batch, len(self._source))
-            forward = self._passes(is_alone=len(cuts) == 1, clone=False)
+            forward = ForwardPasses(self._layer, VALIDATION, StepExchange(), is_alone=False)
             try:
-                calls = (self._read(batch, cuts.index(samples), samples) for samples in wanted)
-                partials = [self._record(forward.run(call).terms) for call in calls]
+                partials = [self._evaluate_alone(forward, batch, cuts, piece) for piece in wanted]
             except GatherPending:
                 partials = self._evaluate_whole(batch, cuts, wanted)
             yield from partials
 
+    def _evaluate_alone(
+        self, forward: ForwardPasses, batch: int, cuts: list[range], samples: range
+    ) -> _Partial:
+        with self._layer.gathering():
+            try:
+                return self._record(forward.run(self._read(batch, cuts, samples)).terms)
+            except GatherPending:
+                if not self._layer.parameters.gathers_in_passes:
+                    raise
+                raise ConfigError(
+                    "step.gather cannot run in an evaluation under stage 3 of zero",
+                    where=self._where,
+                    setting="sync.stage",
+                    remedy="set sync.stage = 2, or define a validation_step without step.gather",
+                ) from None
+
     def _evaluate_whole(self, batch: int, cuts: list[range], wanted: list[range]) -> list[_Partial]:
-        calls = [self._read(batch, index, samples) for index, samples in enumerate(cuts)]
-        if self._layer.parameters.gathers_in_passes:
-            raise ConfigError(
-                "step.gather cannot run in an evaluation under stage 3 of zero",
-                where=self._where,
-                setting="sync.stage",
-                remedy="set sync.stage = 2, or define a validation_step without step.gather",
-            )
-        forward = self._passes(is_alone=False, clone=True)
-        forward.resolve_gathers(calls)
-        indices = map(cuts.index, wanted)
-        return [self._record(forward.run(calls[index], index).terms) for index in indices]
+        calls = [self._read(batch, cuts, samples) for samples in cuts]
+        forward = ForwardPasses(self._layer, VALIDATION, StepExchange(), is_alone=len(cuts) == 1)
+        forward.prepare_repeats()
+        passes = dict(zip(cuts, forward.run_all(calls)[0], strict=False))
+        return [self._record(item.terms) for samples in wanted if (item := passes[samples])]
 
-    def _passes(self, *, is_alone: bool, clone: bool) -> ForwardPasses:
-        is_alone &= not self._layer.parameters.gathers_in_passes
-        exchange = StepExchange()
-        return ForwardPasses(self._layer, VALIDATION, exchange, is_alone=is_alone, clone=clone)
-
-    def _read(self, batch: int, index: int, samples: range) -> Call:
+    def _read(self, batch: int, cuts: list[range], samples: range) -> Call:
         indices: Any = np.arange(samples.start, samples.stop)
+        index = cuts.index(samples)
         context = replace(self._plan.context, batch=batch, micro_batch=index, samples=indices)
         return self._source.batch(samples.start, samples.stop), context
 

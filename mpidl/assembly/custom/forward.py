@@ -22,7 +22,7 @@ from mpidl.nn.torch.step.gather import (
     list_tensors,
 )
 from mpidl.nn.torch.step.layer import StepModule, StepPass
-from mpidl.nn.torch.step.terms import Terms, malformed, parse_result
+from mpidl.nn.torch.step.terms import Terms, check_differentiable, malformed, parse_result
 from mpidl.step import StepContext
 
 Call = tuple[Any, StepContext]  # a micro-batch and its position
@@ -70,7 +70,6 @@ class ForwardPasses:
     Args:
         method: The step method to call.
         is_alone: This rank has a single micro-batch, so a gather can wait for the other ranks.
-        restore: Rolls the module back to its state before the first pass; None: not saved yet.
         clone: Give the step copies of the batches.
 
     Attributes:
@@ -84,19 +83,23 @@ class ForwardPasses:
         exchange: StepExchange,
         *,
         is_alone: bool,
-        restore: Callable[[], None] | None = None,
         clone: bool = False,
     ) -> None:
         self._layer = layer
         self._method = method
         self._exchange = exchange
         self._is_alone = is_alone
-        self._restore = restore
+        self._restore: Callable[[], None] | None = None
         self._clone = clone
         self._where = f"{layer.title}, {method}"
         self._first = 0  # index of this rank's first micro-batch among those that have run
         self._is_running = False
         self.gathers: list[list[Gathered]] = []
+
+    def prepare_repeats(self) -> None:
+        """Save the state of the module and protect the batches, if gathers would repeat passes."""
+        if not self._is_alone:
+            self._restore, self._clone = self._layer.save_state(), True
 
     def run_all(self, calls: Sequence[Call | None]) -> tuple[list[MicroPass | None], int]:
         """Run the passes, and agree with the other ranks on the form of the loss. Collective.
@@ -118,23 +121,8 @@ class ForwardPasses:
                 self._complete_gather(parts)
             if self._restore is not None:
                 self._restore()
-            elif not self._is_alone:  # the round is repeated, now from a known state
-                self._restore, self._clone = self._layer.save_state(), True
-
-    def resolve_gathers(self, calls: Sequence[Call]) -> None:
-        """Compute the results of all gathers of a global batch that this rank has alone."""
-        while True:
-            parts = []
-            for position, call in enumerate(calls):
-                try:
-                    self.run(call, position)
-                except GatherPending as pending:
-                    parts.append(pending.parts)
-                    continue
-                if parts:
-                    raise diverged((Event.GATHER, 0), (Event.RETURN, 0), self._where)
-                return
-            self._complete_gather(parts)
+            else:  # the round is repeated, now from a known state
+                self.prepare_repeats()
 
     def _run_round(
         self, calls: Sequence[Call | None]
@@ -169,7 +157,7 @@ class ForwardPasses:
         """
         batch, context = call
         links: list[Link] = []
-        count = 0
+        count, is_training = 0, context.split == "train"
 
         def gather(structure: Any) -> Any:
             nonlocal count
@@ -184,12 +172,17 @@ class ForwardPasses:
 
         self._is_running = True
         try:
-            this = self._layer.run(self._method, batch, context, gather, clone=self._clone)
+            with self._layer.gathering():
+                this = self._layer.run(self._method, batch, context, gather, clone=self._clone)
+                if count < len(self.gathers):
+                    raise diverged((Event.GATHER, 0), (Event.RETURN, 0), self._where)
+                terms = parse_result(this.result, context.samples, this.where)
+                if is_training and self._layer.needs_gradient:
+                    check_differentiable(terms, context.samples, this.where)
         finally:
             self._is_running = False
-        if count < len(self.gathers):
-            raise diverged((Event.GATHER, 0), (Event.RETURN, 0), self._where)
-        return MicroPass(this, parse_result(this.result, context.samples, this.where), links)
+        this.result = None
+        return MicroPass(this, terms, links) if is_training else MicroPass(this, terms.detached())
 
     def _wait_for_parts(self, parts: list[EncodedTensor]) -> None:
         if not self._is_alone:

@@ -110,9 +110,9 @@ def read_best_score(folder: Path, score: Score | None = None) -> float | None:
         score: Makes it of loss and metrics; None: as it was when the file was written.
     """
     meta = _look_at(folder / BEST)
-    if meta is None or score is None or "loss" not in meta.metrics:
+    if meta is None or score is None or not meta.metrics:
         return None if meta is None else meta.best_score
-    return score(meta.metrics["loss"], meta.metrics)
+    return score(meta.metrics.get("loss", math.nan), meta.metrics)
 
 
 def _look_at(path: Path) -> Meta | None:

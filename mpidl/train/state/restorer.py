@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -133,11 +134,11 @@ class Restorer:
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best = self.context.on_root(find_best, "reading best.h5", float | None)
         at = Position(meta.step, best, highest=best)
-        if "loss" in meta.metrics:
+        if "samples" in meta.metrics:
             metrics = dict(meta.metrics)
             at.evaluated = int(metrics.pop("step", meta.step))
             at.stalled = int(metrics.pop("stalled", 0))
-            loss, samples = metrics.pop("loss"), int(metrics.pop("samples"))
+            loss, samples = metrics.pop("loss", math.nan), int(metrics.pop("samples"))
             score = self.task.score(loss, metrics)
             at.last = Evaluation(loss, samples, metrics, score)
             if file is not None and self._has_new_validation_set(meta):

@@ -10,6 +10,7 @@ from mpidl.config import build_config
 from mpidl.data import LaneSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
+from mpidl.nn.torch.device import PROCESSORS
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.custom_step import modules
@@ -25,7 +26,7 @@ class Run(Observer):
     """A finished run, with its records."""
 
     def __init__(self, context, folder, module, output="run", resume=False, **sections):
-        self.steps, self.evaluations = [], []
+        self.steps, self.evaluations, self._name = [], [], module
         data = folder / "data"
         tree = {
             "data": {"train": str(data), "validation": str(data)},
@@ -59,7 +60,8 @@ class Run(Observer):
 
     def check_against_pytorch(self):
         """Compare the loss of each step and the final weights."""
-        module = self.layer.new_module()
+        with PROCESSORS.seeded(0):
+            module = getattr(modules, self._name)()
         optimizer = torch.optim.SGD(module.parameters(), **OPTIM)
         losses = []
         for rows in global_batches():

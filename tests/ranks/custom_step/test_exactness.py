@@ -76,8 +76,9 @@ def test_terms_are_logged_and_evaluated(train, context, folder):
             {"ids/mean": np.mean(rows)} | ({"first": 7} if 0 in rows else {})
         )
     errors = run.check_against_pytorch().errors(runs.batch_of(slice(None))).detach()
+    expected = [errors.mean().item(), errors.median().item()]
     last = run.evaluations[-1]
-    assert [last["error"], last["median"]] == pytest.approx([errors.mean(), errors.median()], 1e-4)
+    assert [last["error"], last["median"]] == pytest.approx(expected, 1e-4)
     assert last["batch"] == (16 * 8 + 2 * 2) / 18
     assert run.result.quality.score == last["epoch_index"] == runs.EPOCHS - 1
     assert run.evaluations[0]["noise"] == last["noise"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -71,7 +72,31 @@ class _UntriedBlueprint(ModuleBlueprint):
             resized=frozenset(name for name in buffers if id(buffers[name]) in resized),
         )
         call = TrialInput(shape, self.arguments, "float32")
-        return ModuleTrial(call, (), (), False, True, True, 0, 0.0, effects, None)
+        return ModuleTrial(
+            call, (), (), _calls_batch_norm(module), True, True, 0, 0.0, effects, None
+        )
+
+
+def _calls_batch_norm(module: Any) -> bool:
+    """Return whether the user's methods, or the functions that they name, mention `batch_norm`.
+
+    A false positive only makes the ranks run their passes in lockstep.
+    """
+    classes = {kind for part in module.modules() for kind in type(part).__mro__}
+    pending = [member for kind in classes for member in vars(kind).values()]
+    seen = set()
+    while pending:
+        function = pending.pop()
+        if not inspect.isfunction(function) or function in seen:
+            continue
+        seen.add(function)
+        pending.append(getattr(function, "__wrapped__", None))
+        if function.__globals__.get("__name__", "").partition(".")[0] not in ("torch", "mpidl"):
+            names = function.__code__.co_names
+            if "batch_norm" in names:
+                return True
+            pending += map(function.__globals__.get, names)
+    return False
 
 
 class StepModule(TorchModule):
@@ -187,9 +212,9 @@ class StepModule(TorchModule):
         self, this: StepPass, roots: Sequence[Any], slopes: Sequence[Any], inputs: Sequence[Any]
     ) -> Sequence[Any]:
         """Return the gradients of intermediate tensors (None if unused), and keep the graph."""
-        if not roots or not inputs:
-            return [None] * len(inputs)
         with self._device.working(), self._binding.gathering(), self._backward_code(this):
+            if not roots or not inputs:
+                return [None] * len(inputs)
             return torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
 
     def backward(
@@ -262,6 +287,12 @@ class StepModule(TorchModule):
             ) from error
         finally:
             self._reduction.lockstep = False
+
+    @contextmanager
+    def gathering(self) -> Iterator[None]:
+        """Return a block whose errors all ranks raise, if they gather parameters in passes."""
+        with self._device.working(), self._binding.gathering():
+            yield
 
     def before_collective(self) -> None:
         """Announce a collective that the running pass is about to join."""

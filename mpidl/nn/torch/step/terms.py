@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from mpidl.errors import ConfigError, NumericsError
+from mpidl.nn.torch.step.batches import map_leaves
 from mpidl.step import DatasetTerm
 
 LOSS = "loss"
@@ -49,13 +50,17 @@ class Terms:
 
     Attributes:
         loss: The terms that add up to the loss; empty if there is no loss.
-        named: Further terms.
+        named: Further terms, without their `value`.
         deferred: Terms of `step.over_dataset`.
     """
 
     loss: list[Term] = field(default_factory=list)
     named: dict[str, Term] = field(default_factory=dict)
     deferred: dict[str, DatasetTerm] = field(default_factory=dict)
+
+    def detached(self) -> Terms:
+        """Return the terms without references to the autograd graph."""
+        return Terms([term._replace(value=None) for term in self.loss], self.named, self.deferred)
 
 
 def describe_samples(samples: Sequence[int]) -> str:
@@ -86,10 +91,30 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
             parts = value if isinstance(value, list) else [value]
             terms.loss = [_parse_term(name, part, samples, where) for part in parts]
         elif isinstance(value, DatasetTerm):
-            terms.deferred[name] = value
+            tensors = map_leaves(_detach, value.tensors)
+            terms.deferred[name] = DatasetTerm(value.function, tensors)
         else:
-            terms.named[name] = _parse_term(name, value, samples, where)
+            terms.named[name] = _parse_term(name, value, samples, where)._replace(value=None)
     return terms
+
+
+def check_differentiable(terms: Terms, samples: Sequence[int], where: str) -> None:
+    """Reject a training loss that would train nothing.
+
+    Raises:
+        ConfigError: No term of the loss requires a gradient, and some term counts.
+    """
+    is_detached = not any(getattr(term.value, "requires_grad", False) for term in terms.loss)
+    if is_detached and any(term.count for term in terms.loss):
+        raise malformed(
+            f"the loss must require a gradient, but does not for the {describe_samples(samples)}",
+            where,
+            "do not detach it or call .item(); return (0, 0) if a micro-batch has no loss",
+        )
+
+
+def _detach(value: Any) -> Any:
+    return value.detach() if isinstance(value, torch.Tensor) else value
 
 
 def malformed(what: str, where: str, remedy: str = _FORMS) -> ConfigError:

@@ -21,8 +21,7 @@ from mpidl.train.step.custom.evaluator import StepEvaluator
 def describe_run(config: Config, epoch_steps: int) -> StepContext:
     """Return the part of `step.current()` that is the same throughout a run."""
     epochs = config.train.epochs
-    total = min(epochs * epoch_steps, config.train.max_steps or epochs * epoch_steps)
-    return StepContext(epoch_steps=epoch_steps, total_steps=total, epochs=epochs)
+    return StepContext(epoch_steps=epoch_steps, total_steps=epochs * epoch_steps, epochs=epochs)
 
 
 def select_fields(config: DataConfig, reader: Reader | Mixture, where: str) -> None:

@@ -22,7 +22,7 @@ from mpidl.comm.monitoring import phases
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn import Model
 from mpidl.nn.torch.step.layer import TRAINING
-from mpidl.nn.torch.step.terms import Term, describe_samples, malformed
+from mpidl.nn.torch.step.terms import malformed
 from mpidl.optim import Optimizer, RunState
 from mpidl.step import StepContext
 from mpidl.sync import AnyStrategy, StepScalars
@@ -164,15 +164,12 @@ class CustomStep(TrainingStep):
         # State that ignores the samples is copied from a rank that has run the latest step.
         self.layer.has_trained = False
         is_alone = self.micro_batches == 1
-        may_repeat = not is_alone and (self._has_gathered or step == 0)
-        return ForwardPasses(
-            self.layer,
-            TRAINING,
-            self._exchange,
-            is_alone=is_alone,
-            restore=self.layer.save_state() if may_repeat else None,
-            clone=may_repeat or self.reuses_batch,
+        forward = ForwardPasses(
+            self.layer, TRAINING, self._exchange, is_alone=is_alone, clone=self.reuses_batch
         )
+        if self._has_gathered or step == 0:
+            forward.prepare_repeats()
+        return forward
 
     def _expect_forward(self) -> None:
         """Let each synchronized batch norm check for failed ranks, which would never join it."""
@@ -242,33 +239,13 @@ class CustomStep(TrainingStep):
         if micro_pass is None:
             self._run_pass(None, samples, ready)
         else:
-            scalars = self._scalars(micro_pass, roots, counts, samples)
+            scalars = _scalars(micro_pass, counts, samples)
             self.layer.backward(micro_pass.step_pass, roots.tensors, roots.slopes, ready)
         if not last:
             self._unscale(0, parameters.length)
             self._tree.add_part(0, parameters.length)
         self._tree.advance()
         self._named.append(_named_terms(micro_pass))
-        return scalars
-
-    def _scalars(
-        self, micro_pass: MicroPass, roots: Roots, counts: Sequence[float], samples: int
-    ) -> StepScalars:
-        loss: list[Term] = micro_pass.terms.loss
-        indices = micro_pass.step_pass.context.samples
-        if not roots.tensors and self.layer.needs_gradient and any(term.count for term in loss):
-            raise malformed(
-                "the loss must require a gradient, but does not for the "
-                f"{describe_samples(indices)}",
-                micro_pass.step_pass.where,
-                "do not detach it or call .item(); return (0, 0) if a micro-batch has no loss",
-            )
-        scalars = StepScalars(count=len(indices))
-        if len(loss) == 1:
-            scalars.loss, scalars.present = loss[0].total, loss[0].count
-        else:
-            pairs = zip(loss, counts, strict=True)
-            scalars.loss = samples * sum(term.total / count for term, count in pairs if count)
         return scalars
 
     def _sum_terms(self) -> dict[str, tuple[float, float]]:
@@ -290,3 +267,15 @@ class CustomStep(TrainingStep):
 def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]:
     named = micro_pass.terms.named if micro_pass else {}
     return {name: (term.total, term.count) for name, term in named.items()}
+
+
+def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> StepScalars:
+    """Return scalars whose sum over the global batch has the loss as its `mean_loss`."""
+    loss = micro_pass.terms.loss
+    scalars = StepScalars(count=len(micro_pass.step_pass.context.samples))
+    if len(loss) == 1:
+        scalars.loss, scalars.present = loss[0].total, loss[0].count
+    else:
+        pairs = zip(loss, counts, strict=True)
+        scalars.loss = samples * sum(term.total / count for term, count in pairs if count)
+    return scalars
