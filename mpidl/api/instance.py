@@ -22,6 +22,7 @@ from mpidl.data.admission import open_signed
 from mpidl.errors import notice
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.verify.compare import Batch, real_probes
 
 
@@ -35,7 +36,6 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         ConfigError: That model computes something else than the module on the training data.
     """
     from mpidl.models.weights import instance
-    from mpidl.nn.torch.tensors import channels_second
     from mpidl.nn.verify.attributes import find_gradient_hooks
 
     data, context = config.data.folders[0], single_rank()
@@ -43,17 +43,22 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         task = choose_task(reader.manifest, config)
         model = build_for_data(config.model, task, NumpyOps())
         reader.select(task.spec.field_names)
-        probes = real_probes({"x": read_first_inputs(reader, task, model)})
+        first = read_first_inputs(reader, task, model)
+    has_fields = isinstance(first, FieldBatch)
+    probes = real_probes(first.arrays if has_fields else {"x": first})
     arguments = find_module_source(model).arguments
 
+    def join(batch: Batch) -> Any:
+        return FieldBatch(dict(batch)) if has_fields else batch["x"]
+
     def call(module: Any, batch: Batch) -> Any:
-        x = instance.as_input(batch["x"], module)
-        return arguments.call(module, channels_second(x) if x.is_floating_point() else x)
+        empty = instance.as_input(np.zeros(0, np.int64 if model.takes_ids else task.dtype), module)
+        return arguments.call(module, arguments.tensors(join(batch), empty.dtype, copy=True))
 
     with instance.as_reference(module) as reference:
         rebuilt = instance.RebuiltModule(model, reference, call, probes, WHERE)
         tensors, python_state = rebuilt.fill()
-        warning = rebuilt.verify(lambda batch: model.forward(batch["x"])[0], training=True)
+        warning = rebuilt.verify(lambda batch: model.forward(join(batch))[0], training=True)
     if warning:
         notice(warning, "warning")
     if hooked := find_gradient_hooks(module):

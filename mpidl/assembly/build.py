@@ -60,7 +60,7 @@ def build_for_data(
     precision: str = "float32",
     part: Divide | None = None,
 ) -> Model:
-    """The model for the inputs and targets of a task, with zero parameters.
+    """Return the model for a task, with zero parameters; `task.spec` gets the dtypes of its inputs.
 
     Args:
         precision: The type that activations and matrix products have.
@@ -81,6 +81,8 @@ def build_for_data(
             fields=task.spec.fields if task.spec.apart else None,
         )
         if task.fits(model.ends.output_shape):
+            if task.spec.apart:
+                task.spec = task.spec.taken_as(model.field_dtypes)
             return model
     raise task.refuse_model(config.name, model.ends.output_shape)
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal, cast
 
 import numpy as np
-from numpy.typing import ArrayLike
+from msgspec.structs import replace
+from numpy.typing import ArrayLike, NDArray
 
 from mpidl.assembly.own_rows import OwnRows
 from mpidl.backend import Array, Ops
@@ -20,6 +21,7 @@ from mpidl.data.schema.missing import refuse_gaps
 from mpidl.errors import ConfigError, DataError
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.own.code import is_code
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import channel_shape, normalization
@@ -67,6 +69,10 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
     target = TASKS[name].describe_targets(options, TaskData(features, labels, layout, where))
     spec = InputSpec(name, specs, target, layout, arguments is not None, manifest.plan)
     spec = _as_learned(spec, config)
+    _check_exact(data, spec, where)
+    if spec.apart and not data.legacy_inputs:
+        typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
+        spec = replace(spec, features=tuple(typed))
     task = TASKS[name](options, spec)
     task.note_absent_classes(labels, note)
     if data.layout != "auto" and all(len(field.shape) != 2 for field in features.values()):
@@ -74,6 +80,46 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
         note(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, takes, where)
     return task
+
+
+def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:
+    """Reject names in `data.exact` that would have no effect."""
+    known = spec.fields if spec.apart and not data.legacy_inputs else {}
+    if unknown := [name for name in data.exact or () if name not in known]:
+        raise ConfigError(
+            f"{unknown[0]!r} must be a field that the model takes by itself",
+            where=where,
+            setting="data.exact",
+            remedy=f"choose from {', '.join(known)}"
+            if known
+            else "remove data.exact; data.mean = 0 and data.std = 1 leave all inputs unchanged",
+        )
+
+
+def _with_dtype(spec: FieldSpec, field: Field, data: DataConfig) -> FieldSpec:
+    """Return an input of a model that has several, with the dtype that the model is tried with."""
+    is_mask, is_bytes = _is_mask(field), field.dtype == "uint8"
+    if data.exact is None:
+        is_unscaled = is_mask
+        # Small values in bytes are codes, such as a map of regions.
+        is_image = is_bytes and len(field.shape) > 1 and (field.extent or (0, 255))[1] > 127
+        is_integer = not is_image or field.classes is not None
+    else:
+        is_unscaled = is_integer = spec.name in data.exact
+    spec = spec.unscaled() if is_unscaled else spec
+    if not is_integer or np.dtype(field.dtype).kind == "f" or field.missing:
+        return replace(spec, dtype="float")
+    return replace(spec, dtype=("bool" if is_bytes else "mask") if is_mask else "int64")
+
+
+def _is_mask(field: Field) -> bool:
+    """Return whether all values of a field are 0 or 1."""
+    if field.extent is None or field.statistics is None or not set(field.extent) <= {0, 1}:
+        return False
+    # Values in [0, 1] have this variance only if none lies between the two ends.
+    mean, std = field.statistics.mean, field.statistics.std
+    is_binary = math.isclose(std**2, mean * (1 - mean), rel_tol=1e-5, abs_tol=1e-12)
+    return is_binary or np.dtype(field.dtype).kind != "f"
 
 
 def _is_series(field: Field, labels: dict[str, Field]) -> bool:
@@ -169,10 +215,10 @@ def _normalization(
             f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
-    return (
-        (data.mean,) if data.mean is not None else mean,
-        (data.std,) if data.std is not None else std,
-    )
+    mean = mean if data.mean is None else (data.mean,)
+    if data.std is not None:  # see `Scale`
+        std = (data.std,) * (1 if data.legacy_inputs else len(mean))
+    return mean, std
 
 
 class Inputs:
@@ -206,27 +252,44 @@ class Inputs:
     def features(self, arrays: Arrays) -> Array:
         """(n, *shape) floats on the device, (raw - mean) / std; or ids.
 
+        A PyTorch module with several inputs gets a `FieldBatch`, which stands in for the array.
+
         Args:
             arrays: The fields of a batch, (n, *field shape).
         """
         raw = self.task.features(arrays)
         count = len(raw[0])
+        if self.spec.apart and self.model.layers[0].field_shapes:
+            return cast(Array, self._fields(raw))
         x = self._space.get("x", (count, *self._shape), self.dtype)
+        if self.spec.apart:
+            return self._fields(raw).write_rows(x)
         if self.ids:
             x[...] = self.ops.stage(np.ascontiguousarray(raw[0], np.int64), "features")
             return x
-        if len(raw) == 1 and not self.spec.apart:
+        if len(raw) == 1:
             self._scales[0].apply(self.ops.stage(raw[0], "features").reshape(x.shape), x)
             return x
         start = 0
-        for index, (one, scale) in enumerate(zip(raw, self._scales, strict=True)):
-            shape = (count, *channel_shape(one.shape[1:], self.spec.layout))
-            part = self._space.get(f"x{index}", shape, self.dtype)
-            scale.apply(self.ops.stage(one, f"features{index}").reshape(shape), part)
-            part = part.reshape(count, math.prod(shape[1:])) if self.spec.apart else part
+        for part in self._fields(raw).arrays.values():
             x[..., start : start + part.shape[-1]] = part
             start += part.shape[-1]
         return x
+
+    def _fields(self, raw: list[NDArray[Any]]) -> FieldBatch:
+        """Return each field on the device: normalized floats, or the stored values as int64."""
+        parts = {}
+        for index, (field, values) in enumerate(zip(self.spec.features, raw, strict=True)):
+            shape = (len(values), *channel_shape(values.shape[1:], self.spec.layout))
+            dtype = np.dtype(np.int64) if field.is_integer else self.dtype
+            part = parts[field.name] = self._space.get(f"x{index}", shape, dtype)
+            values = _as_integers(values, field) if field.is_integer else values
+            staged = self.ops.stage(values, f"features{index}").reshape(shape)
+            if field.is_integer:
+                part[...] = staged
+            else:
+                self._scales[index].apply(staged, part)
+        return FieldBatch(parts)
 
     def targets(self, arrays: Arrays) -> Array:
         """What the loss compares with, on the device: int64 classes, or values in `task.dtype`.
@@ -240,12 +303,26 @@ class Inputs:
         return held
 
 
+def _as_integers(values: NDArray[Any], field: FieldSpec) -> NDArray[np.int64]:
+    """Return values as int64, and reject those that the module would get changed."""
+    with np.errstate(invalid="ignore"):
+        converted = values.astype(np.int64 if field.dtype == "int64" else np.bool_, copy=False)
+    if converted is not values and (is_changed := converted != values).any():
+        raise DataError(
+            f"the model takes {field.name!r} as {field.dtype}, but got {values[is_changed][0]}",
+            column=field.name,
+            remedy="give integers, and 0 or 1 for a mask",
+        )
+    return converted.astype(np.int64, copy=False)
+
+
 class Scale:
     """A normalization, by one number or by one for each channel.
 
     Args:
         mean: One number, or one for each channel (the last axis).
-        std: One number, or one for each channel.
+        std: One number, or one for each channel. With one number only the first mean counts, which
+            models of 0.3.0 have been trained with.
     """
 
     def __init__(self, mean: ArrayLike, std: ArrayLike, ops: Ops) -> None:

@@ -6,7 +6,6 @@ import math
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.assembly.inputs import Inputs
 from mpidl.data.prepare.validate import check_values
@@ -14,16 +13,20 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.models.weights.module import find_converted
 from mpidl.nn import Model
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.verify.compare import count_samples
 from mpidl.task import Task
 
 
-def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> NDArray[Any]:
+def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any:
     """Return the first samples as normalized inputs of the model. Collective if the reader is."""
     pieces = [(0, count_samples(len(reader), math.prod(task.input_shape)))]
     arrays = reader.read(pieces)
     check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
-    return np.array(model.ops.to_host(Inputs(task, model).features(arrays)))
+    x = Inputs(task, model).features(arrays)
+    if isinstance(x, FieldBatch):
+        return FieldBatch({name: np.array(model.ops.to_host(a)) for name, a in x.arrays.items()})
+    return np.array(model.ops.to_host(x))
 
 
 def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> None:

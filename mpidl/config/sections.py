@@ -63,6 +63,11 @@ class DataConfig(Section, frozen=True):
             for bytes.
         mean: Normalization of inputs, (x - mean) / std; by default from the manifest.
         std: See mean.
+        exact: Fields that a model with several inputs gets without normalization. By default these
+            are masks, and integers that the model accepts as such, except 8-bit images.
+        legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
+            several inputs, and subtract the first channel's mean if only std is set. By default a
+            run follows the checkpoint that it resumes or takes its weights from.
         shuffle: Draw a new order in every epoch, from (seed, epoch).
         window_bytes: How much of the data set all ranks together hold in memory; smaller data is
             read once and kept.
@@ -89,6 +94,8 @@ class DataConfig(Section, frozen=True):
     driver: Literal["auto", "posix", "mpio", "mpio-collective"] = "auto"
     verify: bool = True
     validation: str | None = None
+    exact: tuple[str, ...] | None = None
+    legacy_inputs: bool | None = None
 
     @property
     def folders(self) -> tuple[str, ...]:

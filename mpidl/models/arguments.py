@@ -13,6 +13,18 @@ from mpidl.errors import ConfigError
 FIELDS = "fields"  # the first argument of a function of layers that takes them
 
 
+class FieldShapes(dict[str, tuple[int, ...]]):
+    """The shapes of input fields by name.
+
+    Attributes:
+        dtypes: How each field is stored, see `mpidl.task.FieldSpec.dtype`.
+    """
+
+    def __init__(self, shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, str]) -> None:
+        super().__init__(shapes)
+        self.dtypes = dtypes
+
+
 @dataclass(frozen=True)
 class FieldArguments:
     """What a model takes of a data set.

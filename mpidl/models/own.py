@@ -285,7 +285,7 @@ class OwnModel:
         if self.arguments is None:
             return None
         names = self.arguments.match(list(fields), self.code.name)
-        return Arguments(dict(fields), names)
+        return Arguments(dict(fields), names, getattr(fields, "dtypes", {}))
 
     def _as_layer(
         self, make: Callable[[], Any], fields: Mapping[str, Shape], own: Mapping[str, Any]

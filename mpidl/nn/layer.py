@@ -10,8 +10,9 @@ import math
 import weakref
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -105,6 +106,8 @@ class Layer(ABC):
         always_collective: Whether every pass does, also outside training.
         defers_gradients: Whether all its parameter gradients are computed by `compute_gradients`.
         takes_ids: Whether the inputs are integers: indices of embeddings.
+        field_shapes: The fields that it takes as a `FieldBatch`; none: it takes one array.
+        field_dtypes: For a first layer, the input fields that the model takes as "int64" or "bool".
         capturable: Whether a CUDA graph can replay passes: they only launch kernels and matrix
             products, with the same arguments every time.
         recordable: Whether `Ops.record` can repeat passes on a CPU: they do nothing but what
@@ -125,6 +128,8 @@ class Layer(ABC):
     always_collective = False
     defers_gradients = False
     takes_ids = False
+    field_shapes: Mapping[str, Shape] = MappingProxyType({})
+    field_dtypes: Mapping[str, str] = MappingProxyType({})
     capturable = False
     recordable = False
     has_batch_statistics = False

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -19,6 +19,7 @@ from mpidl.nn.described import describe_layers
 from mpidl.nn.frozen import check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.fuse import fuse
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape, number_layers
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import Layout, ParameterSpec
 from mpidl.nn.tied import Ties, check_tied
@@ -84,6 +85,7 @@ class Model:
         runtime: State of the run that the layers depend on.
         ranges: First and last trainable parameter of each layer, or None.
         takes_ids: Whether the inputs are integers.
+        field_dtypes: The input fields that it takes as "int64" or "bool", by name.
         needs_collective: Whether a training pass of the whole model communicates with other ranks.
         always_collective: Whether every pass does, also outside training.
         defers_gradients: Whether `runtime.later` can take the work for parameter gradients.
@@ -153,6 +155,7 @@ class Model:
         """What the whole model is, of which this may be a part."""
         layers = [layer for one in every for layer in one.walk()]
         self.ends = Ends(shapes[0], shapes[-1], any(layer.takes_ids for layer in layers))
+        self.field_dtypes = dict(every[0].field_dtypes) if every else {}
         self.needs_collective = any(layer.needs_collective for layer in layers)
         self.always_collective = any(layer.always_collective for layer in layers)
 
@@ -198,7 +201,8 @@ class Model:
 
         Args:
             x: The batch, (n, *input_shape), or samples of another shape that was admitted. Views,
-                other floating-point dtypes, and host arrays for a GPU are copied.
+                other floating-point dtypes, and host arrays for a GPU are copied. Several fields
+                are a `FieldBatch`, or rows of all their elements.
             train: Keep the activations until the backward pass has finished; several passes may be
                 in flight. Otherwise, and afterwards, the next forward pass may overwrite output
                 and activations.
@@ -300,7 +304,13 @@ class Model:
     def _usable(self, x: Any, *, takes_ids: bool) -> Array:
         """`x` as layers need it: contiguous on the device, in the compute dtype, or int64 ids."""
         xp = self.ops.xp
+        fields = self.layers[0].field_shapes if self.layers else None
+        if isinstance(x, FieldBatch):
+            compute_dtype = self.parameters.compute_dtype
+            return cast(Array, x) if fields else x.write_rows(xp.empty(x.shape, compute_dtype))
         given: Array = x if isinstance(x, xp.ndarray) else self.ops.to_device(np.asarray(x))
+        if fields and given.shape[1:] == self.input_shape:
+            return cast(Array, FieldBatch.of_rows(given, fields))
         wanted = np.dtype(np.int64) if takes_ids else self.parameters.compute_dtype
         kinds = "iu" if takes_ids else "fiub"
         if given.dtype.kind not in kinds and given.dtype not in self.ops.half_types:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from functools import cached_property
 from typing import Literal
 
@@ -13,6 +14,7 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.meaning import refuse_other
 from mpidl.errors import DataError
+from mpidl.models.arguments import FieldShapes
 
 Shape = tuple[int, ...]
 Numbers = tuple[float, ...]
@@ -36,6 +38,10 @@ class FieldSpec(msgspec.Struct, frozen=True):
         missing: What stands for missing values, as `mean`; none: they are refused.
         present: Share of the values of a label that are there, see
             `mpidl.data.schema.field.Field`.
+        dtype: What a model with several inputs gets: normalized values ("float"), or the stored
+            values as "int64" or "bool". Before the model is built, it is the dtype to try first,
+            and "mask" stands for integers that are 0 or 1. Empty: the model has one input, or
+            is from 0.3.0, which normalized integers too.
     """
 
     name: str
@@ -48,6 +54,16 @@ class FieldSpec(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     missing: tuple[float, ...] = ()
     present: float = 1.0
+    dtype: Literal["", "float", "int64", "mask", "bool"] = ""
+
+    @property
+    def is_integer(self) -> bool:
+        """Whether the model gets the stored values as integers or booleans."""
+        return self.dtype not in ("", "float")
+
+    def unscaled(self) -> FieldSpec:
+        """Return the field without normalization."""
+        return msgspec.structs.replace(self, mean=(0.0,), std=(1.0,))
 
     @staticmethod
     def of(
@@ -102,7 +118,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         features: Input fields, which are joined along their channels.
         target: What outputs are compared with.
         layout: What fields (a, b) are, see `DataConfig`.
-        apart: The model takes the input fields apart: a sample is a row of all their elements.
+        apart: The model takes each input field by itself.
         plan: How the files of the training data were read, and new ones are; None: unknown.
     """
 
@@ -117,16 +133,28 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     def shape(self) -> Shape:
         """Shape of one sample with all input fields, NHWC for images.
 
-        A gray image (h, w) gets one channel, a series (t, c) is what it is.
+        A gray image (h, w) gets one channel, a series (t, c) is what it is. For a model that takes
+        each field by itself, it is the number of their elements.
         """
         if self.apart:
             return (sum(map(math.prod, self.fields.values())),)
         return join_shapes([field.shape for field in self.features], self.layout)
 
     @property
-    def fields(self) -> dict[str, Shape]:
-        """Shapes of the input fields for a model that takes them apart."""
-        return {one.name: channel_shape(one.shape, self.layout) for one in self.features}
+    def fields(self) -> FieldShapes:
+        """Return the shapes of the input fields, for a model that takes each by itself."""
+        shapes = {field.name: channel_shape(field.shape, self.layout) for field in self.features}
+        return FieldShapes(shapes, {field.name: field.dtype or "float" for field in self.features})
+
+    def taken_as(self, dtypes: Mapping[str, str]) -> InputSpec:
+        """Return the spec with the dtypes that a model takes; its integers are not normalized."""
+
+        def settle(field: FieldSpec) -> FieldSpec:
+            dtype = field.dtype and dtypes.get(field.name, "float")
+            field = msgspec.structs.replace(field, dtype=dtype)
+            return field.unscaled() if field.is_integer else field
+
+        return msgspec.structs.replace(self, features=tuple(map(settle, self.features)))
 
     @property
     def field_names(self) -> list[str]:

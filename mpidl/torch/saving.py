@@ -29,6 +29,7 @@ from mpidl.models.added import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.torch.state_dict import tensor_to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
 from mpidl.nn.verify.compare import Batch, real_probes
@@ -183,9 +184,13 @@ def _rebuild(
 
 def _forward(model: Model, task: Task, batch: Batch) -> Any:
     """Run the model on samples that are laid out as the module takes them."""
-    parts = [to_channels_last(torch.tensor(batch[field.name])) for field in task.spec.features]
-    x = np.concatenate([part.reshape(len(part), -1).numpy() for part in parts], axis=1)
-    return model.forward(x.reshape(len(x), *model.input_shape))[0]
+    shapes = task.spec.fields
+    arrays = {name: to_channels_last(torch.tensor(batch[name])).numpy() for name in shapes}
+    if task.spec.apart:
+        x: Any = FieldBatch({n: a.reshape(len(a), *shapes[n]) for n, a in arrays.items()})
+    else:
+        (x,) = (array.reshape(len(array), *model.input_shape) for array in arrays.values())
+    return model.forward(x)[0]
 
 
 def _statistics(mean: Numbers, std: Numbers) -> Statistics:
@@ -211,9 +216,13 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
     for name, one in given.items():
         if one.is_floating_point():
             fields[name] = Field("float32", _shape(one), "feature", statistics=statistics)
+        elif one.dtype == torch.bool and len(given) > 1:
+            mask = Statistics.with_checksum(0.0, 1.0, (), ())
+            fields[name] = Field("uint8", _shape(one), "feature", statistics=mask, extent=(0, 1))
         else:
             known = classes if y is None else None
-            fields[name] = Field("int64", tuple(one.shape[1:]), "feature", known)
+            shape = _shape(one) if len(given) > 1 else tuple(one.shape[1:])
+            fields[name] = Field("int64", shape, "feature", known)
     if y is not None:
         targets = torch.as_tensor(y)
         if targets.is_floating_point():

@@ -17,12 +17,17 @@ from mpidl.check.pytorch.randomness import ConstantRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host, widen
 from mpidl.check.steps import StepInput, TakenStep, find_module_layer
 from mpidl.config import Config
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.torch.tensors import channels_second
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts
 from mpidl.train.step.engine import StepBatch
 
 Batch = tuple[Any, Any]  # inputs in PyTorch's layout, targets with channels last
+
+
+def _list_arrays(x: Any) -> list[Any]:
+    return list(x.arrays.values()) if isinstance(x, FieldBatch) else [x]
 
 
 class PlainPyTorch:
@@ -49,17 +54,19 @@ class PlainPyTorch:
         self.batches = [self._join(batch, parts) for batch in islice(read_batches(parts), steps)]
 
     def _join(self, batch: StepBatch, parts: Parts) -> Batch:
-        to_host = parts.model.ops.to_host
-        pieces = [
-            [np.array(to_host(array)) for array in pair]  # the next micro-batch reuses the memory
-            for pair in batch.micro_batches
-            if pair is not None
+        pieces = [  # copies: the next micro-batch reuses the memory
+            [np.array(parts.model.ops.to_host(array)) for array in (*_list_arrays(x), targets)]
+            for x, targets in filter(None, batch.micro_batches)
         ]
-        inputs, targets = (
+        *fields, targets = (
             torch.from_numpy(np.concatenate(arrays)).to(self._device)
             for arrays in zip(*pieces, strict=True)
         )
-        inputs = inputs.to(self._layer.input_dtype)
+        arguments, dtype = self._layer.arguments, self._layer.input_dtype
+        if arguments.fields:
+            named = dict(zip(arguments.fields, fields, strict=True))
+            return FieldBatch(arguments.convert(named, dtype)), targets
+        inputs = fields[0].to(dtype)
         return channels_second(inputs) if inputs.is_floating_point() else inputs, targets
 
     def new_module(self) -> Any:
@@ -82,7 +89,8 @@ class PlainPyTorch:
         mixed = precision != "float32"
         dtype = getattr(torch, precision) if mixed else None
         with torch.autocast(self._device.type, dtype, enabled=mixed):
-            return widen(self._layer.arguments.call(module, inputs.clone()))
+            given = inputs.arrays if isinstance(inputs, FieldBatch) else inputs
+            return widen(self._layer.arguments.call(module, copy.deepcopy(given)))
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Take the job's first steps; see `Reference`."""

@@ -23,10 +23,12 @@ class Value(NamedTuple):
     Attributes:
         name: In the graph.
         shape: Shape of one sample, without the first axis, the batch.
+        fields: In place of a tensor, the names of the fields that a module takes each by itself.
     """
 
     name: str
     shape: Shape
+    fields: tuple[str, ...] = ()
 
 
 class OnnxGraph:
@@ -126,16 +128,18 @@ class OnnxGraph:
         make = self._onnx.helper.make_tensor_value_info
         self._outputs.append(make(name, self._code(dtype), [BATCH, *value.shape]))
 
-    def include(self, program: bytes, x: str) -> str:
-        """Add the operations of another program from "x" to "y"; returns the name of its result.
+    def include(self, program: bytes, inputs: Sequence[str]) -> str:
+        """Add another program from "x0", "x1", ... to "y", and return the name of its result.
 
         Args:
             program: An ONNX file.
-            x: What it gets.
+            inputs: The names of its inputs in this graph.
         """
         onnx, before = self._onnx, self._name("program")
         inner = onnx.compose.add_prefix(onnx.load_from_string(program), f"{before}/").graph
-        self._nodes.append(onnx.helper.make_node("Identity", [x], [f"{before}/x"], before))
+        for index, name in enumerate(inputs):
+            output = f"{before}/x{index}"
+            self._nodes.append(onnx.helper.make_node("Identity", [name], [output], output))
         self._nodes.extend(inner.node)
         self._constants.extend(inner.initializer)
         self.bytes += sum(one.ByteSize() for one in inner.initializer)

@@ -22,7 +22,13 @@ from mpidl.files import write_file, writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph
 from mpidl.inference.export.layers import convert
-from mpidl.inference.export.tasks import RAW, convert_inputs, convert_predictions, input_name
+from mpidl.inference.export.tasks import (
+    RAW,
+    convert_inputs,
+    convert_predictions,
+    input_name,
+    join_rows,
+)
 from mpidl.inference.export.verify import verify_program
 from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
@@ -58,7 +64,10 @@ class Onnx(Exporter):
         fields = _stored_fields(predictor.config.data.folders)
         names = [field.name for field in predictor.spec.features]
         ids = predictor.model.takes_ids
-        dtypes = {name: self._dtype(fields.get(name), ids=ids) for name in names}
+        dtypes = {
+            field.name: self._dtype(fields.get(field.name), ids=ids or field.is_integer)
+            for field in predictor.task.spec.features
+        }
         samples = self._read_samples(predictor)
         program = build_program(predictor.model, predictor.task, dtypes, samples)
         units = {name: field.units for name, field in fields.items() if field.units}
@@ -125,6 +134,8 @@ def build_program(
         raise _too_large(model.parameters.count * 4)
     graph = OnnxGraph()
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
+    if x.fields and not model.layers[0].field_shapes:
+        x = join_rows(graph, x)
     for layer in model.layers:
         x = convert(graph, layer, x)
     for name, (value, dtype) in convert_predictions(graph, task, x).items():

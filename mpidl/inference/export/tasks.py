@@ -6,7 +6,6 @@ predict`.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -43,6 +42,12 @@ def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, i
     graph.scope = "inputs"
     convert: Callable[..., Value] = _converter(INPUTS, task)
     return convert(graph, task, dtypes, ids)
+
+
+def join_rows(graph: OnnxGraph, x: Value) -> Value:
+    """Return the fields of `x` as the rows that mpidl's layers take."""
+    rows = [graph.node("Flatten", [graph.cast(name, np.float32)], axis=1) for name in x.fields]
+    return Value(graph.node("Concat", rows, axis=1), x.shape)
 
 
 def convert_predictions(graph: OnnxGraph, task: Task, outputs: Value) -> Predictions:
@@ -100,8 +105,13 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
         raw = _filled(graph, raw, field, dtypes[field.name])
         single = len(task.spec.features) == 1 and not task.spec.apart
         shape = task.input_shape if single else channel_shape(field.shape, task.spec.layout)
-        part = _normalized(graph, graph.as_samples(raw, shape), field)
-        parts.append(graph.as_samples(part, (math.prod(shape),)) if task.spec.apart else part)
+        part = graph.as_samples(raw, shape)
+        if field.is_integer:
+            parts.append(Value(graph.cast(part.name, np.int64), shape))
+        else:
+            parts.append(_normalized(graph, part, field))
+    if task.spec.apart:
+        return Value("", task.input_shape, tuple(part.name for part in parts))
     if len(parts) == 1:
         return parts[0]
     joined = graph.node("Concat", [part.name for part in parts], axis=-1)

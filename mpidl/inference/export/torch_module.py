@@ -59,11 +59,14 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
         return state
 
     def run(self, x: Any) -> Any:
-        """(n, ..., channels) -> (n, ..., channels)."""
-        x = channels_second(x).to(self.dtype) if x.is_floating_point() else x
-        return to_channels_last(self.arguments.call(self.module, x)).float()
+        """Return the outputs for a tuple of inputs; both have their channels last."""
+        if fields := self.arguments.fields:
+            inputs = self.arguments.convert(dict(zip(fields, x, strict=True)), self.dtype)
+        else:
+            inputs = channels_second(x[0]).to(self.dtype) if x[0].is_floating_point() else x[0]
+        return to_channels_last(self.arguments.call(self.module, inputs)).float()
 
-    def forward(self, x: Any) -> Any:
+    def forward(self, *x: Any) -> Any:
         """Watch the traced pass itself: libraries skip their checks of values while tracing."""
         with watch.ForwardWatch(x) as watcher:
             self.findings = watcher.findings
@@ -98,7 +101,10 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         notice(f"the ONNX model has a constant for the input values that {line} reads", "warning")
     if findings.changed:
         notice(f"the ONNX model does not update {list_causes(findings.changed)}", "warning")
-    return Value(graph.include(program, x.name), layer.output_shape(x.shape))
+    # Models of 0.3.0 truncate normalized values.
+    pairs = zip(x.fields or [x.name], _input_dtypes(layer), strict=True)
+    inputs = [graph.cast(name, dtype) if x.fields else name for name, dtype in pairs]
+    return Value(graph.include(program, inputs), layer.output_shape(x.shape))
 
 
 def explain_mismatch(layer: Any, shape: Shape) -> tuple[str, str]:
@@ -112,28 +118,39 @@ def explain_mismatch(layer: Any, shape: Shape) -> tuple[str, str]:
     return "", TENSOR_CODE
 
 
+def _input_dtypes(layer: TorchModule) -> list[str]:
+    """Return the dtype of each input of the module's ONNX model."""
+    flags = [name in layer.field_dtypes for name in layer.field_shapes] or [layer.takes_ids]
+    return ["int64" if is_integer else "float32" for is_integer in flags]
+
+
+def _example(layer: TorchModule, shape: Shape, samples: int) -> tuple[Any, ...]:
+    pairs = zip(layer.field_shapes.values() or [shape], _input_dtypes(layer), strict=True)
+    return tuple(torch.zeros(samples, *size, dtype=getattr(torch, dtype)) for size, dtype in pairs)
+
+
 def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
     """Return the ONNX file of a module, and what Python code does in its passes."""
-    dtype = torch.int64 if layer.takes_ids else torch.float32
     layer.refresh()
     file = io.BytesIO()
     with sandbox(layer.module) as module, warnings.catch_warnings():
         warnings.simplefilter("ignore")
         wrapper = _ChannelsLast(module, layer.arguments).eval()
-        x = torch.zeros(watch.BATCH, *shape, dtype=dtype)
+        x = _example(layer, shape, watch.BATCH)
+        names = [f"x{index}" for index in range(len(x))]
         if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
             wrapper.choose_precision(x)
         # After an error the exporter logs its whole graph, whatever `verbose` is.
         with torch.no_grad(), patch.object(torch._C, "_jit_onnx_log", lambda *parts: None):
             torch.onnx.export(
                 wrapper,
-                (torch.zeros(SAMPLES, *shape, dtype=dtype),),
+                _example(layer, shape, SAMPLES),
                 file,
                 dynamo=False,  # the newer exporter needs more packages
                 opset_version=OPSET,
-                input_names=["x"],
+                input_names=names,
                 output_names=["y"],
-                dynamic_axes={"x": {0: BATCH}, "y": {0: BATCH}},
+                dynamic_axes={name: {0: BATCH} for name in (*names, "y")},
             )
         wrapper.run(x)  # fills caches, which are not state
         findings = watch.watch_pass(module, wrapper.run, x)

@@ -89,9 +89,8 @@ def _is_random(program: Any) -> bool:
 
 
 def _run_model(inputs: Inputs, batch: Batch) -> Any:
-    arrays = {
-        name: array if inputs.ids else array.astype(np.float32) for name, array in batch.items()
-    }
+    exact = {field.name for field in inputs.spec.features if inputs.ids or field.is_integer}
+    arrays = {name: a if name in exact else a.astype(np.float32) for name, a in batch.items()}
     return inputs.ops.to_host(inputs.model.forward(inputs.features(arrays))[0])
 
 
@@ -143,8 +142,10 @@ def _draw_samples(
     batch = {}
     for field in task.spec.features:
         shape = (size, *field.shape)
-        if ids and _may_hold_ids(field):
-            values: NDArray[Any] = generator.integers(0, ids, shape)
+        if field.is_integer:  # 0 and 1 are valid as masks, and nearly always as indices
+            values: NDArray[Any] = generator.integers(0, min(ids or 2, 2), shape)
+        elif ids and not field.dtype and _may_hold_ids(field):
+            values = generator.integers(0, ids, shape)
         else:
             mean, std = (np.resize(numbers, field.shape) for numbers in (field.mean, field.std))
             values = mean + std * scale * generator.standard_normal(shape)

@@ -1,16 +1,72 @@
-"""Layers for each field of a sample that consists of several."""
+"""Samples of several fields: their batches, and layers for each field."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from math import prod
 
 import numpy as np
 
 from mpidl.backend import Array
+from mpidl.errors import DataError
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.layers.composite import Concat, Sequential
+
+
+@dataclass(frozen=True)
+class FieldBatch:
+    """A batch of several fields, each in its own dtype, as a PyTorch module takes them.
+
+    Attributes:
+        arrays: (n, *field shape) by name, channels last.
+    """
+
+    arrays: dict[str, Array]
+
+    def __len__(self) -> int:
+        return len(next(iter(self.arrays.values())))
+
+    def __getitem__(self, samples: slice) -> FieldBatch:
+        return FieldBatch({name: array[samples] for name, array in self.arrays.items()})
+
+    @property
+    def shape(self) -> Shape:
+        """Return the number of samples, and the number of elements in a sample."""
+        return len(self), sum(prod(array.shape[1:]) for array in self.arrays.values())
+
+    @classmethod
+    def of_rows(cls, rows: Array, fields: Mapping[str, Shape]) -> FieldBatch:
+        """Return the fields of the rows that `PerField` takes."""
+        ends = accumulate(map(prod, fields.values()))
+        return cls(
+            {
+                name: rows[:, end - prod(shape) : end].reshape(len(rows), *shape)
+                for (name, shape), end in zip(fields.items(), ends, strict=True)
+            }
+        )
+
+    def write_rows(self, rows: Array) -> Array:
+        """Fill and return the rows (n, elements) that `PerField` and converted modules take.
+
+        Raises:
+            DataError: The dtype of the rows cannot represent an integer exactly.
+        """
+        start = 0
+        for name, array in self.arrays.items():
+            flat = array.reshape(len(array), prod(array.shape[1:]))
+            part = rows[:, start : start + flat.shape[1]]
+            part[...] = flat
+            start += flat.shape[1]
+            if flat.dtype.kind == "i" and bool((part.astype(flat.dtype) != flat).any()):
+                raise DataError(
+                    f"mpidl's layers take {name!r} as {rows.dtype}, which rounds its integers",
+                    column=name,
+                    setting="model.kernels",
+                    remedy='use a PyTorch module with model.kernels = "pytorch"',
+                )
+        return rows
 
 
 class PerField(Concat):
@@ -36,6 +92,8 @@ class PerField(Concat):
         self._ends = list(accumulate(map(prod, self._shapes)))
         inner = [[one for one in part.walk() if one.takes_ids] for _, part in self.parts]
         self.branches_take_ids = [bool(found) for found in inner]
+        pairs = zip(fields, self.branches_take_ids, strict=True)
+        self.field_dtypes = {name: "int64" for name, takes_ids in pairs if takes_ids}
         for one in (one for found in inner for one in found):
             one.takes_ids = False  # a whole sample is a row of real numbers
 

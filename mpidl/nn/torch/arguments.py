@@ -1,16 +1,28 @@
-"""How a module gets a batch: as one tensor, or as fields that lie one behind the other in it."""
+"""How a module gets a batch: as one tensor, or as a tensor for each field."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, combinations
-from math import prod
+from itertools import combinations, product
 from typing import Any
 
-from mpidl.nn.torch.tensors import channels_second
+import torch
+
+from mpidl.backend import Array
+from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.torch.device import PROCESSORS, TorchDevice
+from mpidl.nn.torch.tensors import channels_second, to_tensor
 
 Shape = tuple[int, ...]
+FLOAT = "float"  # of the module's precision
+# The dtypes to try for each kind of field, in this order
+DTYPES = {
+    FLOAT: (FLOAT, "int64"),
+    "int64": ("int64", FLOAT),
+    "mask": ("int64", FLOAT, "bool"),
+    "bool": ("bool", "int64", FLOAT),
+}
 
 
 @dataclass(frozen=True)
@@ -18,43 +30,56 @@ class Arguments:
     """How a module gets a batch.
 
     Attributes:
-        fields: Shapes of the fields that a sample consists of, channels last; none: a sample is one
-            tensor.
-        names: The argument of `forward` for each of them; none: it takes a dictionary.
-        ids: Fields of whole numbers, such as tokens.
+        fields: Shapes of the fields of a sample, channels last; none: a sample is one tensor.
+        names: The argument of `forward` for each field; none: it takes a dictionary.
+        dtypes: A key of `DTYPES` for each field that is not "float".
     """
 
     fields: Mapping[str, Shape] = field(default_factory=dict)
     names: tuple[str, ...] = ()
-    ids: frozenset[str] = frozenset()
+    dtypes: Mapping[str, str] = field(default_factory=dict)
 
     def choices(self) -> Iterator[Arguments]:
-        """With whole numbers in no field, then in one, in two, ...: only the module knows."""
-        flat = [name for name, shape in self.fields.items() if len(shape) == 1]
-        for count in range(len(flat) + 1):
-            for names in combinations(flat, count):
-                yield replace(self, ids=frozenset(names))
+        """Yield the first dtype of every field, then another for one field, for two, and so on."""
+        options = {}
+        for name, shape in self.fields.items():
+            kind = self.dtypes.get(name, FLOAT)
+            options[name] = (FLOAT,) if kind == FLOAT and len(shape) > 1 else DTYPES[kind]
+        first = {name: dtypes[0] for name, dtypes in options.items()}
+        for count in range(len(options) + 1):
+            for names in combinations(options, count):
+                for dtypes in product(*(options[name][1:] for name in names)):
+                    yield replace(self, dtypes=first | dict(zip(names, dtypes, strict=True)))
 
-    def call(self, module: Any, x: Any) -> Any:
-        """Run a module.
+    def tensors(
+        self,
+        x: Array | FieldBatch,
+        dtype: Any,
+        device: TorchDevice = PROCESSORS,
+        *,
+        copy: bool = False,
+    ) -> Any:
+        """Return a batch as `call` takes it; tensors share its memory unless they are converted.
 
         Args:
-            x: (n, ...) a batch.
+            x: A batch with its channels last.
+            dtype: The dtype of a single input, or of the floating-point fields.
         """
-        if not self.fields:
-            return module(x)
-        found = self.split(x)
-        if not self.names:
-            return module(found)
-        return module(**dict(zip(self.names, found.values(), strict=True)))
+        if not isinstance(x, FieldBatch):
+            return to_tensor(x, device).to(dtype, copy=copy)
+        return self.convert({n: device.tensor(a) for n, a in x.arrays.items()}, dtype, copy=copy)
 
-    def split(self, x: Any) -> dict[str, Any]:
-        """The fields of a batch (n, elements), as views of it; their channels second."""
-        ends = list(accumulate(map(prod, self.fields.values())))
-        found = {}
-        for (name, shape), end in zip(self.fields.items(), ends, strict=True):
-            part = x[:, end - prod(shape) : end].unflatten(1, shape)
-            if name in self.ids:
-                part = part.long()
-            found[name] = channels_second(part)
-        return found
+    def convert(self, tensors: Mapping[str, Any], dtype: Any, *, copy: bool = False) -> Any:
+        """Return fields with their channels second, in the dtypes that the module takes."""
+        dtypes = {name: getattr(torch, kind) for name, kind in self.dtypes.items() if kind != FLOAT}
+        return {
+            name: channels_second(tensor).to(dtypes.get(name, dtype), copy=copy)
+            for name, tensor in tensors.items()
+        }
+
+    def call(self, module: Any, inputs: Any) -> Any:
+        """Run a module on a tensor, or on a dictionary of the fields."""
+        if not self.names:
+            return module(dict(inputs) if self.fields else inputs)
+        pairs = zip(self.names, self.fields, strict=True)
+        return module(**{argument: inputs[name] for argument, name in pairs})

@@ -23,9 +23,10 @@ from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
-from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.arguments import FLOAT, Arguments
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.memory import keep_memory
@@ -151,6 +152,8 @@ class TorchModule(Layer, PythonState):
             self._trial = trial
             self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
             self.input_dtype = getattr(torch, trial.input.dtype)
+            self.field_shapes, dtypes = self.arguments.fields, self.arguments.dtypes
+            self.field_dtypes = {name: dtype for name, dtype in dtypes.items() if dtype != FLOAT}
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
             self.evaluation_error = trial.evaluation_error
             self.counts_passes = self._blueprint.ignores_samples
@@ -350,10 +353,9 @@ class TorchModule(Layer, PythonState):
             self.refresh()
             self._binding.begin_pass(train=train, absent=absent)
             self._prepare(train)
-            inputs = to_tensor(x, self._device)
             # A module that keeps its input would see the next batch in the same memory.
-            if inputs.dtype != self.input_dtype or self._trial.effects.has_changes:
-                inputs = inputs.to(self.input_dtype, copy=True)
+            copy = self._trial.effects.has_changes
+            inputs = self.arguments.tensors(x, self.input_dtype, self._device, copy=copy)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
             this = _Pass(self._device.seeded(*self.runtime.key, self.number), absent, inputs)
@@ -414,8 +416,10 @@ class TorchModule(Layer, PythonState):
         self._binding.before_collective()
         self.runtime.reduce(self._device.array(statistics))
 
-    def _company(self, x: Array) -> Array:
+    def _company(self, x: Any) -> Any:
         """Some samples for a pass in which this rank has none, but others need it."""
+        if isinstance(x, FieldBatch):
+            return FieldBatch({name: self._company(array) for name, array in x.arrays.items()})
         shape = (COMPANY, *x.shape[1:])
         if x.dtype.kind != "f":
             return self.ops.to_device(np.zeros(shape, x.dtype))

@@ -15,10 +15,11 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.norm import BatchNormCalls, batch_norms
-from mpidl.nn.torch.tensors import SPATIAL, to_tensor
+from mpidl.nn.torch.tensors import SPATIAL
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
@@ -48,10 +49,12 @@ class TrialInput:
 
     def call(self, module: Any, number: int = 0, samples: int = SAMPLES) -> Any:
         """Run the module on the batch with this number, always with the same random numbers."""
-        size = (samples, *self.shape)
-        # Integers are 0, the only index that is always valid; so are integer fields, by truncation.
-        batch = np.random.default_rng(number).random(size, np.float32).astype(self.dtype)
-        return self.arguments.call(module, to_tensor(batch))
+        draw, arguments = np.random.default_rng(number).random, self.arguments
+        shapes = arguments.fields or {"": self.shape}
+        # By truncation integers are 0, the only index that is always valid; booleans are True.
+        arrays = {name: draw((samples, *shape), np.float32) for name, shape in shapes.items()}
+        batch = FieldBatch(arrays) if arguments.fields else arrays[""].astype(self.dtype)
+        return arguments.call(module, arguments.tensors(batch, getattr(torch, self.dtype)))
 
     def first_pass(self, module: Any) -> None:
         """Create the lazy parameters of a module."""

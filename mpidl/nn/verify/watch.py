@@ -113,7 +113,9 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, x: Any) -> None:
         super().__init__()
         self.findings = Findings()
-        self._dependent = WeakIdKeyDictionary({x: True})
+        self._dependent = WeakIdKeyDictionary()
+        for tensor in tree_leaves(x):
+            self._dependent[tensor] = True
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))

@@ -22,6 +22,7 @@ from mpidl.parallel.layers.vocabulary import DividedVocabulary
 from mpidl.serving.protocol.messages import Load, Loaded
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec
 from mpidl.serving.workers.texts import open_texts
+from mpidl.task import FieldSpec
 
 
 def alone(context: Context) -> Context:
@@ -30,6 +31,11 @@ def alone(context: Context) -> Context:
     Cores and threads stay those of the job.
     """
     return replace(context, comm=mpi.load().COMM_SELF, rank=0, size=1, node=0, nodes=1)
+
+
+def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return the mean and deviation by which inputs count as outliers; integers never do."""
+    return field.mean, (2.0**64,) if field.is_integer else field.std
 
 
 class ServedModel:
@@ -47,10 +53,9 @@ class ServedModel:
         self.predictor = predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids
-        datatype = "INT64" if ids else "FP32"
         inputs = tuple(
-            TensorSpec(field.name, datatype, field.shape, field.missing)
-            for field in predictor.spec.features
+            TensorSpec(f.name, "INT64" if ids or f.is_integer else "FP32", f.shape, f.missing)
+            for f in predictor.spec.features
         )
         walk = predictor.model.walk()
         zeros = {spec.name: np.zeros((1, *spec.shape), spec.dtype) for spec in inputs}
@@ -73,7 +78,7 @@ class ServedModel:
             tuple(predictor.spec.target.class_names or ()),
             int(values.nbytes),
             0 if self.texts is None else self.texts.context,
-            () if ids else tuple((field.mean, field.std) for field in predictor.spec.features),
+            () if ids else tuple(map(_outlier_scale, predictor.spec.features)),
             msgspec.json.encode(predictor.spec).decode(),
             model_eos_tokens(predictor.config.model),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +22,7 @@ from mpidl.data import Reader
 from mpidl.data.admission import Admission, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.nn import Forward, Loss, Model
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.model import ModelBackward
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.distill import DistillConfig, DistilledLoss
@@ -57,7 +59,13 @@ class Teacher:
         self._load(saved)
         self._promised, self._origins = saved.meta.privacy, saved.meta.origins
         layout = spec.layout
-        self._inputs = _rescaled(task.spec.features, spec.features, layout, self.ops)
+        self._fields = task.spec.fields if task.spec.apart else {}
+        ours, theirs = task.spec.features, spec.features
+        groups = [((a,), (b,)) for a, b in zip(ours, theirs, strict=True)]
+        self._inputs = [
+            _rescaled(given, wanted, layout, self.ops)
+            for given, wanted in (groups if self._fields else [(ours, theirs)])
+        ]
         self._outputs = _rescaled(spec.target.fields, task.spec.target.fields, layout, self.ops)
         self._target_shape = spec.target.shape
         self._space = model.ops.workspace()
@@ -119,10 +127,12 @@ class Teacher:
         Returns:
             (n, ...): logits, or values in the normalization of the other model's targets.
         """
-        if self._inputs is not None:
-            held = self._space.get("x", x.shape, x.dtype)
-            self._inputs.apply(x, held)
-            x = held
+        if not self._fields:
+            x = self._rescale(0, x)
+        elif any(self._inputs):
+            batch = x if isinstance(x, FieldBatch) else FieldBatch.of_rows(x, self._fields)
+            fields = enumerate(batch.arrays.items())
+            x = cast(Array, FieldBatch({n: self._rescale(index, a) for index, (n, a) in fields}))
         y = self.model.forward(x)[0]
         if self._outputs is None:
             return y
@@ -130,6 +140,13 @@ class Teacher:
         out = self._space.get("y", values.shape, y.dtype)
         self._outputs.apply(values, out)
         return out
+
+    def _rescale(self, index: int, x: Array) -> Array:
+        if (scale := self._inputs[index]) is None:
+            return x
+        scaled = self._space.get(f"x{index}", x.shape, self.model.parameters.compute_dtype)
+        scale.apply(cast(Any, self.ops.xp).ascontiguousarray(x), scaled)
+        return scaled
 
 
 class TaughtForward:
@@ -219,6 +236,8 @@ def _check(own: InputSpec, other: InputSpec, where: str) -> None:
     if mine.class_names and theirs.class_names and mine.class_names != theirs.class_names:
         raise _refused("its classes have other names, or another order", where)
     for one, two in zip(own.features, other.features, strict=True):
+        if one.is_integer and (one.mean, one.std) != (two.mean, two.std):
+            raise _refused(f"it takes {two.name!r} as integers, which this run normalizes", where)
         if one.columns and two.columns and one.columns != two.columns:
             what = f"the columns of its {two.name!r} have other names, or another order"
             raise _refused(what, where)

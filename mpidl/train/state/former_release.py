@@ -18,6 +18,7 @@ from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError
 from mpidl.models.added import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
+from mpidl.own.code import is_code
 from mpidl.toml import write_value
 from mpidl.train.feed.batches import Feed
 
@@ -42,6 +43,7 @@ def follow_checkpoint(
         resumes: Whether the run goes on from a checkpoint in its folder, if there is any.
         file: The checkpoint that it goes on from; None: the newest.
     """
+    config = _follow_inputs(config, context, say, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
     look = partial(_find_added, config, resumes=resumes, file=file)
@@ -57,29 +59,63 @@ def follow_checkpoint(
     return replace(config, model=replace(config.model, options=options))
 
 
-def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str, Any]:
-    """Such options in the checkpoint that a run begins from. On one rank."""
+def _follow_inputs(
+    config: Config,
+    context: Context,
+    say: Callable[[str], None],
+    *,
+    resumes: bool,
+    file: Path | None,
+) -> Config:
+    """Set `data.legacy_inputs` if the weights of the run were trained with such inputs."""
+    data = config.data
+    has_only_std = data.std is not None and data.mean is None
+    if data.legacy_inputs is not None or not (has_only_std or is_code(config.model.name)):
+        return config
+
+    def is_legacy() -> bool:
+        meta, _ = _read_start(config, resumes=resumes, file=file)
+        if meta is None or not meta.inputs:
+            return False
+        spec = ckpt.read_input_spec(meta, config.train.output)
+        return any(
+            (spec.apart and not field.dtype) or (has_only_std and len(field.std) < len(field.mean))
+            for field in spec.features
+        )
+
+    if not context.on_root(is_legacy, "looking for checkpoints", bool):
+        return config
+    say("note: data.legacy_inputs = true, as in the checkpoint that the run begins from")
+    return replace(config, data=replace(data, legacy_inputs=True))
+
+
+def _read_start(
+    config: Config, *, resumes: bool, file: Path | None
+) -> tuple[ckpt.Meta | None, bool]:
+    """Return the checkpoint that a run begins from, if any, and whether the run is new."""
     weights = Path(config.model.weights or "")
     paths = [file] if file is not None else []
     if resumes and not paths:
         paths = ckpt.list_checkpoints(Path(config.train.output) / "checkpoints")
     is_new_run = not paths
     paths = paths or ([weights] if weights.suffix == ckpt.SUFFIX else [])
-    if not paths:
+    for path in paths:
+        config.security.apply()
+        with suppress(CheckpointError), open_checkpoint(path) as opened:  # loading it will raise
+            return read_meta(opened, path), is_new_run
+    return None, is_new_run
+
+
+def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str, Any]:
+    """Such options in the checkpoint that a run begins from. On one rank."""
+    meta, is_new_run = _read_start(config, resumes=resumes, file=file)
+    model = {} if meta is None else meta.config.get("model", {})
+    if meta is None or model.get("name") != config.model.name:
         return {}
-    config.security.apply()
-    with (
-        suppress(CheckpointError),
-        open_checkpoint(paths[0]) as held,
-    ):  # who loads it will raise that
-        meta = read_meta(held, paths[0])
-        model = meta.config.get("model", {})
-        if model.get("name") == config.model.name:
-            added = {key: model[key] for key in ADDED[config.model.name] if key in model}
-            if is_new_run and config.model.name == "gpt":
-                return _inherit_generation_options(config, meta, added)
-            return added
-    return {}
+    added = {key: model[key] for key in ADDED[config.model.name] if key in model}
+    if is_new_run and config.model.name == "gpt":
+        return _inherit_generation_options(config, meta, added)
+    return added
 
 
 def _inherit_generation_options(

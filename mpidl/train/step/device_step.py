@@ -20,6 +20,7 @@ from mpidl.backend.headers import codes
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.nn import Loss, Model
+from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.observers.events import Observers
@@ -194,12 +195,14 @@ class DeviceStep(TrainingStep):
         """Micro-batches in memory of their own: the next one comes into that of the one before."""
         if given is None or self.micro_batches == 1:
             return given
-        kept = []
-        for name, array in zip(("x", "targets"), given, strict=True):
-            held = self._space.get(f"{name}{index}", array.shape, array.dtype)
-            held[...] = array
-            kept.append(held)
-        return kept[0], kept[1]
+        return self._copy(f"x{index}", given[0]), self._copy(f"targets{index}", given[1])
+
+    def _copy(self, name: str, array: Any) -> Any:
+        if isinstance(array, FieldBatch):
+            return FieldBatch({n: self._copy(f"{name}.{n}", a) for n, a in array.arrays.items()})
+        kept = self._space.get(name, array.shape, array.dtype)
+        kept[...] = array
+        return kept
 
     # --- the work of a step ---
     def _launch(self, staged: Staged, divisor: int) -> None:

@@ -19,7 +19,7 @@ from mpidl.nn.torch.convert.graph import Nest
 from mpidl.nn.torch.convert.layout import arrange, last, plain
 from mpidl.nn.torch.convert.made import Counterpart
 from mpidl.nn.torch.convert.operations import make_all, rewrite_calls
-from mpidl.nn.torch.convert.static import check_tensor_hooks
+from mpidl.nn.torch.convert.static import RowArguments, check_tensor_hooks
 from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module
 from mpidl.nn.torch.convert.weights import (
     ConvertedWeights,
@@ -95,7 +95,7 @@ class Conversion:
         if check:
             check_tensor_hooks(module, title)
         self._module, self._title, self._synchronized = module, title, synchronized
-        batches = _batches(shape, arguments or Arguments())
+        batches = _batches(shape, RowArguments.of(arguments or Arguments()))
         record = trace_module(module, batches, title, check=check)
         self._first, self._last, self.arguments = record.first, record.last, record.arguments
         if not isinstance(self._last, TracedCall) or not self._last.size:

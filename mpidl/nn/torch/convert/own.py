@@ -57,6 +57,8 @@ class OwnCounterpart:
         )
         if check:
             check_agreement(self._conversion, module, shape, title)
+        if arguments is not None:  # the module's trial decides which fields are not normalized
+            self._module.output_shape(shape)
         origins = self._conversion.make().sources(shape)
         self._weights = ConvertedWeights(module, self._conversion.arguments, origins)
         # Real samples must not change what "auto" chooses, which is decided again without them.
@@ -70,6 +72,7 @@ class OwnCounterpart:
         converted = self._conversion.make()
         converted.name_by(self._weights)
         converted.draw_by(self._initial)
+        converted.layers[0].field_dtypes = self._module.field_dtypes
         return converted.layers
 
     def _initial(self, origin: WeightOrigin, seed: int) -> NDArray[Any]:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
+from math import prod
 from typing import Any
 
 import torch
 
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.tensors import channels_second
 from mpidl.nn.verify.attributes import (
     find_differences,
     find_gradient_hooks,
@@ -21,6 +25,33 @@ from mpidl.nn.verify.sandbox import sandbox
 from mpidl.nn.verify.watch import BATCH, Findings, watch_pass
 
 IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'
+
+
+@dataclass(frozen=True)
+class RowArguments(Arguments):
+    """Calls a module with the input of its converted layers: rows of all fields, as floats."""
+
+    @classmethod
+    def of(cls, arguments: Arguments) -> RowArguments:
+        """Return the same arguments for rows."""
+        return cls(arguments.fields, arguments.names)
+
+    def call(self, module: Any, inputs: Any) -> Any:
+        return super().call(module, self.split(inputs) if self.fields else inputs)
+
+    def split(self, rows: Any) -> dict[str, Any]:
+        """Return the fields of a batch (n, elements), with their channels second."""
+        ends = accumulate(map(prod, self.fields.values()))
+        fields = {}
+        for (name, shape), end in zip(self.fields.items(), ends, strict=True):
+            part = rows[:, end - prod(shape) : end].unflatten(1, shape)
+            fields[name] = channels_second(part.long() if name in self.ids else part)
+        return fields
+
+    @property
+    def ids(self) -> list[str]:
+        """Return the fields that the module takes as integers."""
+        return [name for name, dtype in self.dtypes.items() if dtype == "int64"]
 
 
 def check_static(module: Any, arguments: Arguments, x: Any, title: str) -> None:
