@@ -46,7 +46,8 @@ class Earlier:
         }
         coding = coding_of(self.spec) if self.spec.target.fields else None
         missing = wish.missing or bool(self.spec.missing)
-        return replace(wish, coding=coding, known=known or None, missing=missing)
+        integers = any(field.dtype for field in self.spec.features)
+        return replace(wish, coding=coding, known=known or None, missing=missing, integers=integers)
 
     def storage(self, storage: SampleStorage) -> SampleStorage:
         """Data sets with the normalization that the model has learned with."""

@@ -34,6 +34,7 @@ from mpidl.config.moved import make_relative
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.options import Place
+from mpidl.own.code import is_code
 from mpidl.paths import expand_path
 from mpidl.security.channel.section import open_channel
 from mpidl.security.section import SecurityConfig, site_security
@@ -209,7 +210,9 @@ def _store(
     """The data sets of the run."""
     task, model = (str(sections.get(name, {}).get("name", "")) for name in ("task", "model"))
     tokens = task == "language_model" or (model.startswith("gpt") and call.y is None)
-    wish = SampleOptions(task, missing=options.missing, tokens=tokens)
+    has_fields = is_code(model) and isinstance(call.x, Mapping)
+    integers = has_fields and not sections.get("data", {}).get("legacy_inputs")
+    wish = SampleOptions(task, missing=options.missing, tokens=tokens, integers=integers)
     own = SecurityConfig.read(sections.get("security", {}), Place(("security",)))
     seal_for = own.within(site_security(context)).seal_for
     storage = SampleStorage((call.folder / "data").absolute(), seal_for)

@@ -99,7 +99,8 @@ class Trained:
         task = predictor.task
         stored = self._table_roles()
         x, y = take_column(pair)
-        features = read_features(x, stored.known, tokens=task.gives_tokens, stored=stored)
+        integers = task.gives_tokens or self.spec.apart
+        features = read_features(x, stored.known, tokens=integers, stored=stored)
         remedy = 'train the model with missing="mean", or leave such samples out'
         check_complete(features, None, missing=bool(self.spec.missing), remedy=remedy)
         arrays = self._fitting(features)

@@ -351,7 +351,7 @@ def _check_input(
             column=spec.name,
         )
     tokens = version.about.vocabulary
-    kinds = "iu" if tokens else "iuf"
+    kinds = "iu" if tokens else "iuf" if spec.dtype.kind == "f" else "iufb"
     numbers = array.dtype.kind in kinds or (not tokens and array.dtype.name == "bfloat16")
     if array.dtype == object or not numbers:
         what = BYTES if array.dtype == object else array.dtype.name
@@ -366,8 +366,7 @@ def _check_input(
             f"input {spec.name!r} of model {model!r} takes tokens from 0 to {tokens - 1}",
             column=spec.name,
         )
-    with np.errstate(over="ignore"):
-        array = array if array.dtype == spec.dtype else array.astype(spec.dtype)
+    array = _convert(spec, array, model)
     if spec.missing and np.isnan(array).any():
         array = np.where(np.isnan(array), np.array(spec.missing, array.dtype), array)
     if not tokens and not np.isfinite(array).all():
@@ -378,3 +377,15 @@ def _check_input(
             column=spec.name,
         )
     return array
+
+
+def _convert(spec: TensorSpec, array: NDArray[Any], model: str) -> NDArray[Any]:
+    """Return an input in the dtype of the model; only floats may be rounded."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        converted = array.astype(spec.dtype, copy=False)
+    if converted is not array and spec.dtype.kind != "f" and (converted != array).any():
+        raise InvalidRequest(
+            f"input {spec.name!r} of model {model!r} has values that {spec.datatype} cannot hold",
+            column=spec.name,
+        )
+    return converted

@@ -115,6 +115,8 @@ def _numbers(data: Any, name: str, tokens: bool) -> NDArray[Any]:
         raise _no_numbers(array, name)
     if array.ndim == 1:
         array = array[:, None]
+    if tokens and array.dtype.kind == "b":
+        return array.view(np.uint8)
     if array.dtype == np.uint8 or (tokens and array.dtype.kind in "iu"):
         return array
     return array.astype(np.result_type(array.dtype, np.float32), copy=False)

@@ -54,6 +54,7 @@ class SampleOptions:
         known: Columns of the model or of the training data, for DataFrames.
         coding: Coding of the labels, where that is known already.
         tokens: Whole numbers in x are tokens.
+        integers: Integer arrays in x keep their dtype.
     """
 
     task: str = ""
@@ -61,6 +62,7 @@ class SampleOptions:
     known: Known | None = None
     coding: Coding | None = None
     tokens: bool = False
+    integers: bool = False
 
 
 def is_streamed(x: Any) -> bool:
@@ -169,7 +171,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
             return _open_file(Path(pair.x), pair.y, wish)
     with context.fail_together("reading x and y"):
         if pair.x is not None:
-            features = read_features(pair.x, wish.known, tokens=wish.tokens)
+            features = read_features(pair.x, wish.known, tokens=wish.tokens or wish.integers)
             features = with_channels_last(features)
             labels = None if pair.y is None else read_labels(pair.y)
             _check_lengths(features, labels)

@@ -26,7 +26,8 @@ GRU_GATES = (1, 0, 2)  # update, reset, new; ours: reset, update, new
 def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
     """Rows of a table, and the embedding of their positions."""
     table = graph.table(layer, f"{layer.name}.weight")
-    y = Value(graph.node("Gather", [table, x.name], axis=0), layer.output_shape(x.shape))
+    ids = graph.cast(x.name, "int64")  # a converted module takes them from rows of floats
+    y = Value(graph.node("Gather", [table, ids], axis=0), layer.output_shape(x.shape))
     if layer.positions:
         y = graph.apply("Add", y, graph.constant(weights(layer, "positions")[: x.shape[0]]))
     return y

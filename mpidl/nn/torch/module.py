@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import shutil
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
@@ -28,6 +28,7 @@ from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import FLOAT, Arguments
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
+from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
@@ -48,17 +49,23 @@ COMPANY = 2  # samples of a pass for which this rank has none: batch norm needs 
 
 
 @dataclass(eq=False)
-class _Pass:
-    """A forward pass whose backward pass may follow.
+class ModulePass:
+    """A forward pass of a module, whose backward pass may follow.
 
     Attributes:
+        where: Names the module and the position in messages.
         absent: This rank has no samples, and runs made-up ones for the collectives of the others.
+        result: What the user's code returned.
     """
 
     seeding: Seeding
-    absent: bool
-    inputs: Any
-    outputs: Any = None
+    where: str
+    absent: bool = False
+    result: Any = None
+
+    def describe_batch(self) -> str:
+        """Return the part of a message that names the samples, if they are known."""
+        return ""
 
 
 class TorchModule(Layer, PythonState):
@@ -265,7 +272,7 @@ class TorchModule(Layer, PythonState):
             self._attributes = Attributes(module, self._stored_ids(), self._device.kind)
         self._attributes.unstable = self._blueprint.unstable
         self._run = self._compiled() if self._compile else module
-        self._pending: weakref.WeakSet[_Pass] = weakref.WeakSet()
+        self._pending: weakref.WeakSet[ModulePass] = weakref.WeakSet()
         self._is_dirty = False  # the module's buffers may be newer than the flat state
         self._is_registered = False
         self._mode: bool | None = None
@@ -347,26 +354,83 @@ class TorchModule(Layer, PythonState):
 
     # --- passes ---
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        absent = len(x) == 0
-        x = self._company(x) if absent else x
+        this = ModulePass(
+            self._device.seeded(*self.runtime.key, self.number), self.title, not len(x)
+        )
         with self._device.working(), self._binding.gathering():
-            self.refresh()
-            self._binding.begin_pass(train=train, absent=absent)
-            self._prepare(train)
             # A module that keeps its input would see the next batch in the same memory.
-            copy = self._trial.effects.has_changes
-            inputs = self.arguments.tensors(x, self.input_dtype, self._device, copy=copy)
+            batch, copy = self._company(x) if this.absent else x, self._trial.effects.has_changes
+            inputs = self.arguments.tensors(batch, self.input_dtype, self._device, copy=copy)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
-            this = _Pass(self._device.seeded(*self.runtime.key, self.number), absent, inputs)
-            self._is_dirty = True
-            this.outputs = self._guarded(this, this.seeding, partial(self._call, inputs, train))
-            self._binding.after_forward(train=train)
-            if train and this.outputs.requires_grad:
-                self._pending.add(this)
+            call = partial(self.arguments.call, self._run, inputs)
+            self._run_forward(this, call, "the forward pass", train=train)
+            y = self._to_array(this.result)
+        return y[:0] if this.absent else y, partial(self._propagate, this, inputs)
+
+    def _propagate(self, this: ModulePass, inputs: Any, dy: Array) -> Array | None:
+        """Run the backward pass from the gradient of the outputs."""
+        outputs = this.result
+        with self._device.working():
+            slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)
+            roots = [outputs] if outputs.requires_grad else []
+            self.backward(this, roots, [slope.to(outputs.dtype)], self.runtime.ready)
+            if not self.needs_input_gradient:
+                return None
+            dx = self._to_array(torch.zeros_like(inputs) if inputs.grad is None else inputs.grad)
+        return dx[:0] if this.absent else dx
+
+    def _run_forward(
+        self, this: ModulePass, call: Callable[[], Any], part: str, *, train: bool
+    ) -> None:
+        """Set `this.result` to what `call` returns. Default and custom steps both run here.
+
+        Args:
+            part: Names the code in an error message.
+        """
+        self.refresh()
+        self._binding.begin_pass(train=train, absent=this.absent)
+        self._prepare(train)
+        self._is_dirty = True
+        precision = PRECISIONS.get(self.runtime.precision)
+        cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
+        try:
+            with (
+                self._user_code(this, this.seeding, part),
+                torch.set_grad_enabled(train or self._trial.needs_autograd),
+                cast,
+            ):
+                this.result = call()
+        except BaseException:
+            self._binding.after_forward(train=False)
+            raise
+        self._binding.after_forward(train=train)
+        if train:
+            self._pending.add(this)
+        self._commit()
+
+    def backward(
+        self, this: ModulePass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
+    ) -> None:
+        """Write the gradients of a pass to the flat buffer.
+
+        Args:
+            roots: Tensors of the pass that require gradients.
+            slopes: The gradient of the objective with respect to each root.
+            ready: Called with each range of the flat buffer that is final.
+        """
+        with self._device.working(), self._binding.gathering():
+            self._binding.before_backward(ready)
+            if roots:
+                with self._backward_code(this):
+                    torch.autograd.backward(roots, slopes)
+            self._binding.after_backward()
+            self._pending.discard(this)
             self._commit()
-            y = self._to_array(this.outputs)
-        return y[:0] if absent else y, partial(self._backward, this)
+
+    def _backward_code(self, this: ModulePass) -> AbstractContextManager[None]:
+        seeding = this.seeding.following(python=self._trial.draws_in_backward)
+        return self._user_code(this, seeding, "the backward pass")
 
     def _prepare(self, train: bool) -> None:
         """Set the mode of the module, and let its batch norms use the other ranks in training."""
@@ -380,27 +444,23 @@ class TorchModule(Layer, PythonState):
             self._is_registered = True
         self._reduction.reduce = self._sum if is_shared else None
 
-    def _call(self, inputs: Any, train: bool) -> Any:
-        precision = PRECISIONS.get(self.runtime.precision)
-        cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
-        with torch.set_grad_enabled(train or self._trial.needs_autograd), cast:
-            return self.arguments.call(self._run, inputs)
-
-    def _guarded(self, this: _Pass, seeding: Seeding, work: Callable[[], Any]) -> Any:
+    @contextmanager
+    def _user_code(self, this: ModulePass, seeding: Seeding, part: str) -> Iterator[None]:
         """Run the user's code with seeded generators, and report its errors with their layer."""
         self._reduction.absent, self._reduction.lockstep = this.absent, True
         try:
             with seeding:
-                return work()
+                yield
         except Exception as error:
-            if not failures.is_user_error(error):
+            # Steps may read files, so an OSError is theirs too.
+            if not failures.is_user_error(error) and not isinstance(error, OSError):
                 raise
-            phase = "forward" if this.outputs is None else "backward"
+            cause = failures.describe_failure(error, self.module)
             raise MpidlError(
-                f"the {phase} pass fails: {failures.describe_failure(error, self.module)}",
-                where=self.title,
+                f"{part} fails{this.describe_batch()}: {cause}",
+                where=this.where,
                 setting="model.name",
-                remedy="correct the module, or the samples that it cannot process",
+                remedy="correct the code, or the samples that it cannot process",
             ) from error
         finally:
             self._reduction.lockstep = False
@@ -424,23 +484,6 @@ class TorchModule(Layer, PythonState):
         if x.dtype.kind != "f":
             return self.ops.to_device(np.zeros(shape, x.dtype))
         return self.ops.to_device(np.random.default_rng(0).random(shape).astype(x.dtype))
-
-    def _backward(self, this: _Pass, dy: Array) -> Array | None:
-        inputs, outputs, binding = this.inputs, this.outputs, self._binding
-        with self._device.working(), binding.gathering():
-            binding.before_backward(self.runtime.ready)
-            if outputs.requires_grad:
-                slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)
-                work = partial(torch.autograd.backward, outputs, slope.to(outputs.dtype))
-                seeding = this.seeding.following(python=self._trial.draws_in_backward)
-                self._guarded(this, seeding, work)
-            binding.after_backward()
-            self._pending.discard(this)
-            self._commit()
-            if not self.needs_input_gradient:
-                return None
-            dx = self._to_array(torch.zeros_like(inputs) if inputs.grad is None else inputs.grad)
-        return dx[:0] if this.absent else dx
 
 
 def _follow_threads() -> None:

@@ -53,11 +53,14 @@ class ServedModel:
         self.predictor = predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids
+        datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
-            TensorSpec(f.name, "INT64" if ids or f.is_integer else "FP32", f.shape, f.missing)
+            TensorSpec(
+                f.name, "INT64" if ids else datatypes.get(f.dtype, "FP32"), f.shape, f.missing
+            )
             for f in predictor.spec.features
         )
-        walk = predictor.model.walk()
+        walk = () if predictor.spec.apart else predictor.model.walk()
         zeros = {spec.name: np.zeros((1, *spec.shape), spec.dtype) for spec in inputs}
         columns = self._columns(zeros)
         values = predictor.model.parameters.values

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -13,16 +13,15 @@ from torch.nn.parameter import is_lazy
 
 from mpidl import step
 from mpidl.backend import Array
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Shape
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding
-from mpidl.nn.torch.module import PRECISIONS, TorchModule
+from mpidl.nn.torch.module import ModulePass, TorchModule
 from mpidl.nn.torch.norm import batch_norms
 from mpidl.nn.torch.optimizers.forms import read_optimizers
 from mpidl.nn.torch.step.batches import move_batch
 from mpidl.nn.torch.step.terms import describe_samples, malformed
-from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.effects import Effects
 from mpidl.nn.torch.tracking.factory import named_tensors
@@ -32,24 +31,15 @@ TRAINING, VALIDATION = "training_step", "validation_step"
 EVALUATION = -1  # in place of the step, in the key of random numbers
 
 
-@dataclass(eq=False)
-class StepPass:
-    """One call of a step method, whose backward pass may follow.
-
-    Attributes:
-        where: Names the method and the position in messages.
-        result: What the method returned.
-    """
+@dataclass(eq=False, kw_only=True)
+class StepPass(ModulePass):
+    """One call of a step method."""
 
     context: step.StepContext
-    seeding: Seeding
-    where: str
-    result: Any = None
 
-    @property
-    def absent(self) -> bool:
-        """Whether the batch is a placeholder, run only for the collectives of other ranks."""
-        return self.context.split == "train" and not len(self.context.samples)
+    def describe_batch(self) -> str:
+        samples = self.context.samples
+        return f" on the {describe_samples(samples)}" if len(samples) else ""
 
 
 class _UntriedBlueprint(ModuleBlueprint):
@@ -166,32 +156,23 @@ class StepModule(TorchModule):
         train = context.split == "train"
         name = method if isinstance(method, str) else "forward"
         place = f"step {context.step + 1}" if train else f"{context.split} data"
-        this = StepPass(context, self.seeding(context), f"{self.title}, {name}, {place}")
+        where, absent = f"{self.title}, {name}, {place}", train and not len(context.samples)
+        this = StepPass(self.seeding(context), where, absent, context=context)
         if self._compile and gatherer is not None:
             gatherer = torch.compiler.disable(gatherer)
         self.parameters.refresh(train=train)
         self.parameters.storage.enter(self.name)
         with self._device.working(), self._binding.gathering():
-            self.refresh()
-            self._binding.begin_pass(train=train, absent=this.absent)
-            self._prepare(train)
-            self._is_dirty = True
             batch = move_batch(batch, self._device.kind, clone=clone)
-            precision = PRECISIONS.get(self.runtime.precision)
-            cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
-            try:
-                with self._user_code(this, this.seeding, gatherer), torch.enable_grad(), cast:
-                    is_named = isinstance(method, str)
-                    this.result = self.invoke(name, batch) if is_named else method(batch)
-                    if name == VALIDATION and this.result is None:
-                        this.result = self._invoke_later_phases(batch, context, gatherer)
-            except BaseException:
-                self._binding.after_forward(train=False)
-                raise
-            self._binding.after_forward(train=train)
-            if train:
-                self._pending.add(this)
-            self._commit()
+
+            def call() -> Any:
+                result = self.invoke(name, batch) if isinstance(method, str) else method(batch)
+                if name == VALIDATION and result is None:
+                    return self._invoke_later_phases(batch, context, gatherer)
+                return result
+
+            with step.activate(context, gatherer):
+                self._run_forward(this, call, "the step", train=train)
         return this
 
     def _invoke_later_phases(
@@ -218,33 +199,20 @@ class StepModule(TorchModule):
             return torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
 
     def backward(
-        self, this: StepPass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
+        self, this: ModulePass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
     ) -> None:
-        """Write the gradients of a pass to the flat buffer.
-
-        Args:
-            roots: Tensors of the pass that require gradients.
-            slopes: The gradient of the objective with respect to each root.
-            ready: Called with each range of the flat buffer that is final.
-        """
         self.parameters.storage.enter(self.name)
-        with self._device.working(), self._binding.gathering():
-            self._binding.before_backward(ready)
-            if roots:
-                with self._backward_code(this):
-                    torch.autograd.backward(roots, slopes)
-            self._binding.after_backward()
-            self._pending.discard(this)
-            self._commit()
+        super().backward(this, roots, slopes, ready)
 
     def call_metric(
         self, name: str, function: Callable[..., Any], tensors: list[Any], context: step.StepContext
     ) -> Any:
         """Call the function of a term of `step.over_dataset` on host tensors."""
-        this = StepPass(context, self.seeding(context), f"{self.title}, {VALIDATION}")
+        this = StepPass(self.seeding(context), f"{self.title}, {VALIDATION}", context=context)
         with (
             self._device.working(),
-            self._user_code(this, this.seeding, None, f"the term {name!r}"),
+            step.activate(context),
+            self._user_code(this, this.seeding, f"the term {name!r}"),
         ):
             return function(*move_batch(tensors, self._device.kind))
 
@@ -254,39 +222,14 @@ class StepModule(TorchModule):
         with self._device.working():
             self._commit()
 
-    def _backward_code(self, this: StepPass) -> Any:
+    @contextmanager
+    def _backward_code(self, this: Any) -> Iterator[None]:
         def reject(tensors: Any) -> Any:
             remedy = "call it outside of torch.utils.checkpoint and of backward hooks"
             raise malformed("step.gather cannot run in the backward pass", this.where, remedy)
 
-        return self._user_code(this, this.seeding.following(), reject, "the backward pass")
-
-    @contextmanager
-    def _user_code(
-        self,
-        this: StepPass,
-        seeding: Seeding,
-        gatherer: step.Gatherer | None,
-        part: str = "the step",
-    ) -> Iterator[None]:
-        self._reduction.absent, self._reduction.lockstep = this.absent, True
-        try:
-            with step.activate(this.context, gatherer), seeding:
-                yield
-        except Exception as error:
-            # Steps may read files, so an OSError is theirs too.
-            if not failures.is_user_error(error) and not isinstance(error, OSError):
-                raise
-            samples = this.context.samples
-            batch = f" on the {describe_samples(samples)}" if len(samples) else ""
-            raise MpidlError(
-                f"{part} fails{batch}: {failures.describe_failure(error, self.module)}",
-                where=this.where,
-                setting="model.name",
-                remedy="correct the code, or the samples that it cannot process",
-            ) from error
-        finally:
-            self._reduction.lockstep = False
+        with step.activate(this.context, reject), super()._backward_code(this):
+            yield
 
     @contextmanager
     def gathering(self) -> Iterator[None]:

@@ -1,6 +1,7 @@
 """A module with several inputs gets each field by itself; integers and masks are exact."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -56,7 +57,6 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
     from mpidl.inference.export.onnx_file import build_program
-    from mpidl.serving.protocol.messages import Load
     from mpidl.serving.workers.model import ServedModel
 
     path = fit(tmp_path / "run", context, data, name, model={"kernels": kernels})
@@ -67,7 +67,8 @@ def test_exported_and_served_models_take_the_same_values(tmp_path, context, data
     program = build_program(predictor.model, predictor.task, dtypes, stored)
     (exported,) = runtime.InferenceSession(program.SerializeToString()).run(["raw"], stored)
     np.testing.assert_allclose(exported, predictor.outputs(stored), atol=1e-5)
-    served = ServedModel(Load("m", 1, str(path), ("raw",), 32), predictor)
+    load = SimpleNamespace(outputs=("raw",), max_batch_size=32, cache_tokens=0, cache="")
+    served = ServedModel(load, predictor)
     (outputs,), _ = served.run([stored[s.name].astype(s.dtype) for s in served.about.inputs])
     np.testing.assert_allclose(outputs, exported, atol=1e-5)
 
@@ -95,6 +96,19 @@ def test_the_setting_chooses_the_exact_fields(tmp_path, context, data):
     assert mask.mean == pytest.approx((FIELDS["mask"].mean(),))
     with raises(ConfigError, setting="data.exact"):
         fit(tmp_path / "other", context, data | {"exact": ["ids"]}, "Masked")
+
+
+@pytest.mark.full
+def test_fit_keeps_the_integers_of_a_dictionary(tmp_path):
+    import mpidl
+
+    x = {name: FIELDS[name] for name in ("ids", "mask", "valid", "weight", "counts", "picture")}
+    settings = {"epochs": 1, "test": None, "verbose": False, "output": tmp_path / "run"}
+    run = mpidl.fit(x, FIELDS["label"], model=f"{NETS}:Mixed", **settings)
+    run.predict(x)
+    seen = run.predictor.model.layers[0].module.seen
+    for name in ("ids", "mask", "valid"):
+        torch.testing.assert_close(seen[name], torch.from_numpy(x[name]), rtol=0, atol=0)
 
 
 def test_std_alone_subtracts_the_mean_of_each_channel(tmp_path, context):
