@@ -302,6 +302,9 @@ class TorchModule(Layer, PythonState):
     def refresh(self) -> None:
         """Give the module the values that the model has now."""
         self._binding.before_forward()
+        self._refresh_buffers()
+
+    def _refresh_buffers(self) -> None:
         if self._is_dirty:
             self._commit()
         else:

@@ -38,8 +38,9 @@ def test_strategies_that_send_during_backward(train, module, sync):
 
 @full
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
-def test_zero_stage_3(train, module):
-    sections = {"sync": {"strategy": "zero", "stage": 3}}
+@pytest.mark.parametrize("bucket_mib", [0, 1e-5])
+def test_zero_stage_3(train, module, bucket_mib):
+    sections = {"sync": {"strategy": "zero", "stage": 3, "bucket_mib": bucket_mib}}
     sections |= {"data": {"validation": None}} if module == "Chained" else {}
     train(module, **sections).check_against_pytorch()
 

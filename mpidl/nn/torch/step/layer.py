@@ -250,7 +250,7 @@ class StepModule(TorchModule):
     def save_state(self) -> Callable[[], None]:
         """Return a function that restores the current buffers and Python state."""
         with self._device.working():
-            self.refresh()
+            self._refresh_buffers()
             changes = self._attributes.changes(self._stored_ids())
         statistics = self.parameters.statistics
         saved = statistics.copy()
