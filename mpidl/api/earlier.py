@@ -14,7 +14,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.saved import look_at
-from mpidl.api.settings import Tree
+from mpidl.api.settings import Tree, drop_checksums
 from mpidl.api.trained import coding_of
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
@@ -81,6 +81,9 @@ class Earlier:
             names = tree["data"].get(role, [])
             if not all(name in fields for name in ([names] if isinstance(names, str) else names)):
                 del tree["data"][role]
+        for key in ("source", "train_args", "validation_args", "test_args"):
+            tree["data"].pop(key, None)
+        drop_checksums(tree, {"train", "validation", "test", *given.get("data", ())})
         for limit in ("max_steps", "output"):
             tree["train"].pop(limit, None)
         for name, section in given.items():

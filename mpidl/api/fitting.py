@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
 
 from mpidl.api.earlier import Earlier
+from mpidl.api.inputs.datasets import place_lazily
 from mpidl.api.inputs.given import GivenData, place
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.instance import NewFiles, store_instance
+from mpidl.api.lazy import choose_lazy_settings, has_custom_step, scan_training
 from mpidl.api.progress import Teller
 from mpidl.api.rendering import python_errors
 from mpidl.api.run import Run
@@ -24,6 +26,7 @@ from mpidl.api.settings import (
     Tree,
     build,
     choose_settings,
+    drop_checksums,
     read_arguments,
     split_callbacks,
 )
@@ -31,6 +34,7 @@ from mpidl.api.training import Records, StartingPoint, check_output, choose_fold
 from mpidl.assembly.own_model import is_module
 from mpidl.comm.context import Context, init
 from mpidl.config.moved import make_relative
+from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.options import Place
@@ -52,6 +56,7 @@ class FitCall:
     output: str | None
     verbose: bool
     given: Mapping[str, Any]
+    objects: Mapping[str, Any] = field(default_factory=dict)  # see `offer_objects`
 
     @property
     def folder(self) -> Path:
@@ -73,6 +78,22 @@ class FinishedRun:
     folder: str
     records: Records
     stopped: bool
+    objects: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class _Plan:
+    """The data of a new run.
+
+    Attributes:
+        settings: Chooses the settings for them, on one rank.
+        objects: See `offer_objects`.
+        folders: The stored datasets.
+    """
+
+    settings: Callable[[], Tree]
+    objects: Mapping[str, Any]
+    folders: tuple[Path, ...] = ()
 
 
 def fit(
@@ -93,7 +114,8 @@ def fit(
 
     Args:
         x: Samples (n, ...): an array, a list, a pandas DataFrame, or {name: array}; a folder made
-            by `mpidl shard`, or a file with samples; or an iterator of (sample, label).
+            by `mpidl shard`, or a file with samples; an iterator of (sample, label); a map-style
+            dataset or its code, "data.py:Molecules"; or the length of a job that has no data.
         y: Their labels: classes as texts, booleans or whole numbers, or amounts as real numbers,
             also several for each sample; or the names of the columns of x that are the labels.
         model: "mlp", "cnn", "resnet", "lstm", ..., or {"name": "mlp", "hidden": [64]}; or your own:
@@ -113,6 +135,7 @@ def fit(
             task: "classification", "regression", ...: what the labels are.
             missing: "mean": missing values in x stand for the mean of their column.
             partitioned: True: each rank has its own part of the samples, as iterators always give.
+            store: False: read x lazily and keep no copy of it, as for a custom step.
             overwrite: Delete an earlier run in `output`.
             resume: Go on with an earlier run in `output`, if there is one.
             callbacks: A list of callback objects and of entries of `train.callbacks`, such as
@@ -128,8 +151,10 @@ def fit(
     """
     given = {**settings, "model": model, "epochs": epochs}
     call = FitCall(x, y, test, None if output is None else str(output), verbose, given)
-    found = learn(call)
-    return Run(found.folder, records=found.records, stopped=found.stopped)
+    finished = learn(call)
+    run = Run(finished.folder, records=finished.records, stopped=finished.stopped)
+    run._objects = finished.objects
+    return run
 
 
 def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
@@ -140,7 +165,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
     """
     context = init()
     with python_errors(single_rank=context.size == 1):
-        call = _expand_paths(call, context)
+        call = _name_collate(_expand_paths(call, context))
         with context.fail_together("looking at the output"):  # before any rank writes code
             new_files = NewFiles(call.folder) if context.is_root else None
         sections, options, context = _begin(call, context)
@@ -149,24 +174,30 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         check = partial(check_output, call.output, start)
         context.on_root(check, "looking at the output")
         before = None if earlier is None else Earlier(earlier, context)
-        stored = _store(call, sections, options, before, context)
-        for note in dict.fromkeys(stored.notes):
-            tell.note("note: " + note)
-        choose = partial(_choose, call, sections, stored, before, context.size)
+        probe = partial(has_custom_step, sections, call.x, before)
+        has_step = context.on_root(probe, "looking at the model", bool)
+        if has_step or names_dataset(call.x) or not options.store:
+            plan = _plan_lazy(call, sections, options, before, tell, has_step=has_step)
+        else:
+            plan = _plan_stored(call, sections, options, before, tell)
+        objects = {**call.objects, **plan.objects}
         try:
-            tree = context.on_root(choose, "choosing the settings", Tree)
+            with offer_objects(objects):
+                choose = partial(_choose, call, plan, is_new_model=before is None)
+                tree = context.on_root(choose, "choosing the settings", Tree)
         except MpidlError:
             if new_files is not None and call.instance is not None:
                 code = Path(sections["model"]["name"].rpartition(":")[0]).resolve()
-                new_files.remove(filter(None, (code, stored.train, stored.validation, stored.test)))
+                new_files.remove([code, *plan.folders])
             raise
-        return _train(tree, start, context, tell, call)
+        return _train(tree, start, context, tell, replace(call, objects=objects))
 
 
 def go_on(call: FitCall, path: Path) -> FinishedRun:
     """Go on with a run on its own data, in its own folder. Collective."""
     context = init()
     with python_errors(single_rank=context.size == 1):
+        call = _name_collate(call)
         sections, _, context = _begin(call, context)
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
         tell = Teller(context, verbose=call.verbose)
@@ -187,6 +218,15 @@ def _expand_paths(call: FitCall, context: Context) -> FitCall:
     return replace(call, given=given, **paths)
 
 
+def _name_collate(call: FitCall) -> FitCall:
+    """Replace a function in data={"collate": ...} with a name, and offer it as an object."""
+    data = call.given.get("data")
+    if not (isinstance(data, Mapping) and callable(collate := data.get("collate"))):
+        return call
+    given = {**call.given, "data": {**data, "collate": name_object(collate)}}
+    return replace(call, given=given, objects={**call.objects, "data.collate": collate})
+
+
 def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
     """The settings, the same on all ranks, which protect their messages from here on."""
     with context.fail_together("reading the arguments"):
@@ -204,6 +244,53 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
     return sections, options, open_channel(context, security.channel, agreed=said)
 
 
+def _plan_stored(
+    call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, tell: Teller
+) -> _Plan:
+    """Store the samples, unless they are stored already. Collective."""
+    stored = _store(call, sections, options, earlier, tell.context)
+    for note in dict.fromkeys(stored.notes):
+        tell.note("note: " + note)
+    settings = partial(_choose_stored, call, sections, stored, earlier, tell.context.size)
+    folders = tuple(filter(None, (stored.train, stored.validation, stored.test)))
+    return _Plan(settings, {"data.source": stored.source} if stored.source else {}, folders)
+
+
+def _plan_lazy(
+    call: FitCall,
+    sections: Tree,
+    options: FitOptions,
+    earlier: Earlier | None,
+    tell: Teller,
+    *,
+    has_step: bool,
+) -> _Plan:
+    """Open the datasets without storing them; scan them for a built-in task. Collective."""
+    context, manifest = tell.context, None
+    with context.fail_together("looking at x, y and test"):
+        if options.missing:
+            what = 'missing="mean" needs stored samples and a built-in task'
+            raise ConfigError(what, where=WHERE, remedy="fill in the values in the dataset")
+        request = _request(call, sections, options)
+        if "test" in sections.get("data", {}) and "validation" not in call.given:
+            request = replace(request, validation=None)
+        data = place_lazily(request)
+    if not has_step:
+        if not is_custom_dataset(data.settings["train"]):  # a folder has no copy to avoid
+            return _plan_stored(call, sections, options, earlier, tell)
+        resumed = call.output if options.resume else None
+        manifest = scan_training(sections, data, resumed, context, tell.note)
+    settings = partial(choose_lazy_settings, sections, data, manifest, earlier, context.size)
+    return _Plan(settings, data.objects)
+
+
+def _request(call: FitCall, sections: Tree, options: FitOptions) -> GivenData:
+    validation = call.given.get("validation", "auto")
+    if "validation" in sections.get("data", {}):
+        validation = None  # the setting names the validation set, so none is split off
+    return GivenData(call.x, call.y, call.test, options.partitioned, validation)
+
+
 def _store(
     call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, context: Context
 ) -> SampleFolders:
@@ -218,17 +305,13 @@ def _store(
     storage = SampleStorage((call.folder / "data").absolute(), seal_for)
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)
-    validation = call.given.get("validation", "auto")
-    if "validation" in sections.get("data", {}):
-        validation = None  # the setting names the validation set, so none is split off
-    request = GivenData(call.x, call.y, call.test, options.partitioned, validation)
-    return place(request, wish, storage, context)
+    return place(_request(call, sections, options), wish, storage, context)
 
 
-def _choose(
+def _choose_stored(
     call: FitCall, sections: Tree, stored: SampleFolders, earlier: Earlier | None, ranks: int
 ) -> Tree:
-    """All settings of a new run. On one rank."""
+    """Return the settings of a new run on stored samples. On one rank."""
     if "test" in sections.get("data", {}) and "validation" not in call.given:
         stored = replace(stored, validation=None)  # data.test replaces the default split
     if earlier is not None:
@@ -247,7 +330,15 @@ def _choose(
     data = tree["data"]
     if "validation" in data and "validation" not in call.given:
         data.setdefault("test", data["validation"])  # where programs for 0.3.0 look for the split
-    if call.instance is not None and earlier is None:
+    if stored.source is not None:
+        data["source"] = stored.source.dataset.name
+    return tree
+
+
+def _choose(call: FitCall, plan: _Plan, *, is_new_model: bool) -> Tree:
+    """Return all settings of a new run. On one rank."""
+    tree = plan.settings()
+    if call.instance is not None and is_new_model:
         weights = store_instance(call.instance, build(tree), call.folder / "code")
         tree["model"]["weights"] = str(weights)
     if not call.folder.is_absolute():  # like the run directory, so that both can be moved
@@ -285,6 +376,7 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
     if epochs:
         for limit in ("max_steps", "patience"):  # the run may have ended by them
             tree["train"].pop(limit, None)
+    drop_checksums(tree, sections.get("data", ()))
     for name, section in sections.items():
         tree.setdefault(name, {}).update(section)
     if epochs:
@@ -296,7 +388,8 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
 def _train(
     tree: Tree, start: StartingPoint, context: Context, tell: Teller, call: FitCall
 ) -> FinishedRun:
-    found = train(tree, start, context, tell, split_callbacks(call.given)[1])
+    with offer_objects(call.objects):
+        found = train(tree, start, context, tell, split_callbacks(call.given)[1])
     result, folder = found.result, tree["train"]["output"]
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"
@@ -305,4 +398,4 @@ def _train(
         tell(result.test.describe())
     if found.ended:  # a script that went on would look as if it were done
         raise SystemExit(STOPPED)
-    return FinishedRun(folder, found.records, result.stopped)
+    return FinishedRun(folder, found.records, result.stopped, call.objects)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +15,26 @@ import numpy as np
 
 from mpidl.api.settings import WHERE
 from mpidl.assembly.build import build_for_data
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.datasets import open_reader, open_split
 from mpidl.assembly.inputs import choose_task
 from mpidl.assembly.samples import read_first_inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm.context import single_rank
 from mpidl.config import Config
+from mpidl.data import Reader
 from mpidl.data.admission import open_signed
+from mpidl.data.custom.dataset import user_code_error
+from mpidl.data.custom.names import find_object
 from mpidl.errors import notice
+from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
 from mpidl.nn.layers.per_field import FieldBatch
-from mpidl.nn.verify.compare import Batch, real_probes
+from mpidl.nn.verify.compare import Batch, Probe, real_probes
+
+PROBE_SAMPLES = 4
 
 
 def store_instance(module: Any, config: Config, folder: Path) -> Path:
@@ -38,8 +49,39 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
     from mpidl.models.weights import instance
     from mpidl.nn.verify.attributes import find_gradient_hooks
 
-    data, context = config.data.folders[0], single_rank()
-    with open_signed(data, context, config.security, driver="posix", verify=False) as reader:
+    rebuild = _rebuild_step if is_custom(config) else _rebuild_model
+    tensors, python_state, warning = rebuild(module, config)
+    if warning:
+        notice(warning, "warning")
+    if hooked := find_gradient_hooks(module):
+        notice(
+            f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}", "warning"
+        )
+    digest = hashlib.sha256(python_state)
+    for tensor in tensors.values():
+        digest.update(np.asarray(tensor).tobytes())
+    path = folder / f"{type(module).__name__}-{digest.hexdigest()[:12]}.safetensors"
+    if not path.is_file():
+        save_module_tensors(tensors, python_state, path)
+    return path.absolute()
+
+
+def _open_training(config: Config, *, collates: bool) -> Reader:
+    if "train" not in config.data.custom_splits:
+        folder, context = config.data.folders[0], single_rank()
+        return open_signed(folder, context, config.security, driver="posix", verify=False)
+    reader = open_reader(config, open_split(config, "train"), collates=collates)
+    if not collates:
+        reader.describe(find_object("data.train").fields)
+    return reader
+
+
+def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
+    """Return the tensors and Python state of a module, and a warning; compare its outputs."""
+    from mpidl.models.weights import instance
+    from mpidl.nn.torch.tensors import channels_second
+
+    with _open_training(config, collates=False) as reader:
         task = choose_task(reader.manifest, config)
         model = build_for_data(config.model, task, NumpyOps())
         reader.select(task.spec.field_names)
@@ -59,19 +101,39 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         rebuilt = instance.RebuiltModule(model, reference, call, probes, WHERE)
         tensors, python_state = rebuilt.fill()
         warning = rebuilt.verify(lambda batch: model.forward(join(batch))[0], training=True)
-    if warning:
-        notice(warning, "warning")
-    if hooked := find_gradient_hooks(module):
-        notice(
-            f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}", "warning"
-        )
-    digest = hashlib.sha256(python_state)
-    for tensor in tensors.values():
-        digest.update(np.asarray(tensor).tobytes())
-    path = folder / f"{type(module).__name__}-{digest.hexdigest()[:12]}.safetensors"
-    if not path.is_file():
-        save_module_tensors(tensors, python_state, path)
-    return path.absolute()
+    return tensors, python_state, warning
+
+
+def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
+    """Return the same as `_rebuild_model`, after comparing the terms of `training_step`."""
+    from mpidl.models.weights import instance
+
+    with _open_training(config, collates=True) as reader:
+        batch = BatchSource(config, reader).batch(0, min(len(reader), PROBE_SAMPLES))
+    model = build_step_model(config.model, NumpyOps())
+
+    def call(module: Any, _: Batch) -> Any:
+        takes_index = "batch_idx" in inspect.signature(module.training_step).parameters
+        try:
+            return _flatten(module.training_step(deepcopy(batch), *[0] * takes_index))
+        except Exception as error:
+            raise user_code_error("training_step fails", error, "model.name") from error
+
+    with instance.as_reference(module) as reference:
+        probes = [Probe("the first samples", {})]
+        rebuilt = instance.RebuiltModule(model, reference, call, probes, WHERE)
+        return *rebuilt.fill(), rebuilt.verify(None, training=True)
+
+
+def _flatten(terms: Any) -> Any:
+    """Return the numbers in the result of a step as one tensor."""
+    import torch
+
+    if isinstance(terms, Mapping | list | tuple):
+        parts = terms.values() if isinstance(terms, Mapping) else terms
+        return torch.cat([torch.zeros(1, dtype=torch.float64), *map(_flatten, parts)])
+    is_number = isinstance(terms, torch.Tensor | int | float)
+    return torch.as_tensor(terms if is_number else 0).detach().double().flatten()
 
 
 class NewFiles:

@@ -30,6 +30,7 @@ class Teller:
     """Says what a user should know: on rank 0, if it is wanted."""
 
     def __init__(self, context: Context, *, verbose: bool) -> None:
+        self.context = context
         self._shows = verbose and context.is_root
 
     def __call__(self, text: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -55,6 +56,7 @@ class Run:
     def __init__(
         self, path: Path | str, *, records: Records | None = None, stopped: bool = False
     ) -> None:
+        self._objects: Mapping[str, Any] = {}  # the datasets of the `fit` call, see `offer_objects`
         self._take(Path(path), records, stopped=stopped)
 
     def _take(self, path: Path, records: Records | None, *, stopped: bool) -> None:
@@ -221,8 +223,11 @@ class Run:
         from mpidl.api.fitting import FitCall, go_on, learn
 
         given = {**settings, "epochs": epochs}
-        call = FitCall(x, y, test, None if output is None else str(output), verbose, given)
-        found = go_on(call, self.path) if x is None and y is None else learn(call, self.path)
+        continues = x is None and y is None
+        objects = {k: v for k, v in self._objects.items() if continues or k == "data.collate"}
+        call = FitCall(x, y, test, None if output is None else str(output), verbose, given, objects)
+        found = go_on(call, self.path) if continues else learn(call, self.path)
+        self._objects = found.objects
         self._take(Path(found.folder), found.records, stopped=found.stopped)
         return self
 

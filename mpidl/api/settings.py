@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypedDict
@@ -16,12 +16,14 @@ from mpidl.config import Config, OptimConfig, build_config
 from mpidl.config.beside import EXPANDED
 from mpidl.config.moved import WRITER
 from mpidl.config.suggest import Block, suggest, write_toml
-from mpidl.config.suggest.collect import DataWish, collect
+from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
+from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
 from mpidl.own.code import is_code
 from mpidl.paths import expand_settings
 from mpidl.task import AUTO
+from mpidl.task.custom import CUSTOM
 
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"
@@ -46,6 +48,7 @@ class FitSettings(TypedDict, total=False):
     task: str | Mapping[str, Any]
     missing: Literal["mean"]
     partitioned: bool
+    store: bool
     overwrite: bool
     resume: bool
     callbacks: Sequence[Any]
@@ -73,12 +76,14 @@ class FitOptions:
         partitioned: Each rank has its own part of the samples; None: the kind of x tells.
         overwrite: Delete an earlier run in the same folder.
         resume: Go on with an earlier run in the same folder.
+        store: Store a copy of the samples, for a model without a custom step.
     """
 
     missing: bool = False
     partitioned: bool | None = None
     overwrite: bool = False
     resume: bool = False
+    store: bool = True
 
 
 def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOptions]:
@@ -101,7 +106,9 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
         if value is None or name in ("validation", "callbacks"):  # objects, not settings
             continue
         if name == "model":
-            if is_module(value):  # it has learned from inputs as they are
+            if is_module(value) and not _takes_batches(
+                value, given
+            ):  # it has learned from raw inputs
                 sections["data"] = {"mean": 0.0, "std": 1.0} | sections.get("data", {})
             value = name_model(value, folder)
         if name in FitOptions.__annotations__:
@@ -125,6 +132,13 @@ def split_callbacks(given: Mapping[str, Any]) -> tuple[list[Any], list[Any]]:
     items = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
     entries = [item for item in items if isinstance(item, str | Mapping)]
     return entries, [item for item in items if not isinstance(item, str | Mapping)]
+
+
+def _takes_batches(module: Any, given: Mapping[str, Any]) -> bool:
+    """Return whether a module will be trained by its own `training_step`."""
+    task = given.get("task") or AUTO
+    name = task.get("name", AUTO) if isinstance(task, Mapping) else task
+    return hasattr(module, "training_step") and name in (AUTO, CUSTOM)
 
 
 def _meant(name: str, known: Sequence[str]) -> str:
@@ -165,12 +179,14 @@ def choose_settings(
     given: Tree,
     ranks: int,
     validation: Path | None = None,
+    manifest: Manifest | None = None,
 ) -> Tree:
     """All settings of a run: those that are given, and for others what suits the data.
 
     Args:
         given: Sections from `read_arguments`.
         ranks: That will train.
+        manifest: Describes the training data if they are a custom dataset.
 
     Raises:
         MpidlError: The data cannot be trained on, or not as the user wants it.
@@ -179,7 +195,10 @@ def choose_settings(
     names = [data.get(role) or () for role in ("feature", "label")]
     features, labels = ((one,) if isinstance(one, str) else tuple(one) for one in names)
     wish = DataWish(str(given.get("task", {}).get("name", "auto")), features, labels, ranks)
-    facts = collect(train, test, wish, len(allowed_cores()), validation)
+    if manifest is None:
+        facts = collect(train, test, wish, len(allowed_cores()), validation)
+    else:
+        facts = read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
     model = str(given.get("model", {}).get("name", ""))
     found: Tree = {
         block.name: {one.key: one.value for one in block.settings if one.active}
@@ -231,7 +250,7 @@ def essential(tree: Tree) -> Tree:
         for name, section in tree.items()
         if keys[name] in section
     }
-    defaults = _plain(build({**names, "data": {"train": tree["data"]["train"]}}).to_tree())
+    defaults = _plain(build({**names, "data": {"train": "-"}}).to_tree())
     found = {
         name: {
             key: value
@@ -247,6 +266,12 @@ def essential(tree: Tree) -> Tree:
         for name, section in found.items()
         if section and section != {keys[name]: usual.get(name)}
     }
+
+
+def drop_checksums(tree: Tree, keys: Container[str]) -> None:
+    """Remove the stored checksums of the settings of [data] that the user replaces."""
+    if checksums := tree["data"].pop(CODE, None):
+        tree["data"][CODE] = {key: value for key, value in checksums.items() if key not in keys}
 
 
 def write_settings(tree: Tree, path: Path) -> str:

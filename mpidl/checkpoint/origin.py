@@ -16,7 +16,7 @@ from mpidl.checkpoint.code import code_digest, revision
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.data import Reader
-from mpidl.data.admission import manifest_digest
+from mpidl.data.custom.reader import CustomReader
 from mpidl.data.storage.hdf5 import h5py
 
 Text = Annotated[str, Meta(max_length=4096)]
@@ -30,6 +30,7 @@ class JobOrigin(msgspec.Struct, frozen=True):
         revision: The git commit; empty: not known.
         data: Folder -> SHA-256 of its manifest, which has those of all files.
         environment: Versions of what computes, by name.
+        samples: The length of the training dataset, if that is a custom dataset.
     """
 
     ranks: Annotated[int, Meta(ge=1, le=1 << 31)]
@@ -37,6 +38,7 @@ class JobOrigin(msgspec.Struct, frozen=True):
     revision: Text
     data: dict[Text, Text]
     environment: dict[Text, Text]
+    samples: int | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(readers: Sequence[Reader], ops: Ops, context: Context) -> JobOrigin:
@@ -54,8 +56,9 @@ class JobOrigin(msgspec.Struct, frozen=True):
             context.size,
             code_digest(),
             revision(),
-            {reader.place: manifest_digest(reader.folder) for reader in readers},
+            {reader.place: reader.digest for reader in readers},
             environment,
+            len(readers[0]) if readers and isinstance(readers[0], CustomReader) else msgspec.UNSET,
         )
 
     def differences(self, now: JobOrigin) -> list[str]:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.data.custom.names import is_custom_dataset, names_dataset
 from mpidl.data.staging.sources import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 # Settings that name what a run reads
 INPUTS = (
-    *("data.train", "data.validation", "data.test"),
+    *("data.train", "data.validation", "data.test", "data.collate"),
     *("model.name", "model.weights", "loss.name", "task.distill.run", "train.callbacks.name"),
     *("security.key_folder", "security.trusted", "security.seal_for", "security.identity"),
 )
@@ -80,6 +81,7 @@ def check_inputs(config: Config, path: Path | str) -> None:
     data, weights = config.data, config.model.weights or ""
     named = [("data.train", one) for one in data.folders]
     named += [(f"data.{split}", folder) for split, folder in data.held_out.items()]
+    named = [(setting, text) for setting, text in named if not is_custom_dataset(text)]
     named += [("task.distill.run", config.task.distill.run)]
     named += [("model.weights", weights)] if weights.endswith(".h5") else []
     for setting, text in named:
@@ -121,9 +123,14 @@ def _exists(path: Path | str) -> bool:
         return True
 
 
+def names_code(text: str, setting: str) -> bool:
+    """Return whether the value of a setting is "FILE.py:NAME" or a name, and not a path."""
+    return setting in CODE or (setting.startswith("data.") and names_dataset(text))
+
+
 def _source(text: str, setting: str) -> str:
     """The path that a setting names; empty: it names none, but something registered or somebody."""
-    if setting in CODE:
+    if names_code(text, setting):
         source = text.rpartition(":")[0]
         return source if source.endswith(SUFFIX) else ""
     return "" if setting in PEOPLE and not text.endswith(PEM) else text

@@ -30,6 +30,8 @@ from mpidl.config.sections import (
     TaskConfig,
     TrainConfig,
 )
+from mpidl.data.custom.names import names_dataset
+from mpidl.data.custom.seeding import seeded_imports
 from mpidl.data.staging.section import StageConfig
 from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError
@@ -40,6 +42,7 @@ from mpidl.models.added import add_former_defaults, add_new_defaults
 from mpidl.models.weights import check_model, read_settings
 from mpidl.options import Place, Section
 from mpidl.own.allowed import agreed, distrust, guarded
+from mpidl.own.code import Code
 from mpidl.parallel.section import ParallelConfig
 from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
@@ -198,6 +201,16 @@ class Config(Section, frozen=True):
         found = replace(self, security=self.security.within(site))
         found.check(Place(origin=lambda name: f"{name}, beside the settings of {SECURITY.name}"))
         return found
+
+    def list_code(self) -> list[Code]:
+        """Return all user code that the settings name.
+
+        Raises:
+            ConfigError: The file of a dataset is missing, has changed, or is not allowed.
+        """
+        with guard_code(self.security):
+            datasets = [self.data.find(*item) for item in self.data.code_names.items()]
+        return [*filter(None, (self.model.found(), self.loss.found())), *datasets]
 
     def run_info(self, **known: Any) -> RunInfo:
         """What strategies may know of the run; `known`: what the configuration does not say."""
@@ -369,8 +382,19 @@ def build_config(
     if isinstance(tree.get("model"), dict):
         tree["model"] = add_new_defaults(tree["model"])
     place = Place(origin=_origin(where, overrides or {}), note=note)
-    with guarded(partial(_signed, tree.get("security"), place)):
+    with guarded(partial(_signed, tree.get("security"), place)), _seed_imports(tree.get("data")):
         return Config.read(_rename_former(tree), place)
+
+
+def _seed_imports(data: Any) -> AbstractContextManager[None]:
+    """Seed the execution of the model's file, which may also define the run's datasets."""
+    names = data.values() if isinstance(data, dict) else ()
+    return seeded_imports() if any(map(names_dataset, names)) else nullcontext()
+
+
+def guard_code(security: SecurityConfig) -> AbstractContextManager[None]:
+    """Return a block that reads code after the configuration, with the same signature checks."""
+    return guarded(partial(_signed, security.to_tree(), Place()))
 
 
 def _signed(security: Any, place: Place, path: Path) -> AbstractContextManager[None]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from mpidl.config.beside import CODE
+from mpidl.config.beside import CODE, names_code
 from mpidl.data.admission import manifest_digest
 from mpidl.data.staging.sources import is_remote
 from mpidl.errors import MpidlError
@@ -17,7 +17,7 @@ from mpidl.paths import map_settings
 
 WRITER = "mpidl"  # the section of a run's config.json and run.toml that holds no settings
 DATASETS = "data.train", "data.validation", "data.test"
-MOVABLE = (*DATASETS, "model.weights", "task.distill.run")
+MOVABLE = (*DATASETS, "data.collate", "model.weights", "task.distill.run")
 # `mpidl.fit` names stored samples by their content and keeps them next to the run directory
 _STORED_SAMPLES = re.compile(r"/(data/[0-9a-f]{12}/(?:train|validation|test))$")
 
@@ -57,7 +57,7 @@ def locate_inputs(
     def locate(path: str, setting: str) -> str:
         if not path or is_remote(path):
             return path
-        if setting in CODE:
+        if names_code(path, setting):
             source, _, attribute = path.rpartition(":")
             return f"{locate(source, '')}:{attribute}" if source.endswith(SUFFIX) else path
         preferred = [path] if cwd_first or in_place or Path(path).is_absolute() else []

@@ -9,8 +9,9 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from msgspec import Meta
 
 from mpidl.config.callbacks import TRACKERS, read_callback
-from mpidl.data.staging.sources import has_secret
-from mpidl.errors import ConfigError, nearest
+from mpidl.config.data import DataConfig
+from mpidl.config.data import Split as Split
+from mpidl.errors import nearest
 from mpidl.models import MODELS
 from mpidl.nn import LOSSES
 from mpidl.optim import OPTIMIZERS, OneCycle, Plateau
@@ -33,118 +34,8 @@ from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
 from mpidl.task import AUTO, TaskConfig
 
-Split = Literal["validation", "test"]
 MOST_EMPTY = 1024  # micro-batches, of which some have no samples
 MOST_LAYERS = 100_000  # each takes time to make, however small it is
-
-
-class DataConfig(Section, frozen=True):
-    """The data sets and how they are read.
-
-    Attributes:
-        train: Folder made by `mpidl shard` or `mpidl index`; or a list of several with the same
-            fields, which are mixed.
-        weights: Share of each data set in an epoch, in the order of train; by default by size.
-        balance: "classes": each class equally often; "sqrt": by the square root of its samples;
-            "none": as the data are. With weights: within each data set.
-        epoch_samples: Samples of an epoch; by default as many as there are.
-        validation: Validation dataset, evaluated after each epoch. Selects `best.h5` (the lower
-            loss breaks a tie) and drives early stopping and the plateau schedule.
-        test: Test dataset, evaluated once, after training, on the best checkpoint, unless it is
-            the validation dataset. If data.validation is not set, data.test takes its role.
-        feature: The field that is the input, or a list of fields that are joined along their
-            channels; where there is only one, that.
-        label: The field that is the label, or a list of fields of a regression or a multilabel
-            task; where there is only one, that.
-        layout: What samples (a, b) are: "image", gray with height and width, or "series", steps of
-            several channels; "auto": what the model takes. Kept in checkpoints.
-        normalize: Which statistics of the data set normalize inputs: of each "channel" (or column
-            of a table), of the whole "field", or "auto": of channels for real numbers, of fields
-            for bytes.
-        mean: Normalization of inputs, (x - mean) / std; by default from the manifest.
-        std: See mean.
-        exact: Fields that a model with several inputs gets without normalization. By default these
-            are masks, and integers that the model accepts as such, except 8-bit images.
-        legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
-            several inputs, and subtract the first channel's mean if only std is set. By default a
-            run follows the checkpoint that it resumes or takes its weights from.
-        shuffle: Draw a new order in every epoch, from (seed, epoch).
-        window_bytes: How much of the data set all ranks together hold in memory; smaller data is
-            read once and kept.
-        driver: "posix": each rank opens the files it needs; "mpio", "mpio-collective": all ranks
-            open one shared file together (parallel h5py); "auto": mpio for a shared file, else
-            posix.
-        verify: Check the SHA-256 of every shard at the start, shards divided among the ranks (1 to
-            2 GB/s a rank); of files in place where `mpidl index --checksum` stored one.
-    """
-
-    train: str | tuple[str, ...]
-    weights: tuple[Annotated[float, Meta(gt=0)], ...] | None = None
-    balance: Literal["none", "classes", "sqrt"] = "none"
-    epoch_samples: Positive | None = None
-    test: str | None = None
-    feature: str | tuple[str, ...] | None = None
-    label: str | tuple[str, ...] | None = None
-    layout: Literal["auto", "image", "series"] = "auto"
-    normalize: Literal["auto", "channel", "field"] = "auto"
-    mean: float | None = None
-    std: Rate | None = None
-    shuffle: bool = True
-    window_bytes: Positive = 1 << 30
-    driver: Literal["auto", "posix", "mpio", "mpio-collective"] = "auto"
-    verify: bool = True
-    validation: str | None = None
-    exact: tuple[str, ...] | None = None
-    legacy_inputs: bool | None = None
-
-    @property
-    def folders(self) -> tuple[str, ...]:
-        """The training data sets."""
-        return (self.train,) if isinstance(self.train, str) else self.train
-
-    @property
-    def held_out(self) -> dict[Split, str]:
-        """Return the datasets that are not trained on. The first one selects the model."""
-        test = None if self.test == self.validation else self.test
-        splits: dict[Split, str | None] = {"validation": self.validation, "test": test}
-        return {split: folder for split, folder in splits.items() if folder}
-
-    @property
-    def selection_split(self) -> Split:
-        """Return the name of the split that is evaluated after each epoch."""
-        return "validation" if self.validation else "test"
-
-    def check(self, place: Place) -> None:
-        """Refuse secrets, lists that do not fit, and draws that need a shuffle."""
-        folders = self.folders
-        held_out = {split: (folder,) for split, folder in self.held_out.items()}
-        for key, places in (("train", folders), *held_out.items()):
-            if any(map(has_secret, places)):
-                raise ConfigError(
-                    "a URL with a password or a query would be shown in messages and checkpoints",
-                    setting=place.name(key),  # the text of --set has the secret
-                    remedy="remove it from the URL, and write it to a file that fsspec reads: "
-                    "~/.config/fsspec/conf.json (see docs/how-to/clusters.md)",
-                )
-        if not folders or len(set(folders)) < len(folders):
-            raise place.error(
-                "data.train lists no data set, or one twice", "train", remedy="name each once"
-            )
-        if self.weights is not None and len(self.weights) != len(folders):
-            raise place.error(
-                f"data.weights has {len(self.weights)} entries for {len(folders)} data set(s) in "
-                "data.train",
-                "weights",
-                remedy="give one weight for each data set",
-            )
-        drawn = [k for k in ("weights", "epoch_samples") if getattr(self, k) is not None]
-        drawn += ["balance"] if self.balance != "none" else []
-        if drawn and not self.shuffle:
-            raise place.error(
-                f"data.{drawn[0]} draws samples in a random order, but data.shuffle is false",
-                drawn[0],
-                remedy=f"set data.shuffle = true, or remove data.{drawn[0]}",
-            )
 
 
 class ModelConfig(OpenChoice, frozen=True):

@@ -27,6 +27,7 @@ from mpidl.own.copies import is_readable_copy, with_copied_imports
 
 COPY = "the folder 'code' of the run has a copy; name that folder to allow its imports too"
 NO_CHECKSUM = "none"  # in place of a missing checksum in stored settings; matches no file
+DATA_CODE_KEYS = "train", "validation", "test", "collate"  # settings of [data] that may name code
 _IMPORT = re.compile(rb"^\s*(?:from|import)\s+(\w+)", re.MULTILINE)
 
 _agreed: ContextVar[bool] = ContextVar("agreed", default=False)
@@ -44,6 +45,11 @@ def agreed() -> Iterator[None]:
         _agreed.reset(token)
 
 
+def is_agreed() -> bool:
+    """Return whether the caller runs within `agreed`."""
+    return _agreed.get()
+
+
 @contextmanager
 def guarded(guard: Guard) -> Iterator[None]:
     """A block in which files with code are read within `guard`, which refuses unsigned ones."""
@@ -59,7 +65,20 @@ def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
     sections = {name: _with_checksum(tree[name]) for name in ("model", "loss") if name in tree}
     if isinstance(train := tree.get("train"), Mapping):  # a tracker would send data elsewhere
         sections["train"] = {key: train[key] for key in train if key != "callbacks"}
+    if isinstance(data := tree.get("data"), Mapping):
+        sections["data"] = _with_data_checksums(data)
     return {**tree, **sections}
+
+
+def _with_data_checksums(section: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the section [data], whose table `code` has a checksum for each setting."""
+    checksums = dict(known) if isinstance(known := section.get("code"), Mapping) else {}
+    for key in DATA_CODE_KEYS:
+        value = section.get(key)
+        names = value if isinstance(value, list | tuple) else [value]
+        if any(is_code(name) and "://" not in name for name in names):
+            checksums[key] = checksums.get(key) or NO_CHECKSUM
+    return {**section, "code": checksums} if checksums else dict(section)
 
 
 def _with_checksum(section: Any) -> Any:

@@ -25,7 +25,7 @@ from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
-from mpidl.data import Loader, Reader
+from mpidl.data import Reader
 from mpidl.data.admission import Admission, readers_of
 from mpidl.data.order.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
@@ -44,6 +44,8 @@ from mpidl.task.custom import SPEC, CustomTask
 from mpidl.train.evaluator import Evaluator, open_evaluator
 from mpidl.train.feed.augmentation import AugmentedInputs, augment
 from mpidl.train.feed.batches import Feed
+from mpidl.train.feed.custom_data import open_custom_readers
+from mpidl.train.feed.custom_step import CustomStepFeed
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
 from mpidl.train.feed.teacher import Teacher, open_teacher
@@ -112,17 +114,17 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     Raises:
         MpidlError: Something is missing or does not fit; on all ranks together.
     """
-    data = DataSets(config.data, config.stage, _open_gate(config.security, context), context)
+    data, has_step = _open_data(config, context, say)
     division = divide_ranks(config.parallel, context)
     data_ranks = division.data_ranks if division else context
-    task, inputs, run = _build_model(config, data.train, division, context, say)
+    task, inputs, run = _build_model(config, data, division, say, has_step=has_step)
     model = inputs.model
     teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context, say)
     if config.privacy.is_on:
         _check_private(config.model, data.train, teacher, context, say)
     private = _make_private(config.privacy, config.train, len(data.train), context)
     augmented = partial(augment, config.augment, config.model, config.train.seed, inputs, teacher)
-    feed = _build_feed(config, data.train, inputs, context, data_ranks, private, augmented)
+    feed = _build_feed(config, data, inputs, data_ranks, private, augmented)
     run = _complete(run, feed, context, division)
     replicas = division.replicas if division else context
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
@@ -232,17 +234,23 @@ def _open_gate(security: SecurityConfig, context: Context) -> Admission:
     return gate
 
 
+def _open_data(config: Config, context: Context, say: Say) -> tuple[DataSets, bool]:
+    """Return the datasets, and whether the run has a custom step. Collective."""
+    gate = _open_gate(config.security, context)
+    with shard_modules(config, context), context.fail_together("setting up the model"):
+        has_step = is_custom(config)
+    custom = open_custom_readers(config, context, say, collates=has_step)
+    return DataSets(config.data, config.stage, gate, context, custom), has_step
+
+
 def _build_model(
-    config: Config,
-    reader: Reader | Mixture,
-    division: Division | None,
-    context: Context,
-    say: Say,
+    config: Config, data: DataSets, division: Division | None, say: Say, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
+    reader, context = data.train, data.context
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     with shard_modules(config, context), context.fail_together("setting up the model"):
-        if is_custom(config):
+        if has_step:
             task, model = _build_custom_model(config, reader, ops)
         else:
             task, model = _build_standard_model(config, reader, division, ops, say)
@@ -256,7 +264,12 @@ def _build_model(
             host_memory=ops.name == "numpy",
         )
         config.sync.chosen.check(config.sync.options, run)
-    if division is None or config.augment.entries:
+    if (
+        division is None
+        or config.augment.entries
+        or config.data.custom_splits
+        or config.data.source
+    ):
         return task, Inputs(task, model), run
     rows = find_own_rows(task, RankSamples(model, division))
     if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
@@ -339,16 +352,17 @@ def _make_private(
 
 def _build_feed(
     config: Config,
-    reader: Reader | Mixture,
+    datasets: DataSets,
     inputs: Inputs,
-    context: Context,
     data_ranks: Context,
     private: PrivateSteps | None,
     augmented: Callable[[], AugmentedInputs | None],
 ) -> Feed:
     """Batches of the training data, in the order that `[data]` asks for. Collective."""
     data, sync, train = config.data, config.sync, config.train
-    label = next((field.name for field in inputs.spec.target.fields), None)
+    reader, context = datasets.train, datasets.context
+    labels = [name for name, field in reader.fields.items() if field.role == "label"]
+    label = next(iter([field.name for field in inputs.spec.target.fields] or labels), None)
     draw = Draw(data.weights, data.balance, data.epoch_samples, label)
     strata = draw.strata(reader, data_ranks)
     ranks = sync.chosen.training_ranks(sync.options, data_ranks.size)
@@ -365,11 +379,10 @@ def _build_feed(
         )
         sampler = private.sampler(sampler) if private else sampler
         changed = augmented()
-    loader = Loader(reader, sampler, context=data_ranks)
+    loader = datasets.open_loader(sampler, data_ranks, train.micro_batches)
     if isinstance(inputs.task, CustomTask):
-        from mpidl.train.step.custom.feed import FieldFeed
-
-        return FieldFeed(loader, sampler, inputs, train.micro_batches)
+        with context.fail_together("setting up the batches"):
+            return CustomStepFeed(loader, inputs, config)
     return Feed(loader, sampler, inputs, train.micro_batches, augmented=changed)
 
 

@@ -109,7 +109,7 @@ def open_evaluator(
     """
     evaluators = []
     for split, where in data.config.held_out.items():
-        reader = data.open_held_out(split)
+        reader = data.open_held_out(split, task.spec)
         with data.context.fail_together(f"checking the {split} data"):
             sized, sized_task = inputs, task
             if division is None:  # ranks divide samples of one size only

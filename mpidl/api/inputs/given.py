@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from mpidl.api.inputs.columns import is_frame
-from mpidl.api.inputs.samples import Pair, SampleOptions, is_streamed, take_column, write_down
+from mpidl.api.inputs.samples import (
+    Pair,
+    SampleOptions,
+    encode_samples,
+    is_streamed,
+    take_column,
+    write_down,
+)
 from mpidl.api.inputs.storing import GivenSamples, SampleFolders, SampleStorage, store_samples
 from mpidl.api.settings import WHERE
+from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
 from mpidl.config.suggest.collect import choose_held_out, find_splits
+from mpidl.data.custom.dataset import CustomDataset, is_map_style
+from mpidl.data.custom.names import name_object
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
 
@@ -41,8 +52,8 @@ def place(
         MpidlError: There is no such data, or they cannot be trained on.
     """
     with context.fail_together("looking at x, y and test"):
-        folders = _folders(request)
-        given = None if folders else _given(request)
+        folders = find_folders(request)
+        given = None if folders else _given(request, context.rank if request.partitioned else 0)
     used = context.allgather_object(folders is not None, bool)
     if len(set(used)) > 1:
         raise ConfigError(
@@ -55,21 +66,44 @@ def place(
         return folders
     assert given is not None
     stored = store_samples(given, wish, storage, context)
-    if _is_auto(request.test) and _is_auto(request.validation):
+    stored = _keep_source(request.x, stored, wish, context)
+    if is_default_split(request.test) and is_default_split(request.validation):
         # The folder stays named "test": runs of earlier releases resume on the same stored samples.
         return replace(stored, validation=stored.test, test=None)
     return stored
 
 
-def _is_auto(argument: Any) -> bool:
+def _keep_source(
+    x: Any, stored: SampleFolders, wish: SampleOptions, context: Context
+) -> SampleFolders:
+    """Train on a dataset object itself, so that its random transforms differ in each epoch."""
+    is_dataset = is_streamed(x) and is_map_style(x) and type(x).__name__ != "TensorDataset"
+    everywhere = context.allgather_object(is_dataset, bool)
+    if not any(everywhere):
+        return stored
+    if stored.rows is None or stored.coding is None or not all(everywhere):
+        note = (
+            "the ranks have different datasets, so each sample is read once and its random "
+            "transforms repeat in each epoch; to avoid that, give every rank the whole dataset"
+        )
+        return replace(stored, notes=(*stored.notes, note))
+    dataset = CustomDataset(x, name_object(x), "data.train").subset(stored.rows, "data.train")
+    source = DatasetObject(dataset, partial(encode_samples, wish, stored.coding))
+    note = "x is read anew in each epoch; store=False would also avoid the stored copy"
+    return replace(stored, source=source, notes=(*stored.notes, note))
+
+
+def is_default_split(argument: Any) -> bool:
+    """Return whether `validation` or `test` is left to its default."""
     return isinstance(argument, str) and argument == "auto"
 
 
-def _is_off(argument: Any) -> bool:
+def is_disabled_split(argument: Any) -> bool:
+    """Return whether `validation` or `test` is switched off."""
     return argument is None or argument is False
 
 
-def _folders(request: GivenData) -> SampleFolders | None:
+def find_folders(request: GivenData) -> SampleFolders | None:
     """The data sets that x and test name, if x names one."""
     if not isinstance(request.x, str | Path):
         return None
@@ -79,12 +113,14 @@ def _folders(request: GivenData) -> SampleFolders | None:
     if request.y is not None:
         remedy = 'leave out y; data={"label": NAME} chooses among several labels'
         raise ConfigError("a data set has its own labels", where="y", remedy=remedy)
-    if _is_off(request.validation) or (_is_off(request.test) and _is_auto(request.validation)):
+    if is_disabled_split(request.validation) or (
+        is_disabled_split(request.test) and is_default_split(request.validation)
+    ):
         splits = replace(splits, validation=None)
-    if _is_off(request.test):
+    if is_disabled_split(request.test):
         splits = replace(splits, test=None)
     named = _named_folder("validation", request.validation), _named_folder("test", request.test)
-    held_out = splits if named == (None, None) and _is_off(request.validation) else None
+    held_out = splits if named == (None, None) and is_disabled_split(request.validation) else None
     held_out = held_out or choose_held_out(splits, *named)
     folders = {split: folder.absolute() for split, folder in held_out.by_split().items()}
     return SampleFolders(
@@ -94,7 +130,7 @@ def _folders(request: GivenData) -> SampleFolders | None:
 
 def _named_folder(split: str, argument: Any) -> Path | None:
     """Return the dataset that `validation` or `test` names when x is a dataset."""
-    if _is_auto(argument) or _is_off(argument):
+    if is_default_split(argument) or is_disabled_split(argument):
         return None
     if isinstance(argument, str | Path):
         return Path(argument)
@@ -105,36 +141,36 @@ def _named_folder(split: str, argument: Any) -> Path | None:
     )
 
 
-def _given(request: GivenData) -> GivenSamples:
-    """The samples that this rank has."""
+def _given(request: GivenData, seed: int) -> GivenSamples:
+    """Return the samples that this rank has; `seed` seeds the reads of datasets."""
     streamed = is_streamed(request.x)
-    pair = _read(Pair(request.x, request.y), streamed=streamed)
+    pair = _read(Pair(request.x, request.y), seed, streamed=streamed)
     if request.x is None and request.y is not None:
         raise ConfigError("y is given without x", where=WHERE, remedy="give both")
     mode: Any = {True: "yes", False: "no", None: "maybe" if streamed else "no"}
-    default = SHARE if _is_auto(request.validation) else 0.0
-    test = _read_held_out("test", request.test, request.y, default)
-    validation = _read_held_out("validation", request.validation, request.y, 0.0)
+    default = SHARE if is_default_split(request.validation) else 0.0
+    test = _read_held_out("test", request.test, request.y, default, seed)
+    validation = _read_held_out("validation", request.validation, request.y, 0.0, seed)
     if isinstance(test, float) and isinstance(validation, float) and test + validation >= 1:
         what = f"validation + test must be less than 1, got {validation:g} + {test:g}"
         raise ConfigError(what, where=WHERE, remedy="hold out smaller fractions")
     return GivenSamples(pair, test, mode[request.partitioned], validation)
 
 
-def _read(pair: Pair, *, streamed: bool) -> Pair:
+def _read(pair: Pair, seed: int, *, streamed: bool) -> Pair:
     if not streamed:
         return take_column(pair)
     if pair.y is not None:
         remedy = "let x give pairs: zip(x, y)"
         raise ConfigError("y cannot be given with an iterator", where=WHERE, remedy=remedy)
-    return write_down(pair.x)
+    return write_down(pair.x, seed)
 
 
-def _read_held_out(split: str, argument: Any, y: Any, default: float) -> Pair | float:
+def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int) -> Pair | float:
     """Return the samples of `validation` or `test`, or the fraction of x to hold out (0: none)."""
-    if _is_off(argument):
+    if is_disabled_split(argument):
         return 0.0
-    if _is_auto(argument):
+    if is_default_split(argument):
         return default
     if isinstance(argument, str | Path):
         if not Path(argument).exists():
@@ -151,7 +187,7 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float) -> Pair | 
     if is_frame(argument) and (isinstance(y, str) or is_names(y)):
         return take_column(Pair(argument, y))
     if is_streamed(argument) and not isinstance(argument, int | float):
-        return write_down(argument)
+        return write_down(argument, seed)
     if isinstance(argument, int | float) and 0 <= argument < 1:
         return float(argument)
     raise _invalid_split(split, argument)

@@ -23,8 +23,11 @@ from mpidl.api.inputs.columns import is_frame
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
 from mpidl.comm.context import Context
 from mpidl.comm.objects import largest
+from mpidl.data.custom.dataset import CustomDataset, is_map_style
+from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
-from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.prepare.custom import is_pair
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.meaning import Reference
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -99,31 +102,57 @@ def take_column(pair: Pair) -> Pair:
     return Pair(rest, x[names[0] if len(names) == 1 else names])
 
 
-def write_down(samples: Any) -> Pair:
-    """All samples of an iterator, of which each is (x, y), or x alone, as arrays on disk.
+def write_down(samples: Any, seed: int = 0) -> Pair:
+    """Return the samples of an iterator or dataset, each (x, y) or x alone, as arrays on disk.
+
+    The reads of a dataset are seeded, so that every rank and every call stores the same samples.
 
     Raises:
         DataError: They have different shapes.
     """
-    if hasattr(samples, "__getitem__") and hasattr(samples, "__len__"):  # a Dataset of PyTorch
-        found = (samples[number] for number in range(len(samples)))
+    found: Iterator[Any]
+    if is_map_style(samples):
+        dataset = CustomDataset(samples, name_object(samples))
+        found = (dataset.read([index], seed=seed)[0] for index in range(len(dataset)))
     else:
         found = iter(samples)
     first = next(found, None)
     if first is None:
         return Pair(None, None)
-    pairs = isinstance(first, tuple | list) and len(first) == 2
     both = chain([first], found)
-    if not pairs:
+    if not is_pair(first):
         return Pair(_Written(to_numeric_array(first, "x")[None]).all(both, "x"), None)
     x, labels = _Written(_sample(first[0])[None]), []
 
     def inputs() -> Iterator[Any]:
         for one, label in both:
-            labels.append(label.item() if hasattr(label, "item") and np.size(label) == 1 else label)
+            labels.append(_label(label))
             yield one
 
     return Pair(x.all(inputs(), "x"), labels)
+
+
+def encode_samples(
+    wish: SampleOptions, coding: Coding, samples: list[Any], indices: list[int]
+) -> Arrays:
+    """Convert samples of a dataset as `write_down` and `read_samples` do, for a `CustomReader`."""
+    has_labels = is_pair(samples[0])
+    x = [_sample(sample[0] if has_labels else sample) for sample in samples]
+    features = with_channels_last(read_features(x, tokens=wish.tokens))
+    arrays = {"feature": features.arrays[FEATURES]}
+    if has_labels:
+        labels = read_labels([_label(sample[1]) for sample in samples])
+        arrays["label"] = _encode_labels(labels, features, coding)
+    return arrays
+
+
+def _encode_labels(labels: NDArray[Any], features: Features, coding: Coding) -> NDArray[Any]:
+    is_moved = features.moved and labels.ndim == 4
+    return coding.encode(np.moveaxis(labels, 1, -1) if is_moved else labels)
+
+
+def _label(label: Any) -> Any:
+    return label.item() if hasattr(label, "item") and np.size(label) == 1 else label
 
 
 def _sample(value: Any) -> NDArray[Any]:
@@ -182,9 +211,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
     with context.fail_together("reading y"):
         arrays = dict(features.arrays)
         if labels is not None:
-            if features.moved and labels.ndim == 4:
-                labels = np.moveaxis(labels, 1, -1)
-            arrays[LABEL] = coding.encode(labels)
+            arrays[LABEL] = _encode_labels(labels, features, coding)
         source = _source(arrays, features, coding, wish)
         if tokens:
             source = source.with_metadata({name: {"classes": tokens} for name in features.arrays})

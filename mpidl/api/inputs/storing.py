@@ -14,6 +14,7 @@ import numpy as np
 from mpidl.api.inputs.labels import LABEL, Coding
 from mpidl.api.inputs.ranks import Partitioned, compare_samples, hash_samples, join_parts
 from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
+from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
 from mpidl.data.prepare.split import Numbers, by_class, divide
 from mpidl.data.prepare.writer import WriteOptions, write_parts
@@ -55,6 +56,9 @@ class SampleFolders:
         notes: What was assumed, for people.
         task: What the labels are for, where they alone would not tell; else "".
         validation: Folder of the validation set, if there is one.
+        rows: The indices of the training samples in x; None if the ranks have different parts.
+        coding: How the labels were stored.
+        source: The dataset that training reads in place of the stored copy.
     """
 
     train: Path
@@ -62,6 +66,9 @@ class SampleFolders:
     notes: tuple[str, ...] = ()
     task: str = ""
     validation: Path | None = None
+    rows: Numbers | None = None
+    coding: Coding | None = None
+    source: DatasetObject | None = None
 
 
 @dataclass(frozen=True)
@@ -95,7 +102,7 @@ def store_samples(
     held_out = {VALIDATION: given.validation, TEST: given.test}
     shares = {split: share for split, share in held_out.items() if isinstance(share, float | int)}
     shares = {split: share for split, share in shares.items() if share}
-    parts = _hold_out(source, coding, shares, context, apart=apart)
+    parts, rows = _hold_out(source, coding, shares, context, apart=apart)
     for split in shares:
         if split not in parts:
             notes.append(f"too few samples for a {split} part: all are trained on")
@@ -114,9 +121,8 @@ def store_samples(
     name = hashlib.sha256(repr(about).encode()).hexdigest()[:12]
     folder = _write(parts, name, storage, context, notes)
     folders = {split: folder / split for split in parts}
-    return SampleFolders(
-        folders[TRAIN], folders.get(TEST), tuple(notes), coding.task, folders.get(VALIDATION)
-    )
+    described = tuple(notes), coding.task, folders.get(VALIDATION), rows, coding
+    return SampleFolders(folders[TRAIN], folders.get(TEST), *described)
 
 
 def _check_width(train: Source, held_out: Source, split: str) -> None:
@@ -157,25 +163,29 @@ def _compare(source: Source, mode: Partitioned, context: Context) -> tuple[str, 
 
 def _hold_out(
     source: Source, coding: Coding, shares: dict[str, float], context: Context, *, apart: bool
-) -> dict[str, Source]:
+) -> tuple[dict[str, Source], Numbers | None]:
     """Split the samples, stratified by class, and omit held-out splits that would be empty.
 
     If the ranks have different samples (`apart`), each rank splits its local samples.
+
+    Returns:
+        The splits, and `SampleFolders.rows`.
     """
     if not shares:
-        return {TRAIN: join_parts(source, context) if apart else source}
+        rows = None if apart else np.arange(source.samples)
+        return {TRAIN: join_parts(source, context) if apart else source}, rows
     with context.fail_together("dividing the samples"):
         # whatever the seed of the run: results compare, and the samples are stored once
         numbers = _divide(source, coding, shares, seed=context.rank if apart else 0)
         parts = {name: subset(source, indices) for name, indices in numbers.items()}
     if not apart:
-        return {name: part for name, part in parts.items() if part.samples}
+        return {name: part for name, part in parts.items() if part.samples}, numbers[TRAIN]
     sizes = {name: sum(context.allgather_object(parts[name].samples, int)) for name in parts}
     return {
         name: join_parts(part, context)
         for name, part in parts.items()
         if name == TRAIN or sizes[name]
-    }
+    }, None
 
 
 def _divide(

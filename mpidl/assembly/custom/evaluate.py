@@ -82,6 +82,7 @@ def evaluate_steps(
     pieces = [(batch, piece) for batch in batches for piece in plan.cut(batch, samples)]
     low, high = (rank * len(pieces) // context.size for rank in (context.rank, context.rank + 1))
     local = pieces[low:high][: 1 if is_trial else None]
+    source.prefetch([piece for _, piece in local])
     run = _LocalEvaluation(layer, source, plan)
     with context.fail_together("evaluating"):
         partials = list(run.evaluate(local))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy, deepcopy
 from typing import Any, Self
 
 import numpy as np
 
+from mpidl.data.custom.names import names_dataset as names_dataset
 from mpidl.data.custom.seeding import (
     COLLATE,
     CONSTRUCT,
@@ -18,38 +19,34 @@ from mpidl.data.custom.seeding import (
     Reseed,
     mix_seed,
     private_generators,
+    seeded_imports,
     stream_seed,
 )
-from mpidl.data.staging.sources import is_remote
 from mpidl.data.storage.native import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.nn.torch.tracking.failures import describe_failure
 from mpidl.own.allowed import find_code
-from mpidl.own.code import SUFFIX, Code
+from mpidl.own.code import Code
 
 Collate = Callable[[list[Any]], Any]
 SampleIndices = Sequence[int] | Indices
 SHOWN_INDICES = 16
+IDLE = -1  # in `CustomDataset.progress`
 _CONTAINERS = list, tuple, range, np.ndarray  # indexing them runs no user code
-
-
-def names_dataset(text: object) -> bool:
-    """Return whether a string is "FILE.py:NAME" or "MODULE:NAME", and not a path or URL."""
-    if not isinstance(text, str) or is_remote(text):
-        return False
-    source, _, attribute = text.rpartition(":")
-    if text.endswith(SUFFIX) or source.endswith(SUFFIX):
-        return not Path(text).is_dir()
-    is_module = all(part.isidentifier() for part in (*source.split("."), attribute))
-    return is_module and not os.path.lexists(text)
 
 
 def load_seeded(code: Code) -> Any:
     """Return the object that `code` names. Its file runs with the same seed on every rank."""
-    with private_generators() as reseed:
-        reseed(CONSTRUCT)
+    with seeded_imports():
         return code.load(any_object=True)
+
+
+def is_map_style(samples: Any) -> bool:
+    """Return whether an object gives samples by index."""
+    stream = _torch_class("torch.utils.data", "IterableDataset") or str
+    is_indexed = hasattr(samples, "__len__") and hasattr(samples, "__getitem__")
+    return is_indexed and not isinstance(samples, str | bytes | stream)
 
 
 def is_factory(target: Any) -> bool:
@@ -68,6 +65,7 @@ class CustomDataset:
 
     Attributes:
         code: The file that defines the dataset; None for an object of the calling program.
+        progress: Holds the index of the latest read; a worker shares it with its rank.
 
     Raises:
         DataError: `samples` is not a map-style dataset.
@@ -80,6 +78,8 @@ class CustomDataset:
         self.name = name
         self.setting = setting
         self.code: Code | None = None
+        self.progress: Any = [IDLE]
+        self._rows: Indices | None = None
         self._length = self._measure()
         self.collate = collate or _collate_method(samples)
         self._is_tensor = type(samples) is _torch_class("torch", "Tensor")
@@ -111,21 +111,31 @@ class CustomDataset:
             find_code(source, "", setting or "the dataset") if isinstance(source, str) else source
         )
         samples = load_seeded(code)
-        check_arguments(samples, arguments or {}, code.name, setting)
         if is_factory(samples):
-            with private_generators() as reseed:
-                reseed(stream_seed(CONSTRUCT, seed, 0))
-                try:
-                    samples = samples(**(arguments or {}))
-                except Exception as error:
-                    what = f"{code.name} cannot be constructed"
-                    raise user_code_error(what, error, setting) from error
+            samples = construct(samples, arguments or {}, code.name, setting, seed)
+        elif arguments:
+            raise ConfigError(
+                f"{code.name} is an object, so it cannot take arguments",
+                setting=_arguments_key(setting),
+                remedy="name a class or a function instead",
+            )
         dataset = cls(samples, code.name, setting, collate)
         dataset.code = code
         return dataset
 
     def __len__(self) -> int:
         return self._length
+
+    def subset(self, indices: Indices, setting: str) -> Self:
+        """Return some of the samples. Seeds and error messages keep the original indices."""
+        part = copy(self)
+        part._rows, part._length, part.setting = indices, len(indices), setting
+        return part
+
+    def _resolve(self, indices: SampleIndices) -> list[int]:
+        rows = np.asarray(indices, np.int64)
+        resolved: list[int] = (rows if self._rows is None else self._rows[rows]).tolist()
+        return resolved
 
     def read(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> list[Any]:
         """Return samples, each read with generators seeded from (seed, epoch, index).
@@ -134,7 +144,7 @@ class CustomDataset:
             DataError: The dataset raises; the message has the index and the traceback.
         """
         with private_generators() as reseed:
-            return self._read(np.asarray(indices).tolist(), seed, epoch, reseed)
+            return self._read(self._resolve(indices), seed, epoch, reseed)
 
     def batch(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
         """Read and collate at least one sample. Evaluation uses the default seed and epoch.
@@ -148,7 +158,7 @@ class CustomDataset:
         self, groups: Sequence[SampleIndices], *, seed: int = 0, epoch: int = 0
     ) -> list[Any]:
         """Return `batch` of each group of indices, and None for an empty group."""
-        lists = [np.asarray(indices).tolist() for indices in groups]
+        lists = list(map(self._resolve, groups))
         if self._is_tensor and self.collate is None:
             return [self.samples[indices].contiguous() if indices else None for indices in lists]
         with private_generators() as reseed:
@@ -164,6 +174,7 @@ class CustomDataset:
         state, samples = stream_seed(READ, seed, epoch), []
         for index in indices:
             if self._runs_code:
+                self.progress[0] = index
                 reseed(mix_seed(state, index))
             try:
                 samples.append(self.samples[index])
@@ -174,11 +185,8 @@ class CustomDataset:
 
     def _measure(self) -> int:
         samples = self.samples
-        is_stream = isinstance(samples, _torch_class("torch.utils.data", "IterableDataset") or ())
-        is_indexed = hasattr(samples, "__len__") and hasattr(samples, "__getitem__")
-        if is_stream or not is_indexed or isinstance(samples, str | bytes):
-            kind = "an iterable-only" if is_stream or not is_indexed else "a"
-            kind = kind if hasattr(samples, "__iter__") else "a"
+        if not is_map_style(samples):
+            kind = "an iterable-only" if isinstance(samples, Iterable) else "a"
             raise DataError(
                 f"{self.name} must be a map-style dataset with __len__ and __getitem__, but is "
                 f"{kind} {type(samples).__name__}",
@@ -192,30 +200,40 @@ class CustomDataset:
             raise user_code_error(f"len() of {self.name} fails", error, self.setting) from error
 
 
-def check_arguments(target: Any, arguments: Mapping[str, Any], name: str, setting: str) -> None:
-    """Check that a dataset's class or function can be called with the arguments of the settings.
+def construct(
+    factory: Callable[..., Any],
+    arguments: Mapping[str, Any],
+    name: str,
+    setting: str,
+    seed: int = 0,
+) -> Any:
+    """Call a user's class or function with seeded generators.
 
     Raises:
         ConfigError: An argument is unknown or missing.
+        DataError: The call raises.
     """
-    key = f"{setting}_args" if setting.startswith("data.") else setting
-    if not is_factory(target):
-        if arguments:
-            what = f"{name} is an object, so it cannot take arguments"
-            raise ConfigError(what, setting=key, remedy="name a class or a function instead")
-        return
-    try:
-        signature = inspect.signature(target)
-    except (TypeError, ValueError):  # some extension types have none
-        return
-    try:
-        signature.bind(**arguments)
-    except TypeError as error:
-        raise ConfigError(
-            f"{name} cannot be called with the given arguments: {error}",
-            setting=key,
-            remedy=f"pass the arguments of {name}{signature}{f' in {key}' if key else ''}",
-        ) from None
+    with suppress(ValueError):  # some extension types have no signature
+        signature = inspect.signature(factory)
+        try:
+            signature.bind(**arguments)
+        except TypeError as error:
+            key = _arguments_key(setting)
+            raise ConfigError(
+                f"{name} cannot be called with the given arguments: {error}",
+                setting=key,
+                remedy=f"pass the arguments of {name}{signature}{f' in {key}' if key else ''}",
+            ) from None
+    with private_generators() as reseed:
+        reseed(stream_seed(CONSTRUCT, seed, 0))
+        try:
+            return factory(**deepcopy(arguments))
+        except (Exception, SystemExit) as error:
+            raise user_code_error(f"{name} cannot be constructed", error, setting) from error
+
+
+def _arguments_key(setting: str) -> str:
+    return f"{setting}_args" if setting.startswith("data.") else setting
 
 
 def collate_seed(indices: list[int], seed: int, epoch: int) -> int:

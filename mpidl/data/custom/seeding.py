@@ -66,3 +66,11 @@ def private_generators() -> Iterator[Reseed]:
         random.setstate(python)
         _NUMPY.set_bit_generator(numpy)
         _unused.append(private)
+
+
+@contextmanager
+def seeded_imports() -> Iterator[None]:
+    """Seed a block that executes a user's file, which may draw or split its data at top level."""
+    with private_generators() as reseed:
+        reseed(stream_seed(CONSTRUCT, 0, 1))
+        yield

@@ -25,6 +25,7 @@ from mpidl.messages import MessageText, SettingName
 Balance = Literal["none", "classes", "sqrt"]
 # Samples of an epoch, as times of those there are, and at all: more are a slip
 MOST_TIMES, MANY = 1000, 1 << 27
+INDEX_BYTES = 64  # that the sampler needs for a sample; a custom dataset has no other known size
 READ_BYTES = 64 << 20  # of labels, in memory at a time
 
 
@@ -154,7 +155,7 @@ def build_sampler(
     Raises:
         DataError: There is too little data.
     """
-    samples, size = strata.epoch_samples, reader.manifest.sample_bytes
+    samples, size = strata.epoch_samples, reader.manifest.sample_bytes or INDEX_BYTES
     window = None
     if window_steps(len(reader), global_batch, size, window_bytes) is not None:
         window = window_steps(max(samples, len(reader)), global_batch, size, window_bytes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,7 +17,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
-from mpidl.data.schema.manifest import Manifest, load_manifest
+from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
@@ -25,6 +26,8 @@ from mpidl.data.storage.node_copy import copied_name, find_copy
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.errors import DataError
+from mpidl.files import reading
+from mpidl.security.sealing.reader import unseal_bytes
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 
@@ -143,6 +146,13 @@ class Reader:
     def place(self) -> str:
         """Where the data set comes from: its folder, or that or the URL that it was copied from."""
         return str(self.folder.absolute()) if self.copy is None else self.copy.about.source
+
+    @property
+    def digest(self) -> str:
+        """Return the SHA-256 of the manifest, which has the checksums of all files."""
+        path = self.folder / NAME
+        with reading(path):
+            return hashlib.sha256(unseal_bytes(path.read_bytes(), path)).hexdigest()
 
     def wait_checked(self) -> None:
         """Wait until the files that this rank has read are compared with their checksums.

@@ -88,11 +88,11 @@ class RebuiltModule:
             ) from None
         return tensors, python_state
 
-    def verify(self, forward: Function, *, training: bool) -> str:
+    def verify(self, forward: Function | None, *, training: bool) -> str:
         """Compare the outputs of both modules, and those of the whole model. Changes the model.
 
         Args:
-            forward: Runs the model on a batch.
+            forward: Runs the model on a batch; None if a custom step calls the module itself.
             training: Also compare the modules in training mode.
 
         Returns:
@@ -110,8 +110,10 @@ class RebuiltModule:
                     result = partial(self._run, rebuilt.train(mode))
                     if mismatch := find_mismatch(original, result, self._probes):
                         raise self._error(mismatch + (" in training mode" * mode), causes)
-        if self._is_deterministic() and (
-            mismatch := find_mismatch(original, forward, self._probes)
+        if (
+            forward is not None
+            and self._is_deterministic()
+            and (mismatch := find_mismatch(original, forward, self._probes))
         ):
             raise self._error(mismatch, causes)
         if not causes:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from mpidl.assembly.datasets import describe_for
 from mpidl.comm.context import Context
 from mpidl.config import DataConfig
 from mpidl.config.sections import Split
 from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
+from mpidl.data.custom.reader import CustomReader
+from mpidl.data.order.custom import CustomLoader
+from mpidl.data.order.loader import Loader
+from mpidl.data.order.sampler import LaneSampler
 from mpidl.data.order.training import open_training
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.sources import is_remote
@@ -15,6 +20,8 @@ from mpidl.data.staging.stage import Staging, stage
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
+from mpidl.task import InputSpec
+from mpidl.train.feed.custom_data import SOURCE
 
 
 class DataSets:
@@ -23,6 +30,7 @@ class DataSets:
     Args:
         config: Which data sets, and how they are read.
         copies: Whether they are copied to the nodes first.
+        custom: The open custom datasets, see `open_custom_readers`.
 
     Attributes:
         held_out: The readers that `open_held_out` has opened, by split.
@@ -32,23 +40,29 @@ class DataSets:
     """
 
     def __init__(
-        self, config: DataConfig, copies: StageConfig, gate: Admission, context: Context
+        self,
+        config: DataConfig,
+        copies: StageConfig,
+        gate: Admission,
+        context: Context,
+        custom: Mapping[str, CustomReader] | None = None,
     ) -> None:
         self.config = config
         self.gate = gate
         self.context = context
-        self._staging = self._copy(copies) if copies.folder else None
+        self._custom = custom or {}
+        self._staging = self._copy(copies) if copies.folder and config.stored else None
         if self._staging is None:
             with context.fail_together("looking for the data sets"):
                 for place in self._places:
                     _check_local(place)
         self.held_out: dict[Split, Reader] = {}
-        self.train = self._open_training()
+        self.train = self._custom["train"] if "train" in self._custom else self._open_training()
 
     @property
     def _places(self) -> list[str]:
-        """Return the locations of the training datasets, then of the held-out datasets."""
-        return [*self.config.folders, *self.config.held_out.values()]
+        """Return the locations of the stored datasets: for training, then the held-out ones."""
+        return list(self.config.stored)
 
     @property
     def test(self) -> Reader | None:
@@ -73,11 +87,34 @@ class DataSets:
         check_opened(reader, signed, context)
         return reader
 
-    def open_held_out(self, split: Split) -> Reader:
-        """Open the validation or test set, which each rank reads independently."""
+    def open_loader(self, sampler: LaneSampler, ranks: Context, micro_batches: int) -> Loader:
+        """Return the loader of the training data, after its fields have been selected."""
+        reader = self._custom.get(SOURCE, self.train)
+        if not isinstance(reader, CustomReader):
+            return Loader(reader, sampler, context=ranks)
+        if reader is not self.train:
+            reader.describe(self.train.fields)
+        return CustomLoader(reader, sampler, micro_batches, self._stop_workers)
+
+    def _stop_workers(self) -> None:
+        for reader in self._custom.values():
+            reader.close()
+
+    def open_held_out(self, split: Split, spec: InputSpec | None = None) -> Reader:
+        """Open the validation or test set, which each rank reads independently.
+
+        Args:
+            spec: The inputs of a built-in task, which name the fields of a custom dataset.
+        """
         data, context = self.config, self.context
-        copies = dict(zip(data.held_out, self._folders()[len(data.folders) :], strict=True))
-        place, folder = data.held_out[split], copies[split]
+        if split in self._custom:
+            self.held_out[split] = custom = self._custom[split]
+            if spec is not None:
+                with context.fail_together(f"reading {custom.dataset.name}"):
+                    describe_for(custom, spec)
+            return custom
+        place = data.held_out[split]
+        folder = self._folders()[self._places.index(place)]
         signed = admit_data(self.gate, [place], context, verify=data.verify, copies=[folder])
         reader = Reader(folder, context=context, driver="posix", verify=data.verify)
         self.held_out[split] = reader
@@ -104,6 +141,7 @@ class DataSets:
         """Close the files, which is collective where they are open through mpio."""
         for reader in (self.train, *self.held_out.values()):
             reader.close()
+        self._stop_workers()
         if self._staging is not None:
             self._staging.close()
 

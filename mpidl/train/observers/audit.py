@@ -17,7 +17,6 @@ from mpidl.checkpoint.code import code_digest, revision
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import Reader
-from mpidl.data.admission import manifest_digest
 from mpidl.errors import SecurityError
 from mpidl.security.audit.journal import Journal
 from mpidl.security.section import site_security
@@ -125,7 +124,7 @@ class AuditObserver(Observer):
             self._journal.add(
                 "data.opened",
                 object=reader.folder.absolute(),
-                digest=manifest_digest(reader.folder),
+                digest=reader.digest,
                 related=self._start,
                 details={"samples": len(reader), "files": len(reader.manifest.shards)},
             )

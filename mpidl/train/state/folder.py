@@ -46,9 +46,8 @@ def begin_run(config: Config, context: Context, prepare: Callable[[], None], bes
 
 def _keep_code(config: Config, folder: Path) -> None:
     """Copy the files with code of the user's own: checkpoints only name them."""
-    for section in (config.model, config.loss):
-        if (code := section.found()) is not None:
-            write_copies(code, folder)
+    for code in config.list_code():
+        write_copies(code, folder)
 
 
 def prepare_folder(output: Path, overwrite: bool) -> None:

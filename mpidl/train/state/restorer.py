@@ -16,7 +16,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.admission import manifest_digest
+from mpidl.data.custom.reader import CustomReader
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
@@ -50,6 +50,7 @@ class Restorer:
         self.teacher = None if parts.teacher is None else parts.teacher.digest
         self.private = parts.private
         self.validation = parts.data.held_out.get("validation")
+        self.training = parts.data.train
         self.arrays = arrays
         self.files = files
         self.folder = files.folder
@@ -158,11 +159,12 @@ class Restorer:
 
         def differs() -> bool:
             data = meta.config.get("data", {})
-            held_out = {data[split] for split in ("validation", "test") if data.get(split)}
+            splits = (split for split in ("validation", "test") if data.get(split))
+            held_out = {repr((data[split], data.get(f"{split}_args"))) for split in splits}
             # ordered as `DataSets.readers`: training, validation, test
             digests = [*meta.origins[-1].data.values()] if meta.origins else []
             selecting = digests[-len(held_out) :][:1]
-            return bool(selecting) and selecting != [manifest_digest(validation.folder)]
+            return bool(selecting) and selecting != [validation.digest]
 
         return self.context.on_root(differs, "comparing the validation set", bool)
 
@@ -198,6 +200,7 @@ class Restorer:
             what = "other parameters are frozen than in the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
             raise _mismatch(what, "model.frozen", where, remedy)
+        self._check_dataset(meta, where)
         inputs = ckpt.read_input_spec(meta, where).named_as(self.task.spec)
         is_same_model = meta.parameters == self.arrays.layout()
         self._check_kernels(meta, where)
@@ -216,6 +219,34 @@ class Restorer:
         for section in (self.config.model, self.config.loss):
             section.check_same(meta.config.get(section.SECTION, {}), where)
         self._check_training(meta, datasets, where)
+
+    def _check_dataset(self, meta: ckpt.Meta, where: str) -> None:
+        """Reject a custom dataset of another length, and warn if its code has changed.
+
+        Changed code is allowed, because a run must be able to resume after a fix of the dataset.
+        """
+        reader, origin = self.training, meta.origins[-1] if meta.origins else None
+        if origin is None or origin.samples is msgspec.UNSET:
+            return
+        if origin.samples != len(reader):
+            what = (
+                f"data.train has {len(reader):,} samples, but had {origin.samples:,} when this "
+                "checkpoint was written"
+            )
+            remedy = (
+                "the order of the data depends on its length: restore the dataset, or start a new "
+                f'run in another train.output with model.weights = "{self.config.train.output}"'
+            )
+            raise _mismatch(what, "data.train", where, remedy)
+        checksums = meta.config.get("data", {}).get("code", {}), self.config.data.code
+        is_changed = (
+            not isinstance(reader, CustomReader) or reader.digest not in origin.data.values()
+        )
+        if is_changed or checksums[0].get("collate") != checksums[1].get("collate"):
+            self.say(
+                "warning: the code or the arguments of data.train or data.collate have changed "
+                "since the checkpoint; the run continues with the new ones"
+            )
 
     def _check_kernels(self, meta: ckpt.Meta, where: str) -> None:
         """Reject a checkpoint whose module was converted while this one is not, or the reverse."""

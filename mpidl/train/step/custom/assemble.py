@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from mpidl.assembly.custom.batches import StoredBatches
+from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.evaluate import EvaluationPlan
 from mpidl.assembly.inputs import Inputs
 from mpidl.config import Config, DataConfig
+from mpidl.data.custom.reader import CustomReader
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
 from mpidl.step import StepContext
 from mpidl.task import AUTO
 from mpidl.train.evaluator import Evaluator
@@ -30,6 +32,12 @@ def select_fields(config: DataConfig, reader: Reader | Mixture, where: str) -> N
     Raises:
         DataError: The dataset lacks one of them.
     """
+    if isinstance(reader, CustomReader):
+        if (config.feature or config.label) and not config.stored:
+            key = "data.feature" if config.feature else "data.label"
+            what = f"{key} selects stored fields, but {where} is a custom dataset"
+            raise ConfigError(what, setting=key, remedy="remove it")
+        return
     names = []
     for role, wanted in (("feature", config.feature), ("label", config.label)):
         for name in [wanted] if isinstance(wanted, str) else wanted or ():
@@ -56,12 +64,12 @@ def open_step_evaluator(
         reader = data.open_held_out(split)
         with data.context.fail_together(f"checking the {split} data"):
             select_fields(config.data, reader, where)
+            source = BatchSource(config, reader)
         role = "test" if evaluators else "validation"
         plan = EvaluationPlan(
             train.global_batch, train.micro_batches, replace(position, split=role)
         )
         terms = {} if evaluators else needed
-        source = StoredBatches(reader)
         evaluators.append(StepEvaluator(inputs, reader, source, data.context, plan, terms))
     if len(evaluators) == 2:
         evaluators[0].final_test = evaluators[1]

@@ -28,7 +28,7 @@ def check_settings(config: Config) -> None:
         "parallel": (config.parallel.divides_model, "use ZeRO"),
         **{
             f"data.{key}": (getattr(data, key) != getattr(plain, key), _IN_STEP)
-            for key in ("mean", "std", "normalize", "layout")
+            for key in ("mean", "std", "normalize", "layout", "channels")
         },
     }
     for setting, (is_set, advice) in conflicts.items():
@@ -50,6 +50,14 @@ def check_standard(config: Config, model: Model) -> None:
     if config.task.maximize is not None:
         what = "task.maximize names terms of a custom step, but the module has no training_step"
         raise ConfigError(what, setting="task.maximize", remedy="remove it")
+    for key, is_set in (("collate", config.data.collate), ("ragged", config.data.ragged != "pad")):
+        if is_set:
+            what = (
+                f"data.{key} makes the batch of a custom step, but the model has no training_step"
+            )
+            raise ConfigError(
+                what, setting=f"data.{key}", remedy="remove it, or define that method"
+            )
     if config.task.name == AUTO and hasattr(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
             "a function that returns a module with training_step cannot take sizes from the data",

@@ -5,7 +5,8 @@ import random
 import numpy as np
 import pytest
 
-from mpidl.data.custom.dataset import CustomDataset, names_dataset
+from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.names import names_dataset
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises
 

@@ -1,0 +1,79 @@
+"""Turns the fields of a stored dataset into the batch of a custom step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.custom.dataset import Collate, collate_samples, collate_seed
+from mpidl.data.custom.seeding import private_generators
+from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.ragged import Ragged
+from mpidl.data.storage.native import Indices
+
+RaggedLayout = Literal["pad", "concatenate"]
+
+
+@dataclass(frozen=True)
+class FieldCollator:
+    """Makes a dict of tensors in the stored dtypes, or calls a user's collate function.
+
+    Attributes:
+        name: The dataset as error messages name it.
+        ragged: See `DataConfig.ragged`.
+        collate: Takes a list with a dict of unpadded tensors for each sample.
+    """
+
+    fields: Mapping[str, Field]
+    name: str
+    ragged: RaggedLayout = "pad"
+    collate: Collate | None = None
+
+    def __call__(self, arrays: Arrays, indices: Indices, seed: int = 0, epoch: int = 0) -> Any:
+        """Return the batch of at least one sample. It shares no memory with `arrays`.
+
+        Raises:
+            DataError: The collate function fails.
+        """
+        decoded = {name: self.fields[name].decode(array) for name, array in arrays.items()}
+        if self.collate is None:
+            batch = {}
+            for name, values in decoded.items():
+                if isinstance(values, Ragged):
+                    decoded[name], extras = self._densify(values)
+                    batch |= {f"{name}_{suffix}": array for suffix, array in extras.items()}
+            return {name: _to_tensor(values) for name, values in (batch | decoded).items()}
+        columns = [list(map(_to_tensor, values)) for values in decoded.values()]
+        samples = [dict(zip(decoded, row, strict=True)) for row in zip(*columns, strict=True)]
+        with private_generators() as reseed:
+            reseed(collate_seed(indices.tolist(), seed, epoch))
+            return collate_samples(self.collate, samples, indices.tolist(), self.name)
+
+    def _densify(self, values: Ragged) -> tuple[NDArray[Any], dict[str, NDArray[Any]]]:
+        """Return a ragged field as one array, and the arrays that describe its samples."""
+        sizes = values.sizes
+        lengths = sizes[:, 0] if len(values.axes) == 1 else sizes
+        if self.ragged == "concatenate":
+            owners = np.repeat(np.arange(len(values)), values.lengths)
+            return values.joined(), {"lengths": lengths, "offsets": values.offsets, "batch": owners}
+        mask = np.ones(len(values), bool)
+        for size in sizes.T:
+            inside = np.arange(size.max()) < size[:, None]
+            mask = mask[..., None] & np.expand_dims(inside, tuple(range(1, mask.ndim)))
+        return values.padded(), {"lengths": lengths, "mask": mask}
+
+
+def _to_tensor(values: Any) -> Any:
+    """Copy an array into a contiguous tensor with PyTorch's alignment; keep strings."""
+    import torch
+
+    if isinstance(values, list | str):
+        return values
+    array = np.asarray(values)
+    tensor = torch.empty(array.shape, dtype=getattr(torch, array.dtype.name))
+    tensor.numpy()[...] = array
+    return tensor

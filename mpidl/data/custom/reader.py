@@ -1,0 +1,160 @@
+"""A custom dataset behind the interface of a `Reader`, read in this process or by workers."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+
+from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.workers import WorkerPool
+from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.manifest import new_manifest
+from mpidl.data.storage.native import Indices
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import DataError
+
+PREFETCH = 2  # jobs for each worker
+Stack = Callable[[list[Any], list[int]], Arrays]  # samples, indices -> "feature" and "label"
+
+
+class ReadJob(NamedTuple):
+    """Groups of samples, each of which becomes a batch. Evaluation uses the default seeds."""
+
+    groups: Sequence[Indices]
+    seed: int = 0
+    epoch: int = 0
+
+
+class CustomReader(Reader):
+    """Reads a custom dataset lazily. It has a manifest without files, and is not collective.
+
+    Args:
+        identity: Describes the code and the arguments of the dataset, for `digest`.
+        stack: Turns samples into the fields of a built-in task. None: samples are collated for a
+            custom step, and the manifest has no fields.
+        workers: Number of worker processes, which are forked now.
+    """
+
+    def __init__(
+        self,
+        dataset: CustomDataset,
+        identity: str = "",
+        stack: Stack | None = None,
+        workers: int = 0,
+    ) -> None:
+        self.dataset = dataset
+        self.stack = stack
+        self.folder = Path(dataset.name)
+        self.driver = "posix"
+        self.copy = self.context = None
+        self._identity = identity
+        self.describe({})
+        self._load = partial(_load, dataset, stack)
+        self._pool = WorkerPool(self._load, dataset, workers)
+
+    def describe(self, fields: dict[str, Field]) -> None:
+        """Set the fields of the manifest: the feature, and the label if there is one."""
+        empty = new_manifest("in-place", fields, ())
+        self.manifest = msgspec.structs.replace(empty, samples=len(self.dataset))
+        self.fields = dict(fields)
+
+    @property
+    def place(self) -> str:
+        """Return the name of the dataset and its setting: two splits may have the same name."""
+        return f"{self.dataset.name} ({self.dataset.setting})"
+
+    @property
+    def digest(self) -> str:
+        """Return a SHA-256 of the code, arguments and length. It does not cover the samples."""
+        return hashlib.sha256(f"{self._identity}\0{len(self)}".encode()).hexdigest()
+
+    @property
+    def files_read(self) -> list[str]:
+        """Return no files: only the dataset knows what it opens."""
+        return []
+
+    def locate(self, sample: int) -> tuple[str, int]:
+        """Return the name of the dataset and the index, for error messages."""
+        return self.dataset.name, sample
+
+    def stream(self, jobs: Iterable[ReadJob]) -> Iterator[list[Any]]:
+        """Yield the batches of each job; workers read ahead.
+
+        A batch is a collated object (None if its group is empty), or with `stack` the fields.
+
+        Raises:
+            DataError: A read fails or a worker has died; raised when that job is due.
+        """
+        ahead: deque[tuple[ReadJob, Callable[[], Any]]] = deque()
+        for job in jobs:
+            pool = self._pool
+            ahead.append((job, pool.submit(*job).result if pool else partial(self._load, *job)))
+            if len(ahead) > PREFETCH * len(pool):
+                due, result = ahead.popleft()
+                yield self._checked(due, result())
+        for due, result in ahead:
+            yield self._checked(due, result())
+
+    def read(
+        self,
+        pieces: Sequence[tuple[int, int]],
+        memory: Arrays | None = None,
+        place: Indices | None = None,
+        *,
+        threads: int = 1,
+    ) -> Arrays:
+        """Return the fields of ranges of samples, with the seeds of evaluation."""
+        assert self.stack is not None and place is None
+        indices = np.concatenate([np.arange(*piece) for piece in pieces or [(0, 0)]])
+        jobs = (ReadJob([part]) for part in np.array_split(indices, max(len(self._pool), 1)))
+        parts = [arrays for (arrays,) in self.stream(jobs)]
+        return {name: np.concatenate([part[name] for part in parts]) for name in self.fields}
+
+    def _checked(self, job: ReadJob, batches: list[Any]) -> list[Any]:
+        if self.stack is None or not self.fields:
+            return batches
+        return [self._as_fields(*pair) for pair in zip(batches, job.groups, strict=True)]
+
+    def _as_fields(self, arrays: Arrays | None, indices: Indices) -> Arrays:
+        """Return the selected fields in the dtypes of the manifest."""
+        if arrays is None:
+            return self.allocate(0)
+        fields = {}
+        for name, field in self.fields.items():
+            array = arrays.get(field.role)
+            fits = array is not None and np.can_cast(array.dtype, field.dtype, "same_kind")
+            if array is None or not fits or array.shape[1:] != field.shape:
+                actual = "none" if array is None else f"{array.dtype} of shape {array.shape[1:]}"
+                raise DataError(
+                    f"{name!r} of {self.dataset.name} must be {field.dtype} of shape "
+                    f"{field.shape}, but sample {indices[0]} and its batch have {actual}",
+                    setting=self.dataset.setting,
+                    remedy="return samples of one shape and dtype, or define training_step",
+                )
+            fields[name] = np.ascontiguousarray(array, field.dtype)
+        return fields
+
+    def check_unchanged(self) -> None:
+        """Do nothing: the files of the dataset are unknown."""
+
+    def close(self) -> None:
+        """Stop the workers. Later reads run in this process."""
+        self._pool.close()
+
+
+def _load(
+    dataset: CustomDataset, stack: Stack | None, groups: Sequence[Indices], seed: int, epoch: int
+) -> list[Any]:
+    if stack is None:
+        return dataset.batches(groups, seed=seed, epoch=epoch)
+    return [
+        stack(dataset.read(group, seed=seed, epoch=epoch), group.tolist()) if len(group) else None
+        for group in groups
+    ]

@@ -1,0 +1,201 @@
+"""Worker processes that read a custom dataset ahead of their rank.
+
+Workers are forked, as those of a DataLoader are, so they share the dataset's memory and need not
+construct or pickle it. They never call MPI and leave through `os._exit`, which skips the exit
+handlers of MPI and HDF5.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import fcntl
+import gc
+import mmap
+import os
+import pickle
+import signal
+import socket
+import stat
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+from mpidl.data.custom.dataset import IDLE, CustomDataset, user_code_error
+from mpidl.data.custom.transport import receive_result, send_result
+from mpidl.errors import DataError, MpidlError
+
+PR_SET_PDEATHSIG = 1
+# Batch systems and terminals signal every process of a job. The rank then takes some more steps.
+STOP_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU"
+CRASH_SIGNALS = "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL", "SIGABRT"  # MPI installs handlers for them
+DESCRIPTORS = Path("/proc/self/fd")
+
+
+class PendingRead:
+    """The result of a job that a worker has been given."""
+
+    def __init__(self, worker: _Worker) -> None:
+        self._worker = worker
+        self.outcome: tuple[Any, MpidlError | None] | None = None
+
+    def result(self) -> Any:
+        """Wait for the result.
+
+        Raises:
+            DataError: The job failed, or its worker died.
+        """
+        while self.outcome is None:
+            self._worker.receive()
+        result, error = self.outcome
+        if error is not None:
+            raise error
+        return result
+
+
+class WorkerPool:
+    """Calls a function in forked processes, in turn. One thread creates and uses the pool.
+
+    Args:
+        function: Reads `dataset`. Its arguments and its result must be picklable.
+    """
+
+    def __init__(self, function: Callable[..., Any], dataset: CustomDataset, count: int) -> None:
+        self._workers: deque[_Worker] = deque()
+        self.close = weakref.finalize(self, _stop, self._workers, os.getpid())
+        for _ in range(count):
+            self._workers.append(_Worker(function, dataset))
+
+    def __len__(self) -> int:
+        return len(self._workers)
+
+    def submit(self, *arguments: Any) -> PendingRead:
+        """Give a job to the next worker."""
+        self._workers.rotate(-1)
+        return self._workers[0].submit(arguments)
+
+
+def _stop(workers: deque[_Worker], owner: int) -> None:
+    while workers and os.getpid() == owner:  # the user's program may have forked too
+        workers.pop().stop()
+
+
+class _Worker:
+    def __init__(self, function: Callable[..., Any], dataset: CustomDataset) -> None:
+        self._name = dataset.name
+        self._pending: deque[PendingRead] = deque()
+        self._progress = memoryview(mmap.mmap(-1, 8)).cast("q")
+        self._progress[0] = IDLE
+        self._status: int | None = None
+        parent, offsets = os.getpid(), _file_offsets()
+        self._connection, remote = socket.socketpair()
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()  # else the child would print buffered text again
+        self._pid = os.fork()
+        if not self._pid:
+            try:
+                self._connection.close()
+                _detach(parent, offsets)
+                dataset.progress = self._progress
+                _serve(function, remote, dataset)
+            finally:
+                os._exit(1)
+        remote.close()
+
+    def submit(self, arguments: tuple[Any, ...]) -> PendingRead:
+        with suppress(OSError):  # `receive` reports a dead worker
+            self._connection.sendall(pickle.dumps(arguments), getattr(socket, "MSG_NOSIGNAL", 0))
+        self._pending.append(PendingRead(self))
+        return self._pending[-1]
+
+    def receive(self) -> None:
+        """Complete the oldest pending job."""
+        try:
+            outcome = receive_result(self._connection)
+        except (EOFError, OSError):
+            outcome = None, self._describe_death()
+        self._pending.popleft().outcome = outcome
+
+    def stop(self) -> int:
+        """Kill the process if it still runs, and return its exit code."""
+        if self._status is None:
+            self._status = 0
+            with suppress(ProcessLookupError, ChildProcessError):  # if SIGCHLD is ignored
+                os.kill(self._pid, signal.SIGKILL)
+                self._status = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+            self._connection.close()
+        return self._status
+
+    def _describe_death(self) -> DataError:
+        status, index = self.stop(), self._progress[0]
+        cause = f"exited with status {status}"
+        if status < 0:
+            cause = f"was killed by signal {-status} ({signal.strsignal(-status)})"
+        activity = "between reads" if index == IDLE else f"at sample {index}"
+        return DataError(
+            f"data worker {self._pid} {cause} {activity} of {self._name}",
+            setting="data.workers",
+            remedy="if the node ran out of memory, lower data.workers; to debug a crash, set "
+            "data.workers = 0",
+        )
+
+
+def _file_offsets() -> dict[int, int]:
+    """Return the offset of each regular file that is open for reading."""
+    offsets = {}
+    for descriptor in (int(path.name) for path in DESCRIPTORS.glob("*")):
+        with suppress(OSError):
+            mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+            is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+            if descriptor > 2 and is_file and mode != os.O_WRONLY:
+                offsets[descriptor] = os.lseek(descriptor, 0, os.SEEK_CUR)
+    return offsets
+
+
+def _detach(parent: int, offsets: dict[int, int]) -> None:
+    """Separate a new worker from the state of its rank, and tie it to the rank's life."""
+    gc.freeze()  # the rank's garbage may have destructors that call MPI or close its files
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)
+    signal.set_wakeup_fd(-1)
+    faulthandler.disable()
+    for names, action in ((STOP_SIGNALS, signal.SIG_IGN), (CRASH_SIGNALS, signal.SIG_DFL)):
+        for name in names:
+            signal.signal(getattr(signal, name), action)
+    # Forked processes share file offsets, so seek() and read() would return each other's bytes.
+    for descriptor, offset in offsets.items():
+        with suppress(OSError):
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            reopened = os.open(DESCRIPTORS / str(descriptor), flags)
+            os.lseek(reopened, offset, os.SEEK_SET)
+            os.dup2(reopened, descriptor, inheritable=False)
+            os.close(reopened)
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)  # the OpenMP threads of the rank do not exist here
+
+
+def _serve(
+    function: Callable[..., Any], connection: socket.socket, dataset: CustomDataset
+) -> NoReturn:
+    """Run jobs until the rank closes the connection, which raises EOFError."""
+    jobs = connection.makefile("rb")
+    while True:
+        arguments = pickle.load(jobs)
+        try:
+            send_result(connection, (function(*arguments), None))
+        except MpidlError as error:
+            send_result(connection, (None, error))
+        except Exception as error:
+            what = f"a worker cannot pass a batch of {dataset.name} to its rank"
+            remedy = "return objects that can be pickled, or set data.workers = 0"
+            failure = user_code_error(what, error, "data.workers").replace(remedy=remedy)
+            send_result(connection, (None, failure))
+        dataset.progress[0] = IDLE
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()

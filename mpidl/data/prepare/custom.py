@@ -1,0 +1,144 @@
+"""Presents (x, y) samples as the fields of a built-in task, and scans them for statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.comm.context import Context
+from mpidl.data.custom.reader import CustomReader
+from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, local_segments
+from mpidl.data.prepare.validate import check_values
+from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
+from mpidl.errors import DataError
+
+FEATURES, LABEL = "features", "label"  # as `mpidl.fit` names them
+SPATIAL = 4  # batches with this many axes or more have a channel axis that PyTorch puts second
+SCAN_BYTES, SCAN_SAMPLES = 16 << 20, 256  # of a block of the scan, at most
+STEP_REMEDY = "return (x, y) of fixed shapes, or define training_step in the model"
+
+
+@dataclass(frozen=True)
+class PairStacker:
+    """Stacks samples (x, y), or x alone, into arrays with the channels last.
+
+    Attributes:
+        name: The dataset as error messages name it.
+        channels_first: Whether images and volumes have PyTorch's layout; None: if x is a tensor.
+    """
+
+    name: str
+    channels_first: bool | None = None
+
+    def __call__(self, samples: list[Any], indices: list[int]) -> Arrays:
+        """Return the feature and the label of at least one sample.
+
+        Raises:
+            DataError: A sample is not numeric, or has another shape than the first.
+        """
+        rows = [sample if is_pair(sample) else (sample,) for sample in samples]
+        x = self._stack([row[0] for row in rows], indices, "x")
+        is_first = (
+            hasattr(rows[0][0], "dim") if self.channels_first is None else self.channels_first
+        )
+        moves = is_first and x.ndim >= SPATIAL
+        arrays = {"feature": np.moveaxis(x, 1, -1) if moves else x if x.ndim > 1 else x[:, None]}
+        if all(len(row) == 2 for row in rows):
+            y = self._stack([row[1] for row in rows], indices, "y")
+            if y.dtype.kind == "f":
+                arrays["label"] = np.moveaxis(y, 1, -1) if is_first and y.ndim >= SPATIAL else y
+            else:
+                arrays["label"] = y[:, 0] if y.shape[1:] == (1,) else y
+        return arrays
+
+    def _stack(self, values: list[Any], indices: list[int], part: str) -> NDArray[Any]:
+        arrays = list(map(_to_array, values))
+        for index, value, array in zip(indices, values, arrays, strict=True):
+            if array.dtype.kind not in "biuf":
+                problem = f"must be a numeric array, but is a {type(value).__name__}"
+            elif array.shape != arrays[0].shape:
+                problem = f"has shape {array.shape}, but sample {indices[0]} has {arrays[0].shape}"
+            else:
+                continue
+            raise DataError(
+                f"{part} of sample {index} {problem}", where=self.name, remedy=STEP_REMEDY
+            )
+        return to_storable(np.array(arrays))
+
+
+def is_pair(sample: Any) -> bool:
+    """Return whether a sample is (x, y)."""
+    return isinstance(sample, tuple | list) and len(sample) == 2
+
+
+def _to_array(value: Any) -> NDArray[Any]:
+    try:
+        if hasattr(value, "detach"):  # NumPy has no bfloat16
+            value = (value.float() if "bfloat16" in str(value.dtype) else value).numpy(force=True)
+        return np.asarray(value)
+    except (ValueError, TypeError, RuntimeError):
+        return np.array(None)
+
+
+def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str, Field]:
+    """Return the fields of the first sample, without classes and statistics.
+
+    Args:
+        real_labels: Convert integer labels to floats, for a regression.
+    """
+    assert reader.stack is not None
+    arrays = reader.stack(reader.dataset.read([0]), [0])
+    fields = {FEATURES: describe_field(arrays["feature"], "feature", {})}
+    if (y := arrays.get("label")) is not None:
+        y = y.astype(np.result_type(y.dtype, np.float32)) if real_labels else y
+        fields[LABEL] = describe_field(y, "label", {})
+    return fields
+
+
+def scan_fields(
+    reader: CustomReader, context: Context, note: Callable[[str], None]
+) -> dict[str, Field]:
+    """Return the reader's fields with classes and statistics. Collective.
+
+    The ranks share the reads, and the result does not depend on their number.
+
+    Raises:
+        DataError: A sample cannot be read or trained on; on every rank.
+    """
+    fields = reader.fields
+    tallies = {name: Tally.of(field) for name, field in fields.items()}
+    step = min(SCAN_SAMPLES, max(1, SCAN_BYTES // reader.manifest.sample_bytes))
+    segments = local_segments(len(reader), step, context.rank, context.size)
+    with context.fail_together(f"scanning {reader.dataset.name}"):
+        for number, (start, stop) in segments.items():
+            for low in range(start, stop, step):
+                pieces = [(low, min(low + step, stop))]
+                arrays = reader.read(pieces)
+                check_values(reader, arrays, pieces)
+                for name, array in arrays.items():
+                    tallies[name].add(array, fields[name].role)
+            for tally in tallies.values():
+                tally.finish_segment(number)
+    parts = context.allgather_object(tallies, dict[str, Tally])
+    with context.fail_together(f"scanning {reader.dataset.name}"):
+        is_labeled = len(fields) > 1
+        fields = complete_fields(fields, parts, len(reader), note if is_labeled else lambda _: None)
+    return {
+        name: msgspec.structs.replace(field, absent=absent_classes(field, name, parts))
+        if is_labeled
+        else _as_tokens(field)
+        for name, field in fields.items()
+    }
+
+
+def _as_tokens(field: Field) -> Field:
+    """Treat unlabeled sequences of integers as the tokens of a language model."""
+    if len(field.shape) != 1 or np.dtype(field.dtype).kind == "f" or field.extent is None:
+        return field
+    classes = max(int(field.extent[1]), 0) + 1
+    return msgspec.structs.replace(field, classes=classes, statistics=None, extent=None)

@@ -1,0 +1,217 @@
+"""Opens the custom datasets of a run on all ranks, and checks that they agree."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from mpidl import checkpoint as ckpt
+from mpidl.assembly.datasets import open_reader, open_split
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.data.custom.names import find_object, is_length
+from mpidl.data.custom.reader import CustomReader
+from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
+from mpidl.data.schema.field import Field
+from mpidl.errors import ConfigError, DataError
+from mpidl.files import write_file
+
+SCAN_FILE = "dataset-statistics.json"
+SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
+Say = Callable[[str], None]
+
+
+class DatasetScan(msgspec.Struct, frozen=True):
+    """The content of `SCAN_FILE`: the length of a dataset, and its scanned fields."""
+
+    samples: int
+    fields: dict[str, Field]
+
+
+def open_custom_readers(
+    config: Config, context: Context, say: Say, *, collates: bool
+) -> dict[str, CustomReader]:
+    """Return the readers of the custom datasets by their settings. Collective.
+
+    All workers are forked now, before the run has a model, a GPU context or checkpoint threads.
+
+    Args:
+        collates: The run has a custom step.
+
+    Raises:
+        MpidlError: A dataset cannot be opened, differs between ranks, or conflicts with a setting.
+    """
+    readers: dict[str, CustomReader] = {}
+    if not (config.data.custom_splits or config.data.source):
+        return readers
+    try:
+        with context.fail_together("opening the datasets"):
+            check_supported(config)
+            for split in config.data.custom_splits:
+                readers[split] = open_reader(config, open_split(config, split), collates=collates)
+            if source := _open_source(config, say):
+                readers[SOURCE] = source
+        for split in config.data.custom_splits:
+            compare_ranks(readers[split], context, say)
+        if "train" in readers and not collates:
+            train, run = readers["train"], Path(config.train.output)
+            train.describe(describe_training(train, config, run, context, say))
+            _write_scan(train, config, context)
+    except BaseException:
+        for reader in readers.values():
+            reader.close()
+        raise
+    return readers
+
+
+def check_supported(config: Config) -> None:
+    """Reject the settings that need to know the files of a dataset.
+
+    Raises:
+        ConfigError: One of them is set.
+    """
+    security, splits = config.security, config.data.custom_splits
+    conflicts = {
+        "stage.folder": config.stage.folder and "train" in splits,
+        "security.enforce_policy": security.enforce_policy,
+        "security.require_signatures": security.require_signatures,
+        "security.require_sealed": security.require_sealed,
+    }
+    for name in (name for name in splits.values() if not is_length(name)):
+        for setting in (setting for setting, is_set in conflicts.items() if is_set):
+            raise ConfigError(
+                f"{setting} cannot be applied to {name}, which opens its files itself",
+                setting=setting,
+                remedy=f"store the dataset with 'mpidl shard', or remove {setting}",
+            )
+
+
+def _open_source(config: Config, say: Say) -> CustomReader | None:
+    """Open the object of which `mpidl.fit` has stored a copy, if this process has it."""
+    if not config.data.source:
+        return None
+    if (source := find_object("data.source")) is None:
+        say(
+            f"warning: this run began with the object {config.data.source} and continues on its "
+            "stored copy, so random transforms repeat in each epoch. To avoid that, call mpidl.fit "
+            "with the object and resume=True"
+        )
+        return None
+    return CustomReader(source.dataset, "", source.stack, config.data.workers)
+
+
+def compare_ranks(reader: CustomReader, context: Context, say: Say) -> None:
+    """Check that all ranks have constructed the same dataset. Collective.
+
+    Raises:
+        DataError: The lengths differ, or the first sample cannot be read.
+    """
+    dataset = reader.dataset
+    lengths = context.allgather_object(len(dataset), int)
+    if len(set(lengths)) > 1:
+        rank = next(rank for rank, length in enumerate(lengths) if length != lengths[0])
+        raise DataError(
+            f"{dataset.name} must have the same length on all ranks, but has {lengths[0]:,} "
+            f"samples on rank 0 and {lengths[rank]:,} on rank {rank}",
+            setting=dataset.setting,
+            remedy="give every rank the whole dataset, which mpidl partitions; check that all "
+            "nodes see the same files",
+            agreed=True,
+        )
+    if context.size == 1:
+        return
+    digest = hashlib.sha256()
+    with context.fail_together(f"reading {dataset.name}"):
+        _hash_values(dataset.read([0]), digest)
+    if len(set(context.allgather_object(digest.hexdigest(), str))) > 1:
+        say(
+            f"warning: sample 0 of {dataset.name} differs between ranks, so results depend on the "
+            "ranks and on resuming. Sort lists of files, and draw random numbers from the global "
+            "generators of PyTorch, NumPy or random, which mpidl seeds"
+        )
+
+
+def _hash_values(value: Any, digest: Any) -> None:
+    """Hash the numbers and strings in a sample, and skip objects of other types."""
+    if isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            _hash_values(item, digest)
+    elif isinstance(value, str | int | float) or hasattr(value, "__array__"):
+        with suppress(TypeError, RuntimeError, ValueError):
+            if (array := np.asarray(value)).dtype.kind != "O":
+                digest.update(array.tobytes())
+
+
+def describe_training(
+    reader: CustomReader, config: Config, run: Path | None, context: Context, say: Say
+) -> dict[str, Field]:
+    """Return the fields of (x, y) samples with the classes and statistics that the run needs.
+
+    Collective.
+
+    Args:
+        run: A run directory whose scan is reused if it has a checkpoint.
+    """
+    name = reader.dataset.name
+    with context.fail_together(f"reading {name}"):
+        first = first_fields(reader, real_labels=config.task.name == "regression")
+    if _needs_no_scan(config, first):
+        return first
+    fields: dict[str, Field] = getattr(find_object("data.train"), "fields", None) or {}
+    if not fields and run is not None:
+        read = partial(_read_scan, run / SCAN_FILE, len(reader), first)
+        fields = context.on_root(read, f"reading {run / SCAN_FILE}", dict[str, Field])
+    if fields:
+        return fields
+    say(f"note: reading {name} once for its classes and the statistics that normalize it")
+    reader.describe(first)
+    return scan_fields(reader, context, lambda text: say(f"note: {text}"))
+
+
+def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:
+    """Keep a scan for resumed jobs, unless the files of the run are to be encrypted."""
+    path = Path(config.train.output) / SCAN_FILE
+
+    def write() -> None:
+        is_kept = path.exists() and ckpt.list_checkpoints(path.parent / "checkpoints")
+        if path.parent.is_dir() and not is_kept:
+            write_file(path, msgspec.json.encode(DatasetScan(len(reader), reader.fields)))
+
+    if not (config.security.seal_for or _needs_no_scan(config, reader.fields)):
+        context.on_root(write, f"writing {path}")
+
+
+def _needs_no_scan(config: Config, fields: dict[str, Field]) -> bool:
+    """Return whether the run is a regression that takes no statistics from the data."""
+    is_real = LABEL in fields and fields[LABEL].dtype.startswith("float")
+    is_raw = config.task.to_tree().get("normalize") is False
+    return is_real and is_raw and None not in (config.data.mean, config.data.std)
+
+
+def _read_scan(path: Path, samples: int, first: dict[str, Field]) -> dict[str, Field]:
+    """Return the fields of an earlier scan, or none if it is missing, damaged or does not fit."""
+    if not ckpt.list_checkpoints(path.parent / "checkpoints"):
+        return {}
+    try:
+        scan = msgspec.json.decode(path.read_bytes(), type=DatasetScan)
+    except (OSError, ValueError, RecursionError):
+        return {}
+    layouts = [
+        [(name, f.dtype, f.shape) for name, f in each.items()] for each in (first, scan.fields)
+    ]
+    is_intact = all(f.statistics is None or f.statistics.is_intact for f in scan.fields.values())
+    return scan.fields if is_intact and (scan.samples, layouts[1]) == (samples, layouts[0]) else {}
+
+
+def forget_scan(config: Config, context: Context) -> None:
+    """Delete the scan of an earlier run, before a new run in the same directory. Collective."""
+    if "train" in config.data.custom_splits:
+        path = Path(config.train.output) / SCAN_FILE
+        context.on_root(lambda: path.unlink(missing_ok=True), f"removing {path}")

@@ -1,0 +1,58 @@
+"""The micro-batches of a custom step, from a stored or a custom dataset."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+
+from mpidl.assembly.custom.batches import field_collator
+from mpidl.assembly.inputs import Inputs
+from mpidl.config import Config
+from mpidl.data import Batch, Loader
+from mpidl.data.custom.reader import CustomReader
+from mpidl.data.order.custom import CollatedBatch
+from mpidl.data.prepare.validate import check_values
+from mpidl.train.feed.batches import Feed
+
+PLACEHOLDER_SAMPLES = 2  # batch norm rejects a single sample
+
+
+class CustomStepFeed(Feed):
+    """Yields each micro-batch as a collated object and the dataset indices of its samples.
+
+    An empty micro-batch is None. If other ranks wait for this one within their passes, it is a
+    placeholder batch with no indices instead.
+    """
+
+    def __init__(self, loader: Loader, inputs: Inputs, config: Config) -> None:
+        super().__init__(loader, loader.sampler, inputs, config.train.micro_batches)
+        reader = loader.reader
+        self._placeholder = np.arange(min(PLACEHOLDER_SAMPLES, len(reader)))
+        if not isinstance(reader, CustomReader):
+            pieces = [(0, len(self._placeholder))]
+            self._first = reader.read(pieces)  # now, because the read may be collective
+            check_values(reader, self._first, pieces)
+            self._collator = field_collator(config, reader)
+
+    def _stage(self, batch: Batch) -> Iterator[Any]:
+        samples, cuts = (
+            batch.samples,
+            self.sampler.cuts(batch.step, self.micro_batches, batch.epoch),
+        )
+        for index, (low, high) in enumerate(pairwise(cuts)):
+            indices = samples[low:high]
+            if low == high:
+                yield (self._make_placeholder(), indices) if self.stages_empty else None
+            elif isinstance(batch, CollatedBatch):
+                yield batch.micro_batches[index], indices
+            else:
+                arrays = {name: array[low:high] for name, array in batch.arrays.items()}
+                yield self._collator(arrays, indices, self.sampler.seed, batch.epoch), indices
+
+    def _make_placeholder(self) -> Any:
+        if isinstance(self.loader.reader, CustomReader):
+            return self.loader.reader.dataset.batch(self._placeholder)
+        return self._collator(self._first, self._placeholder)

@@ -1,0 +1,70 @@
+"""Custom datasets on several ranks: the bits of one rank, and errors that reach every rank."""
+
+import numpy as np
+import pytest
+
+pytest.importorskip("torch")
+
+import mpidl
+from mpidl.comm.context import single_rank
+from mpidl.errors import DataError
+from tests.custom_datasets import Images
+from tests.custom_runs import FILE, settings, train
+from tests.raising import raises
+
+pytestmark = pytest.mark.mpi
+IMAGES = {"dataset": "Images", "model": "mlp"}
+JOBS = {
+    "step": {"data": {"workers": 1, "validation": f"{FILE}:Noisy"}},
+    "built-in": IMAGES | {"data": {"train_args": {"size": 300}, "epoch_samples": 26}},
+    "zero": {"data": {}, "sync": {"strategy": "zero", "stage": 3}},
+}
+
+
+@pytest.fixture
+def folder(tmp_path, context, monkeypatch):
+    monkeypatch.chdir(context.bcast_object(str(tmp_path), str))
+
+
+@pytest.mark.ranks(2, 3, 4)
+@pytest.mark.quick("step")
+@pytest.mark.parametrize("job", JOBS)
+def test_ranks_train_as_one_rank_does(context, folder, job):
+    values, loss = train(settings("run", **JOBS[job]), context)
+    alone = settings(f"alone{context.rank}", **JOBS[job])
+    expected_values, expected_loss = train(alone, single_rank())
+    if context.size == 3:  # the micro-batches, and so the seeds of the collate method, differ
+        assert len(set(context.allgather_object(loss, float))) == 1
+        return
+    assert loss == expected_loss
+    if job != "zero":
+        np.testing.assert_array_equal(values, expected_values)
+
+
+@pytest.mark.quick("read")
+@pytest.mark.parametrize(
+    "job",
+    [
+        pytest.param({"data": {"train_args": {"broken": 20}}}, id="read"),
+        pytest.param({"data": {"train_args": {"fatal": 20}, "workers": 1}}, id="worker"),
+        pytest.param(
+            {"data": {"validation": f"{FILE}:Noisy", "validation_args": {"broken": 20}}},
+            id="validation",
+        ),
+    ],
+)
+def test_a_failed_read_reaches_every_rank(context, folder, job):
+    with raises(DataError, match="sample 20 "):
+        train(settings("run", **job), context)
+
+
+def test_lengths_must_agree(context, folder):
+    with raises(DataError, setting="data.train", match="rank 1"):
+        train(settings("run", data={"train_args": {"size": 26 + context.rank}}), context)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("store", [True, False])
+def test_fit_counts_a_random_dataset_once(context, folder, store):
+    run = mpidl.fit(Images(), model="mlp", epochs=1, batch_size=8, store=store, verbose=False)
+    assert run.metrics["samples"] == [5]
