@@ -11,7 +11,7 @@ from msgspec import Meta
 from mpidl.config.callbacks import TRACKERS, read_callback
 from mpidl.config.data import DataConfig
 from mpidl.config.data import Split as Split
-from mpidl.errors import nearest
+from mpidl.errors import ConfigError, nearest
 from mpidl.models import MODELS
 from mpidl.nn import LOSSES
 from mpidl.optim import OPTIMIZERS, OneCycle, Plateau

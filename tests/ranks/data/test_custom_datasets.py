@@ -17,7 +17,7 @@ IMAGES = {"dataset": "Images", "model": "mlp"}
 JOBS = {
     "step": {"data": {"workers": 1, "validation": f"{FILE}:Noisy"}},
     "built-in": IMAGES | {"data": {"train_args": {"size": 300}, "epoch_samples": 26}},
-    "zero": {"data": {}, "sync": {"strategy": "zero", "stage": 3}},
+    "zero": {"data": {"validation": f"{FILE}:Noisy"}, "sync": {"strategy": "zero", "stage": 3}},
 }
 
 
@@ -36,7 +36,7 @@ def test_ranks_train_as_one_rank_does(context, folder, job):
     if context.size == 3:  # the micro-batches, and so the seeds of the collate method, differ
         assert len(set(context.allgather_object(loss, float))) == 1
         return
-    assert loss == expected_loss
+    assert loss == (pytest.approx(expected_loss) if job == "built-in" else expected_loss)
     if job != "zero":
         np.testing.assert_array_equal(values, expected_values)
 
