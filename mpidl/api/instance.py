@@ -79,7 +79,6 @@ def _open_training(config: Config, *, collates: bool) -> Reader:
 def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     """Return the tensors and Python state of a module, and a warning; compare its outputs."""
     from mpidl.models.weights import instance
-    from mpidl.nn.torch.tensors import channels_second
 
     with _open_training(config, collates=False) as reader:
         task = choose_task(reader.manifest, config)
