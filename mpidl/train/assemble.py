@@ -184,9 +184,11 @@ def _build_custom(
     config: Config, pieces: _Pieces, say: Say
 ) -> tuple[TrainingStep, Evaluator | None]:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
+    from mpidl.assembly.custom.batches import BatchSource
     from mpidl.train.optimization.custom_phases import PhasedCustomStep
     from mpidl.train.step.custom.assemble import describe_run, open_step_evaluator
     from mpidl.train.step.custom.engine import CustomStep
+    from mpidl.train.step.custom.probe import SplitProbe
 
     inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
     kind = PhasedCustomStep if isinstance(pieces.optimizer, GradientRecorder) else CustomStep
@@ -194,6 +196,8 @@ def _build_custom(
         inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
     )
     step.position = describe_run(config, steps)
+    source = BatchSource(config, pieces.data.train)
+    step.probe = SplitProbe(step.layer, source, config.train, step.position).run
     return step, open_step_evaluator(config, pieces.data, inputs, steps, say)
 
 

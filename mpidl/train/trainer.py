@@ -148,9 +148,11 @@ class Trainer:
                 fill_model(self.parts.model, weights, gate, self.context, self._say)
                 self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
         self.start(state)
-        if self.parts.evaluator is not None:
-            with self._closing_if_failed():
+        with self._closing_if_failed():
+            if self.parts.evaluator is not None:
                 self.parts.evaluator.try_out(self.at.step)
+            if self.parts.step.probe is not None and not self.at.step:
+                self.parts.step.probe(self.context)
 
     def start(self, state: RunState | None) -> None:
         """Begin at step `at` with the arrays as they are now, and with this state. Collective."""

@@ -180,11 +180,13 @@ class TrainingStep:
         division: This rank's place among those that divide the model; None: it has all of it.
         terms: The sum and the count of each further term of the last step; of a custom step only.
         stateful: Further parts of the step that checkpoints hold, by name.
+        probe: Warns of an inexact loss before the first step of a run. Collective.
     """
 
     lag = 0
     terms: Mapping[str, tuple[float, float]] = MappingProxyType({})
     stateful: Mapping[str, Stateful] = MappingProxyType({})
+    probe: Callable[[Context], None] | None = None
     division: Division | None = None
 
     def __init__(

@@ -38,6 +38,14 @@ class Weighted(Mean):
         return (self.errors(batch) * weights).sum(), weights.sum()
 
 
+class Unweighted(Weighted):
+    """Returns a weighted mean as if it were a mean over samples."""
+
+    def training_step(self, batch):
+        weights = batch["x"].exp()
+        return (self.errors(batch) * weights).sum() / weights.sum()
+
+
 class Forces(Mean):
     """Two denominators, float64 and autograd in the step."""
 
@@ -101,6 +109,15 @@ class Normalized(Contrastive):
 
     def whole(self, batch):
         return step.gather(self.errors(batch)).mean().sqrt() * self.scale.exp()
+
+
+class Functional(Mean):
+    def whole(self, batch):
+        return (normalize(self.net(batch["x"])) - batch["y"]).square().mean()
+
+
+def normalize(x):
+    return functional.batch_norm(x, None, None, training=True, eps=0.1)
 
 
 class Random(Mean):

@@ -5,6 +5,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.errors import ConfigError  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
@@ -49,6 +50,29 @@ def test_batch_norm_spans_ranks_without_samples(train):
     run = train("Normalized", train={"micro_batches": 1})
     expected = run.check_against_pytorch().net[2]
     torch.testing.assert_close(run.layer.module.net[2].running_var, expected.running_var)
+
+
+@full
+def test_functional_batch_norm(train):
+    train("Functional", train={"micro_batches": 1}).check_against_pytorch()
+
+
+@full
+@pytest.mark.parametrize("module", ["Unweighted", "Weighted", "Forces", "Contrastive", "Random"])
+def test_only_a_loss_that_depends_on_the_split_gets_a_warning(train, context, capfd, module):
+    train(module, train={"global_batch": 16, "max_steps": 1}, data={"validation": None})
+    is_expected = module == "Unweighted" and context.is_root
+    assert ("(sum, count)" in capfd.readouterr().err) == is_expected
+
+
+@full
+@pytest.mark.parametrize("strategy", ["local_sgd", "hogwild"])
+def test_strategies_without_a_global_batch(train, strategy):
+    run = train("Forces", sync={"strategy": strategy}, optim={"lr": 0.02, "momentum": 0})
+    assert run.evaluations[-1]["loss"] < run.evaluations[0]["loss"]
+    with pytest.raises(ConfigError) as caught:
+        train("Contrastive", "gathers", sync={"strategy": strategy}, optim={"momentum": 0})
+    assert caught.value.setting == "sync.strategy"
 
 
 @full
