@@ -180,6 +180,10 @@ class SecurityError(MpidlError):
     """Somebody or something is not trusted: a signature, a certificate, a log, a right."""
 
 
+class ExpiredError(SecurityError):
+    """A certificate has expired or was revoked."""
+
+
 class PlatformError(MpidlError):
     """MPI, HDF5, or another part of the machine is missing or unusable."""
 

@@ -50,6 +50,13 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
         torch.default_generator.manual_seed(seed)
 
 
+@pytest.fixture(autouse=True)
+def _forget_encrypted_inputs() -> None:
+    """Keep the files that one test has decrypted from deciding how the next one's are written."""
+    if lineage := sys.modules.get("mpidl.security.sealing.lineage"):
+        lineage.forget_inputs()
+
+
 def _cupy_ops() -> Any:
     if os.environ.get("MPIDL_TEST_GPU") != "1":
         from tests.standin import device, fake_cupy

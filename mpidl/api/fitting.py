@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -40,8 +41,13 @@ from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.options import Place
 from mpidl.own.code import is_code
 from mpidl.paths import expand_path
-from mpidl.security.channel.section import open_channel
-from mpidl.security.section import SecurityConfig, site_security
+from mpidl.storage import (
+    Operation,
+    SecurityConfig,
+    current_operation,
+    open_channel,
+    site_security,
+)
 
 RUNS = "runs"  # where runs go that have no folder of their own
 
@@ -164,7 +170,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         earlier: The run whose model learns on; None: it begins anew.
     """
     context = init()
-    with python_errors(single_rank=context.size == 1):
+    with python_errors(single_rank=context.size == 1), _operation(call, earlier, context):
         call = _name_collate(_expand_paths(call, context))
         with context.fail_together("looking at the output"):  # before any rank writes code
             new_files = NewFiles(call.folder) if context.is_root else None
@@ -196,12 +202,27 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
 def go_on(call: FitCall, path: Path) -> FinishedRun:
     """Go on with a run on its own data, in its own folder. Collective."""
     context = init()
-    with python_errors(single_rank=context.size == 1):
+    with python_errors(single_rank=context.size == 1), _operation(call, path, context):
         call = _name_collate(call)
         sections, _, context = _begin(call, context)
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
         tell = Teller(context, verbose=call.verbose)
         return _train(tree, StartingPoint(resume=True), context, tell, call)
+
+
+@contextmanager
+def _operation(call: FitCall, earlier: Path | None, context: Context) -> Iterator[None]:
+    """Protect all that a call writes by its security settings and the earlier run's. Collective."""
+    site = site_security(context)
+    with Operation():  # the earlier checkpoint is an input
+        with context.fail_together("reading the arguments"):
+            given = read_arguments({"security": call.given.get("security")}, call.folder)[0]
+            stored = look_at(earlier).settings.get("security", {}) if earlier else {}
+            tree = stored | given.get("security", {})
+            security = SecurityConfig.read(tree, Place(("security",))).within(site)
+            security.use_keys()
+        with Operation(security):
+            yield
 
 
 def _expand_paths(call: FitCall, context: Context) -> FitCall:
@@ -231,7 +252,6 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
     """The settings, the same on all ranks, which protect their messages from here on."""
     with context.fail_together("reading the arguments"):
         sections, options = read_arguments(call.given, call.folder / "code")
-        own = SecurityConfig.read(sections.get("security", {}), Place(("security",)))
     said = repr((sections, options, call.output))
     if len(set(context.allgather_object(said, str))) > 1:
         raise ConfigError(
@@ -240,7 +260,7 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
             remedy="let all ranks run the same program with the same arguments",
             agreed=True,
         )
-    security = own.within(site_security(context))
+    security = current_operation().security
     return sections, options, open_channel(context, security.channel, agreed=said)
 
 
@@ -300,9 +320,7 @@ def _store(
     has_fields = is_code(model) and isinstance(call.x, Mapping)
     integers = has_fields and not sections.get("data", {}).get("legacy_inputs")
     wish = SampleOptions(task, missing=options.missing, tokens=tokens, integers=integers)
-    own = SecurityConfig.read(sections.get("security", {}), Place(("security",)))
-    seal_for = own.within(site_security(context)).seal_for
-    storage = SampleStorage((call.folder / "data").absolute(), seal_for)
+    storage = SampleStorage((call.folder / "data").absolute())
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)
     return place(_request(call, sections, options), wish, storage, context)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import secrets
 import shutil
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -33,6 +34,7 @@ from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
 from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.verify.compare import Batch, Probe, real_probes
+from mpidl.storage import choose_protection, current_operation
 
 PROBE_SAMPLES = 4
 
@@ -60,9 +62,12 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
     digest = hashlib.sha256(python_state)
     for tensor in tensors.values():
         digest.update(np.asarray(tensor).tobytes())
-    path = folder / f"{type(module).__name__}-{digest.hexdigest()[:12]}.safetensors"
+    # An encrypted file is never reused: it may have other recipients, and a digest would leak.
+    name = secrets.token_hex(6) if choose_protection() else digest.hexdigest()[:12]
+    path = folder / f"{type(module).__name__}-{name}.safetensors"
     if not path.is_file():
         save_module_tensors(tensors, python_state, path)
+    current_operation().sign(path)
     return path.absolute()
 
 

@@ -24,6 +24,7 @@ from mpidl.errors import ConfigError
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot, plot_run
 from mpidl.paths import expand_path
+from mpidl.storage import Operation
 from mpidl.task import is_share
 from mpidl.task.metrics import describe_metrics
 
@@ -279,7 +280,8 @@ class Run:
             check_plot(file)
             metric = self._metric()
             title = f"{self.settings['model']['name']}, {self.path}"
-            plot_run(self._records, file, title, metric, percent=is_share(metric))
+            with Operation():  # its only input is metrics.jsonl, which is not encrypted
+                plot_run(self._records, file, title, metric, percent=is_share(metric))
         display = notebook()
         if display is not None and file.suffix == ".png":
             display.display(display.Image(filename=str(file)))

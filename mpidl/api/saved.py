@@ -17,7 +17,7 @@ from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, write_file
 from mpidl.observe.metrics import read_metrics
-from mpidl.security.signing.statement import signature_path
+from mpidl.storage import is_sealed, signature_path, update_names
 from mpidl.train.observers.metrics import METRICS
 
 MARK = "saved.json"  # where a copy comes from
@@ -60,7 +60,10 @@ def look_at(path: Path) -> About:
         meta = read_meta(held, file)
     epoch = meta.epoch + (meta.epoch_step > 0)
     complete = meta.epoch >= meta.config["train"]["epochs"]
-    return About(essential(stored_settings(meta, file)), meta.step, epoch, complete)
+    settings = essential(stored_settings(meta, file))
+    if (security := settings.get("security", {})).get("seal_for") and is_sealed(file):
+        security["seal_for"] = update_names(security["seal_for"], file)
+    return About(settings, meta.step, epoch, complete)
 
 
 def read_records(folder: Path) -> Records:
@@ -123,7 +126,7 @@ def _mark(source: Path, about: About) -> bytes:
 
 
 def _link(file: Path, name: Path) -> None:
-    """A second name for a file that never changes; a copy on another file system."""
+    """Hard-link a file, or copy it to another file system. `mpidl rewrap` detaches a link."""
     try:
         os.link(file, name)
     except OSError:

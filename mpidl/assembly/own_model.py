@@ -13,6 +13,7 @@ from typing import Any
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
 from mpidl.own.source import write_source
+from mpidl.storage import current_operation
 
 
 def name_model(model: Any, folder: Path) -> Any:
@@ -66,6 +67,7 @@ def _keep(text: str, name: str, folder: Path) -> str:
     if not path.is_file() or path.read_bytes() != content:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_file(path, content)
+    current_operation().sign(path)
     return f"{os.path.relpath(path)}:{name}"
 
 

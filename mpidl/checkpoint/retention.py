@@ -15,7 +15,7 @@ from mpidl.checkpoint.file.reader import read_checkpoint, read_step
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
 from mpidl.messages import MessageText, Option
-from mpidl.security.signing.statement import signature_path
+from mpidl.storage import signature_path
 
 _NAME = re.compile(r"step-(\d{8,})\.h5")
 

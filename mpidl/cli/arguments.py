@@ -65,6 +65,7 @@ Recipients = Annotated[
         f"sealing certificate; {SEVERAL}",
     ),
 ]
+Plaintext = Annotated[bool, Flag(text="write unencrypted results even if an input is encrypted")]
 ModelRanks = Annotated[
     str,
     Flag(

@@ -33,8 +33,8 @@ class BundleCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Write a bundle."""
         from mpidl.checkpoint import list_checkpoints
-        from mpidl.train.provenance import NAME as FILE
-        from mpidl.train.provenance import describe_checkpoint, seal
+        from mpidl.cli.provenance import NAME as FILE
+        from mpidl.cli.provenance import describe_checkpoint, seal
 
         signer = site_security().choose(self.identity).load_signer()
         path, out = self.model, self.out

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from mpidl.cli.command import NOTHING, Command, Duty, JsonObject
 from mpidl.comm.startup import launcher
 from mpidl.environment import SECURITY
-from mpidl.errors import MpidlError, SecurityError
+from mpidl.errors import ConfigError, MpidlError, SecurityError
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
@@ -35,6 +35,20 @@ def perform(name: str, command: Command) -> JsonObject | None:
     Raises:
         MpidlError: The policy does not grant it, or the log cannot be written; or of the command.
     """
+    duty = command.DUTY
+    if not (duty.ranks or SECURITY.value or hasattr(command, "plaintext")):
+        return command.run()  # starts faster without the storage interface
+    from mpidl.storage import Operation
+
+    seal_for, plaintext = getattr(command, "seal_for", ()), getattr(command, "plaintext", False)
+    if seal_for and plaintext:
+        what = "cannot be combined with --seal-for"
+        raise ConfigError(what, option="--plaintext", remedy="remove one of the two", agreed=True)
+    with Operation(seal_for=seal_for, plaintext=plaintext, managed=duty != NOTHING):
+        return _perform(name, command)
+
+
+def _perform(name: str, command: Command) -> JsonObject | None:
     duty = command.DUTY
     if duty == NOTHING or not (duty.ranks or SECURITY.value):
         return command.run()
@@ -96,9 +110,9 @@ def _texts(value: Any) -> list[str]:
 
 def _ask(duty: Duty, command: Command) -> None:
     """Refuse what the policy does not grant. For rank 0."""
-    from mpidl.data.admission import Admission
+    from mpidl.storage import current_operation
 
-    gate = Admission.of_site()
+    gate = current_operation().access
     if not gate.asks:
         return
     from mpidl.checkpoint import find

@@ -9,7 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpidl.cli.arguments import BackendName, Checkpoint, ModelRanks, ReadingOptions, open_together
+from mpidl.cli.arguments import (
+    BackendName,
+    Checkpoint,
+    ModelRanks,
+    Plaintext,
+    ReadingOptions,
+    Recipients,
+    open_together,
+)
 from mpidl.cli.command import Command, Duty, JsonObject
 from mpidl.comm.context import Context, init
 from mpidl.errors import ConfigError
@@ -38,6 +46,8 @@ class EvaluateCommand(Command, frozen=True):
     reading: ReadingOptions = ReadingOptions()
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Evaluate. Collective."""

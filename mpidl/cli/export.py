@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from mpidl.cli.arguments import Checkpoint
+from mpidl.cli.arguments import Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.files import refuse_existing
@@ -39,11 +39,13 @@ class ExportCommand(Command, frozen=True):
     names: Annotated[str, OneOf(NAMES, AUTO)] = AUTO
     samples: Annotated[Path | None, Flag(metavar="DATA")] = None
     raw_weights: bool = False
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Export. Collective; rank 0 writes."""
         from mpidl.inference.predict import Predictor
-        from mpidl.train.observers.audit import sign_written
+        from mpidl.storage import current_operation
 
         context = init()
         with context.fail_together("checking the output"):
@@ -57,7 +59,7 @@ class ExportCommand(Command, frozen=True):
         predictor = Predictor(self.checkpoint, context, backend="numpy", ema=not self.raw_weights)
         self.audit.add_file("model.loaded", predictor.path)
         written = context.on_root(lambda: exporter.write(predictor), f"writing {self.output}", str)
-        context.on_root(lambda: sign_written(self.output), f"signing {self.output}")
+        context.on_root(lambda: current_operation().sign(self.output), f"signing {self.output}")
         parameters = predictor.model.parameters.count
         if context.is_root and not self.json:
             print(f"{written}, {parameters:,} parameters: {self.output}")

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from mpidl.cli.arguments import Missing, MissingValues
+from mpidl.cli.arguments import Missing, MissingValues, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.errors import notice
@@ -54,6 +54,8 @@ class IndexCommand(Command, frozen=True):
     missing_value: MissingValues = ()
     overwrite: bool = False
     sample_per: Literal["row", "file", "group"] | None = None
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Index. Collective."""

@@ -9,12 +9,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.cli.arguments import ReadingOptions
+from mpidl.cli.arguments import Plaintext, ReadingOptions, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.startup import launcher
 from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError, notice
-from mpidl.files import write_file
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -46,6 +45,8 @@ class LookCommand(Command, frozen=True):
     picture: Annotated[Path | None, Flag(metavar="FILE")] = None
     write: Annotated[Path | None, Flag(metavar="FILE")] = None
     reading: ReadingOptions = ReadingOptions()
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Look; needs no MPI launcher."""
@@ -116,6 +117,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
     """
     from mpidl.data.reading.plan import OPEN
     from mpidl.data.reading.plan_file import write_plan
+    from mpidl.storage import write_output
 
     plan = OPEN
     for part in parts:
@@ -128,7 +130,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
         )
     if path.exists():
         raise ConfigError("exists already", file=path, remedy="choose another --write")
-    write_file(path, write_plan(plan).encode())
+    write_output(path, write_plan(plan).encode())
 
 
 def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> bool:

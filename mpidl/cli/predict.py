@@ -17,6 +17,7 @@ from mpidl.cli.arguments import (
     BackendName,
     Checkpoint,
     ModelRanks,
+    Plaintext,
     ReadingOptions,
     Recipients,
     opened_model,
@@ -78,6 +79,7 @@ class PredictCommand(Command, frozen=True):
     reading: ReadingOptions = ReadingOptions()
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Predict. Collective."""

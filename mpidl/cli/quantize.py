@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from mpidl.cli.arguments import BackendName, Checkpoint
+from mpidl.cli.arguments import BackendName, Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
@@ -52,12 +52,13 @@ class QuantizeCommand(Command, frozen=True):
     batch: Positive = 64
     overwrite: bool = False
     backend: BackendName = "auto"
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Quantize. Collective."""
         from mpidl.inference.predict import Predictor
         from mpidl.inference.quantization.quantize import Recipe, measure, quantize, score
-        from mpidl.train.observers.audit import sign_written
 
         context = init()
         context.on_root(lambda: _check(self), "checking the options")
@@ -71,7 +72,6 @@ class QuantizeCommand(Command, frozen=True):
         ]  # first: the data may not fit, and a file is replaced
         recipe = Recipe(self.mode, self.storage, self.fold, self.prune)
         about = quantize(source, recipe, self.out, context)
-        context.on_root(lambda: sign_written(self.out), f"signing {self.out}")
         after = Predictor(self.out, context, backend=self.backend)
         found.append(score(after, folder, context))
         speeds = measure((before, after), folder, self.batch, context)

@@ -12,9 +12,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.cli.arguments import Plaintext
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder, refuse_existing, write_atomically, writing
+from mpidl.files import check_folder, refuse_existing, writing
+from mpidl.storage import open_output
 
 if TYPE_CHECKING:
     from mpidl.serving.client.query import InferenceClient
@@ -67,6 +69,7 @@ class QueryCommand(Command, frozen=True):
     address: Annotated[tuple[str, int] | None, Flag(read=_address, metavar="HOST:PORT")] = None
     identity: Annotated[str, Flag(metavar="NAME")] = ""
     token: Annotated[Path | None, Flag(metavar="FILE")] = None
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Ask."""
@@ -82,11 +85,7 @@ class QueryCommand(Command, frozen=True):
         samples = len(next(iter(outputs.values()), ()))
         found: dict[str, Any] = {"model": model.name, "samples": samples}
         if self.output is not None:
-            with (
-                writing(self.output),
-                write_atomically(self.output) as partial,
-                open(partial, "wb") as file,
-            ):
+            with writing(self.output), open_output(self.output) as file:
                 WRITERS[self.output.suffix](file, outputs)
             if not self.json:
                 print(f"outputs of {model.name} for {samples:,} samples written to {self.output}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.cli.arguments import Plaintext, Recipients
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 
 
@@ -23,6 +24,8 @@ class ReportCommand(Command, frozen=True):
 
     folders: Annotated[tuple[Path, ...], Positional(metavar="RUN")]
     output: Annotated[Path | None, Flag(metavar="FILE")] = None
+    seal_for: Recipients = ()
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Write the page; print its place and the advice."""

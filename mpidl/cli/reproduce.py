@@ -17,8 +17,8 @@ from mpidl.comm.context import Context, init
 from mpidl.security.section import site_security
 
 if TYPE_CHECKING:
+    from mpidl.cli.provenance import Provenance
     from mpidl.config import Config
-    from mpidl.train.provenance import Provenance
 
 SHOWN = 5  # names of parameters that differ
 
@@ -44,7 +44,7 @@ class ReproduceCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Train again and compare. Collective."""
         from mpidl import checkpoint as ckpt
-        from mpidl.train.provenance import digests
+        from mpidl.cli.provenance import digests
         from mpidl.train.trainer import Trainer
 
         context = init()
@@ -88,7 +88,7 @@ def _read(args: ReproduceCommand, context: Context, say: Callable[[str], None]) 
     """The provenance in the bundle, verified on rank 0. Collective."""
     import msgspec
 
-    from mpidl.train.provenance import Provenance, open_bundle
+    from mpidl.cli.provenance import Provenance, open_bundle
 
     def read() -> tuple[bytes, str]:
         trusted = site_security().choose(trusted=args.trusted).load_trusted()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from mpidl.cli.arguments import BackendName, ModelRanks, whole
+from mpidl.cli.arguments import BackendName, ModelRanks, Plaintext, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 
@@ -41,6 +41,7 @@ class ServeCommand(Command, frozen=True):
     channel: Annotated[Path | None, Flag(metavar="FOLDER")] = None
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Serve until a signal. Collective."""

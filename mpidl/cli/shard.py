@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 
-from mpidl.cli.arguments import Missing, ReadingOptions, Recipients, whole
+from mpidl.cli.arguments import Missing, Plaintext, ReadingOptions, Recipients, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.data.formats import describe_formats
@@ -76,6 +76,7 @@ class ShardCommand(Command, frozen=True):
     overwrite: bool = False
     arguments: Annotated[tuple[str, ...], Flag("--arg", metavar="KEY=VALUE")] = ()
     pad: Annotated[float | None, Flag(metavar="VALUE")] = None
+    plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
         """Shard. Collective."""

@@ -13,7 +13,7 @@ from mpidl.data.staging.sources import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
 from mpidl.paths import map_settings
-from mpidl.security.section import SECURITY_PATHS
+from mpidl.storage import SECURITY_PATHS
 
 if TYPE_CHECKING:
     from mpidl.config.load import Config

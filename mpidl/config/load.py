@@ -6,7 +6,7 @@ import math
 import re
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from datetime import date, time
 from functools import partial
 from pathlib import Path
@@ -46,8 +46,7 @@ from mpidl.own.code import Code
 from mpidl.parallel.section import ParallelConfig
 from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
-from mpidl.security.channel.section import open_channel
-from mpidl.security.section import SecurityConfig, site_security
+from mpidl.storage import Access, SecurityConfig, open_channel, site_security
 from mpidl.sync import AsynchronousStrategy, RunInfo
 from mpidl.task import AUTO, check_loss
 
@@ -200,6 +199,12 @@ class Config(Section, frozen=True):
         """
         found = replace(self, security=self.security.within(site))
         found.check(Place(origin=lambda name: f"{name}, beside the settings of {SECURITY.name}"))
+        if found.security.require_sealed and not found.security.seal_for:
+            raise ConfigError(
+                "security.require_sealed is set, but no recipient of the checkpoints is named",
+                setting="security.seal_for",
+                remedy='name the recipients: security.seal_for = ["NAME"]',
+            )
         return found
 
     def list_code(self) -> list[Code]:
@@ -401,12 +406,7 @@ def _signed(security: Any, place: Place, path: Path) -> AbstractContextManager[N
     """A block that may read code: signed, where the settings of a run or of the site ask for it."""
     given = security if isinstance(security, dict) else {}
     found = SecurityConfig.read(given, place.inside("security")).within(site_security())
-    if not found.require_signatures:
-        return nullcontext()
-    trusted = found.load_trusted()
-    from mpidl.security.signing.files import admitted
-
-    return admitted(path, trusted)
+    return Access.of(found).file(path)
 
 
 def read_model(name: str, options: Sequence[str]) -> ModelConfig:

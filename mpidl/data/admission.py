@@ -6,144 +6,21 @@ Each where the settings ask for it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import NAME, Manifest, parse_manifest
-from mpidl.data.staging.sources import is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.extras import load_extra
 from mpidl.files import reading
-from mpidl.security.sealing.reader import is_sealed, refuse_plain, requiring, unseal_bytes
-from mpidl.security.section import SecurityConfig, site_security
-
-if TYPE_CHECKING:
-    from mpidl.security.policy.policy import Decision
-    from mpidl.security.signing.trusted import TrustedSigners
+from mpidl.storage import Access, SecurityConfig, unseal_bytes
 
 
-class Admission:
-    """Whom signatures are accepted from, and what the policy grants.
-
-    Args:
-        trusted: None: nothing needs to be signed.
-        who: Asks the policy: the name or folder of an identity; None: no policy is asked.
-    """
-
-    def __init__(self, trusted: TrustedSigners | None = None, who: str | None = None) -> None:
-        self._trusted = trusted
-        self._who = who
-        self._may: Callable[..., Decision] | None = None
-        self._sealed = False  # whether files have to be; runs ask by `SecurityConfig.apply`
-
-    @staticmethod
-    def of(security: SecurityConfig) -> Admission:
-        """As the settings say.
-
-        Raises:
-            SecurityError: A file in security.trusted cannot be used.
-        """
-        who = security.identity if security.enforce_policy else None
-        if not security.require_signatures:
-            return Admission(who=who)
-        return Admission(security.load_trusted(), who)
-
-    @staticmethod
-    def of_site() -> Admission:
-        """As the site's settings say, for commands without a configuration."""
-        security = site_security()
-        gate = Admission.of(security)
-        gate._sealed = security.require_sealed
-        return gate
-
-    @property
-    def asks(self) -> bool:
-        """Whether a policy is asked at all."""
-        return self._who is not None
-
-    def require(self, right: str, object: str = "") -> None:
-        """Refuse what the site's policy does not grant to this process. For rank 0.
-
-        Args:
-            right: One of `mpidl.security.policy.policy.RIGHTS`.
-            object: The data set, for "read".
-
-        Raises:
-            SecurityError: It does not; the message says what lacks.
-        """
-        if self._who is None:
-            return
-        if self._may is None:
-            load_extra("cryptography", "asking the policy")
-            from mpidl.security.policy.access import open_access
-            from mpidl.security.signing.signer import find_folder
-
-            self._may = open_access(find_folder(self._who))
-        self._may(right, object)
-
-    def require_data(self, folder: Path | str) -> None:
-        """Refuse a data set that this process may not read. For rank 0.
-
-        Raises:
-            SecurityError: It may not.
-            DataError: There is no such folder.
-        """
-        if self._who is not None and is_remote(str(folder)):
-            raise SecurityError(
-                "is a URL, and policies name folders",
-                file=folder,
-                remedy="copy the data set to a folder that the policy names",
-            )
-        if self._who is not None:
-            from mpidl.security.policy.objects import data_object
-
-            self.require("read", data_object(Path(folder)))
-
-    def require_model(self, path: Path) -> None:
-        """Refuse a model that this process may not use. For rank 0.
-
-        Raises:
-            SecurityError: It may not.
-            DataError: There is no such file.
-        """
-        if self._who is not None:
-            from mpidl.security.policy.objects import data_object
-
-            self.require("infer", data_object(path))
-
-    def check_sealed(self, *paths: Path) -> None:
-        """Refuse plain files where they have to be sealed.
-
-        Raises:
-            SecurityError: One is not.
-        """
-        with requiring(self._sealed):
-            for path in paths if self._sealed else ():
-                if not is_sealed(path):
-                    refuse_plain(path)
-
-    @contextmanager
-    def file(self, path: Path) -> Iterator[None]:
-        """A block that may use a file, such as a checkpoint.
-
-        Raises:
-            SecurityError: It is not sealed, not signed by anybody trusted, or has changed in the
-                block.
-        """
-        self.check_sealed(path)
-        with requiring(self._sealed):
-            if self._trusted is None:
-                yield
-                return
-            from mpidl.security.signing.files import admitted
-
-            with admitted(path, self._trusted):
-                yield
+class Admission(Access):
+    """The checks of `Access`, and the verification of signed datasets."""
 
     def data_set(self, folder: Path | str) -> str:
         """Refuse a data set whose manifest, or the checksums in it, nobody trusted has signed.
@@ -157,14 +34,12 @@ class Admission:
             SecurityError: It is not signed.
             DataError: The manifest cannot be read.
         """
-        if self._trusted is None:
+        statement = self.signed_statement(Path(folder))
+        if statement is None:
             return ""
-        from mpidl.security.signing.files import read_signature
-
-        found = read_signature(Path(folder), self._trusted)
-        signed = found.statement.digests
+        signed = statement.digests
         where = str(Path(folder) / NAME)
-        if found.statement.predicate.serialization.hash_type != "sha256" or NAME not in signed:
+        if statement.predicate.serialization.hash_type != "sha256" or NAME not in signed:
             raise _not_covered(f"the signature holds no SHA-256 of {NAME}", where)
         manifest, digest, stored = _read(folder)
         # Where it was sealed first, the signature is of the sealed files; then the checksums of

@@ -27,7 +27,7 @@ from mpidl.fleet.described import describe_loop
 from mpidl.models.added import shorten
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, RunState, Stateful
-from mpidl.security.section import site_security
+from mpidl.storage import current_operation
 from mpidl.sync import AnyStrategy
 from mpidl.train.step.shared_state import SharedState
 
@@ -126,8 +126,7 @@ class LoopCheckpoints:
         if not single:
             self.lock.before_save(path.parent, self.context)
         finish = (lambda: None) if single else partial(_tidy, path, step, keep)
-        seal_for = site_security(self.context).seal_for
-        ckpt.begin_writing(path, held, self.context, finish, seal_for=seal_for).finish()
+        ckpt.begin_writing(path, held, self.context, finish).finish()
         return path
 
     def _pack(self, values: dict[str, Any]) -> RunState:
@@ -174,12 +173,14 @@ class LoopCheckpoints:
             Where the loop goes on, and the steps that the optimizer has taken; None: there is no
             checkpoint yet.
         """
+        self.context.on_root(lambda: current_operation().require("train"), "asking the policy")
         place = self.context.on_root(lambda: _find(source), f"looking into {source}", str)
         if Path(place or source).suffix != SUFFIX:
             # A folder with checkpoints may be the common starting point of several jobs.
             self.lock.before_restore(Path(place or source), self.context, will_save=not place)
         if not place:
             return None
+        self.context.on_root(lambda: current_operation().require("resume"), "asking the policy")
         gate = Admission.of_site()
         if Path(place).suffix == SUFFIX:
             path, held = Path(place), ckpt.load_snapshot(Path(place), self.context, gate.file)

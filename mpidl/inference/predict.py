@@ -28,6 +28,7 @@ from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
 from mpidl.models.own import as_stored
 from mpidl.nn import Forward, Model
+from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
 
 
@@ -67,6 +68,7 @@ class Predictor:
 
         def find() -> ckpt.Checkpoint:
             file = ckpt.find(Path(path))
+            current_operation().admit_model(file)
             with Admission.of_site().file(file):
                 return ckpt.read_checkpoint(file, inference=True, ema=ema)
 

@@ -8,8 +8,9 @@ from typing import Any
 
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
-from mpidl.files import check_folder, write_atomically
+from mpidl.files import check_folder
 from mpidl.observe.metrics import name_split
+from mpidl.storage import open_output
 
 MOST_LABELS = 10  # lines with a label of their own
 
@@ -320,5 +321,5 @@ def finish(figure: Any, path: Path, title: str) -> None:
         OSError: The file cannot be written.
     """
     figure.suptitle(title, parse_math=False)
-    with write_atomically(path) as partial:
-        figure.savefig(partial, dpi=120, format=path.suffix[1:].lower())
+    with open_output(path) as file:
+        figure.savefig(file, dpi=120, format=path.suffix[1:].lower())

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.extras import load_extra
-from mpidl.files import write_atomically
 from mpidl.observe.plot import subplots
+from mpidl.storage import open_output
 
 PIXELS = 256  # along an axis; larger samples are thinned out
 POINTS = 2000  # of a line
@@ -51,9 +51,9 @@ def plot_samples(fields: Mapping[str, Field], arrays: Arrays, path: Path, title:
         for axis in grid[0]:
             axis.axis("off")
     figure.suptitle(_plain(title, 100), fontsize=10, parse_math=False)
-    with write_atomically(path) as partial, warnings.catch_warnings():
+    with open_output(path) as file, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # letters that the font does not have
-        figure.savefig(partial, dpi=110, format=path.suffix[1:].lower())
+        figure.savefig(file, dpi=110, format=path.suffix[1:].lower())
 
 
 def _plain(text: str, most: int = 40) -> str:

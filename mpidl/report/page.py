@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import mpidl
-from mpidl.files import write_file
 from mpidl.report import BASE, curves, timing
 from mpidl.report.advice import advise
 from mpidl.report.advice.rule import Advice
@@ -22,6 +21,7 @@ from mpidl.report.defaults import changed_settings, plain_value
 from mpidl.report.facts import RunFacts
 from mpidl.report.runs import differences, total_seconds
 from mpidl.report.speed import newest_speed
+from mpidl.storage import write_output
 from mpidl.task import format_metric, is_larger_better
 
 FILE = "report.html"
@@ -53,7 +53,7 @@ def write_report(runs: Sequence[RunFacts], path: Path) -> list[list[Advice]]:
         OSError: It cannot be written.
     """
     advice = [advise(one) for one in runs]
-    write_file(path, render(runs, advice).encode("utf-8", "replace"))
+    write_output(path, render(runs, advice).encode("utf-8", "replace"))
     return advice
 
 

@@ -16,6 +16,8 @@ from mpidl.files import read_toml
 from mpidl.options import SET, Place, Positive, Section
 from mpidl.paths import expand_settings
 from mpidl.security.channel.section import ChannelConfig
+from mpidl.security.sealing import keys as sealing_keys
+from mpidl.security.sealing import reader as sealed_file
 
 if TYPE_CHECKING:
     from mpidl.security.signing.signer import Signer
@@ -58,8 +60,8 @@ class SecurityConfig(Section, frozen=True):
         key_folder: Folder of identities, or of one, whose keys open sealed files; by default that
             of MPIDL_KEYS.
         seal_for: Recipients of the checkpoints: names of identities in that folder, or paths of
-            sealing certificates. A resumed run then takes sealed checkpoints only. By default
-            checkpoints are not sealed.
+            sealing certificates. A resumed run then takes sealed checkpoints only. By default the
+            recipients that all encrypted inputs have in common.
         require_sealed: Refuse data and checkpoints that are not sealed.
         require_signatures: Use no data set, checkpoint or weights unless somebody in trusted has
             signed it.
@@ -71,6 +73,7 @@ class SecurityConfig(Section, frozen=True):
         enforce_policy: Ask the site's policy whether `identity` may do what it does, and read each
             data set; best in the file of `MPIDL_SECURITY`, which holds for every command.
         audit: The audit log.
+        plaintext: Write unencrypted checkpoints and reports although inputs are encrypted.
     """
 
     channel: ChannelConfig = ChannelConfig.read({}, Place())
@@ -83,6 +86,12 @@ class SecurityConfig(Section, frozen=True):
     sign_checkpoints: bool = False
     enforce_policy: bool = False
     audit: AuditConfig = AuditConfig()
+    plaintext: bool = False
+
+    def to_tree(self) -> dict[str, Any]:
+        """Return the settings; `plaintext` only if it is set, since earlier releases lack it."""
+        tree = super().to_tree()
+        return {key: value for key, value in tree.items() if key != "plaintext" or value}
 
     def check(self, place: Place) -> None:
         """A recipient is named once; signatures need somebody who is believed."""
@@ -92,6 +101,10 @@ class SecurityConfig(Section, frozen=True):
                 "seal_for",
                 remedy="name each once",
             )
+        if self.plaintext and (self.seal_for or self.require_sealed):
+            other = place.name("seal_for" if self.seal_for else "require_sealed")
+            what = f"{place.name('plaintext')} cannot be combined with {other}"
+            raise place.error(what, "plaintext", remedy="remove one of the two")
         if self.require_signatures and not self.trusted:
             raise place.error(
                 f"{place.name('require_signatures')} is true, but {place.name('trusted')} is empty",
@@ -105,16 +118,14 @@ class SecurityConfig(Section, frozen=True):
         Raises:
             SecurityError: A key can be read by others.
         """
-        if not (self.key_folder or self.seal_for or self.require_sealed):
-            return
-        from mpidl.security.sealing import keys as sealing_keys
-        from mpidl.security.sealing import reader as sealed_file
+        if self.key_folder or self.seal_for or self.require_sealed:
+            self.use_keys()
+            sealed_file.require(self.require_sealed)
 
+    def use_keys(self) -> None:
+        """Use the keys of `key_folder`, if it is set, in this process from now on."""
         if self.key_folder:
             sealing_keys.use(self.key_folder)
-        sealed_file.require(self.require_sealed)
-        for name in self.seal_for:
-            sealing_keys.find_recipient(name)
 
     def choose(self, identity: str | None = None, trusted: Sequence[str] = ()) -> Self:
         """These settings with what a command line says in place of them.
@@ -178,6 +189,8 @@ class SecurityConfig(Section, frozen=True):
         if site.seal_for:
             everybody = tuple(dict.fromkeys((*self.seal_for, *site.seal_for)))
             changes |= {"seal_for": everybody, "key_folder": self.key_folder or site.key_folder}
+        if site.require_sealed or site.seal_for:
+            changes["plaintext"] = False
         if site.enforce_policy:
             changes["enforce_policy"] = True
         if site.sign_checkpoints:

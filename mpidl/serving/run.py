@@ -217,6 +217,7 @@ async def _run(
     try:
         control = control_access(settings.security, task.tell)
         repository = Repository(options.load, dispatcher, options.backend, task)
+        repository.writes_files = options.channel is not None
         for name in settings.models:
             await repository.load(name)
         await _listen(Server(repository, dispatcher, control.access), options, control, stop)

@@ -38,7 +38,7 @@ from mpidl.optim import RunState
 from mpidl.own.allowed import agreed, find_code
 from mpidl.own.code import is_code, read_code
 from mpidl.own.copies import write_copies
-from mpidl.security.section import site_security
+from mpidl.storage import current_operation
 from mpidl.task import Task
 
 WHERE = "mpidl.torch.save_model"
@@ -283,10 +283,10 @@ def _write(path: Path, saved: _Saved, context: job.Context) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     if code is not None:
         write_copies(code, folder)
+        current_operation().sign(folder / code.path.name)
         name = code.name
         if code.path.resolve().is_relative_to(Path(_staging_folder().name).resolve()):
             name = f"{os.path.relpath(folder / code.path.name)}:{code.attribute}"
         tree["model"] |= {"name": name, "code": find_code(name, "", "model.name").sha256}
     meta = msgspec.structs.replace(saved.meta, config=tree | {"model": shorten(tree["model"])})
-    seal_for = site_security().seal_for
-    ckpt.save_file(path, meta, saved.buffers, context, state=saved.state, seal_for=seal_for)
+    ckpt.save_file(path, meta, saved.buffers, context, state=saved.state)

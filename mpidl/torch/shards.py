@@ -11,7 +11,8 @@ import torch
 
 from mpidl.comm import context as job
 from mpidl.comm.context import Context
-from mpidl.data import LaneSampler, Loader, Reader
+from mpidl.data import LaneSampler, Loader
+from mpidl.data.admission import open_signed
 from mpidl.data.schema.ragged import Ragged
 from mpidl.errors import ConfigError
 
@@ -42,7 +43,7 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         context: Context | None = None,
     ) -> None:
         context = context or job.init()
-        self._reader = Reader(Path(folder), context=context)
+        self._reader = open_signed(Path(folder), context)
         if not 0 < global_batch <= len(self._reader):
             raise ConfigError(
                 f"a batch of {global_batch} of {len(self._reader)} samples",

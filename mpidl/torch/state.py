@@ -19,6 +19,7 @@ from mpidl.data.admission import Admission
 from mpidl.errors import CheckpointError, notice
 from mpidl.fleet.stopping import stops
 from mpidl.nn.torch.snapshot import codec
+from mpidl.storage import current_operation
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
 from mpidl.torch.resume.contents import LoopContents, listed
@@ -175,6 +176,7 @@ class State:
             CheckpointError: On all ranks, if the file belongs to another program.
         """
         context, folder = self._context, self._folder
+        context.on_root(lambda: current_operation().require("train"), "asking the policy")
         self._lock.before_restore(folder, context, will_save=True)
         exists = context.on_root(
             lambda: folder.is_dir() and bool(ckpt.list_checkpoints(folder)),
@@ -192,6 +194,7 @@ class State:
 
     def _load_newest(self) -> None:
         context = self._context
+        context.on_root(lambda: current_operation().require("resume"), "asking the policy")
         path, snapshot = ckpt.load_newest(
             self._folder, context, self._say, Admission.of_site().file
         )

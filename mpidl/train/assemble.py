@@ -37,7 +37,7 @@ from mpidl.optim import Optimizer
 from mpidl.parallel.ranks import Division, divide_ranks
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.privacy.steps import PrivateSteps, prepare
-from mpidl.security.section import SecurityConfig
+from mpidl.storage import SecurityConfig
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.custom import SPEC, CustomTask

@@ -22,8 +22,7 @@ from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
 from mpidl.former import provide_former_names
 from mpidl.optim import RunState
-from mpidl.security.channel.section import check_open
-from mpidl.security.section import site_security
+from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.callbacks.runner import CallbackRunner
@@ -78,6 +77,7 @@ class Trainer:
         check_open(context, config.security.channel)
         config = replace(config, parallel=config.parallel.over(context.size))
         self.config = config
+        self._operation = Operation(config.security, managed=True)
         self._say = say
         self.output = Path(config.train.output)
         self._lock = RunLock(self.output)
@@ -142,10 +142,12 @@ class Trainer:
             self._lock.acquire(self.context)
             if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
                 self.at, state = self.saver.restore(resume_from)
+                self.saver.check_protection()
             else:
                 strategy.initialize(self.config.train.seed)
                 weights, gate = self.config.model.weights, self.parts.data.gate
                 fill_model(self.parts.model, weights, gate, self.context, self._say)
+                self.saver.check_protection()
                 self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
         self.start(state)
         with self._closing_if_failed():
@@ -171,7 +173,8 @@ class Trainer:
     def _closing_if_failed(self) -> Iterator[None]:
         """Tell observers of an error before the loop, which tells them of later ones."""
         try:
-            yield
+            with self._operation:
+                yield
         except BaseException:
             self._close_observers()
             raise
@@ -194,6 +197,10 @@ class Trainer:
         Returns:
             The same on every rank.
         """
+        with self._operation:
+            return self._run()
+
+    def _run(self) -> RunResult:
         sampler, first = self.parts.feed.sampler, self.at.step
         self._first = first
         start = RunStart(

@@ -212,7 +212,7 @@ def _report(folder: Path) -> Target:
     return Target([seed], by_file(folder / "report.jsonl", read_report))
 
 
-@target("metadata of a checkpoint", "mpidl.checkpoint.file.reader", "mpidl.train.provenance")
+@target("metadata of a checkpoint", "mpidl.checkpoint.file.reader", "mpidl.cli.provenance")
 def _meta(folder: Path) -> Target:
     import msgspec
 

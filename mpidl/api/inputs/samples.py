@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
@@ -31,6 +30,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.meaning import Reference
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.storage import temporary_file
 
 ARRAYS = (np.ndarray, list, tuple, Mapping)
 Known = Mapping[str, Reference]
@@ -165,7 +165,7 @@ class _Written:
 
     def __init__(self, first: NDArray[Any]) -> None:
         self._dtype, self._shape = first.dtype, first.shape[1:]
-        self._file = tempfile.TemporaryFile(prefix="mpidl-")
+        self._file = temporary_file()
 
     def all(self, samples: Iterable[Any], name: str) -> NDArray[Any]:
         """Write all samples, and map them into memory."""

@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import NAME, Manifest
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.storage import choose_protection, current_operation
 from mpidl.task import TASKS
 
 SHARDS = 4  # files of a data set, so that a few ranks can check and read them at once
@@ -35,13 +36,11 @@ class SampleStorage:
 
     Attributes:
         folder: That holds the data sets.
-        seal_for: Recipients of sealed data sets; none: they are not sealed.
         amend: Changes what the manifests say, see `WriteOptions`.
         purpose: What else tells data sets of the same samples apart.
     """
 
     folder: Path
-    seal_for: tuple[str, ...] = ()
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
     purpose: str = ""
 
@@ -213,22 +212,28 @@ def _write(
     parts: dict[str, Source], name: str, storage: SampleStorage, context: Context, notes: list[str]
 ) -> Path:
     """The folder with the parts, written if there is none. Collective."""
-    if storage.seal_for:  # a name that follows from the samples would tell of them
+    protection = choose_protection(context=context, stored=True)
+    if protection:  # a name that follows from the samples would tell of them
         name = context.on_root(lambda: secrets.token_hex(6), "naming the data set", str)
     folder = storage.folder / name
 
     def is_there() -> bool:
         return all((folder / part / NAME).is_file() for part in parts)
 
+    def sign() -> None:
+        for part in parts:
+            current_operation().sign(folder / part)
+
     if context.on_root(is_there, f"looking into {storage.folder}", bool):
         return folder
     smallest = min(part.samples for part in parts.values())
     shards = min(max(SHARDS, context.size), smallest)
-    options = WriteOptions(shards, seal_for=storage.seal_for, amend=storage.amend)
+    options = WriteOptions(shards, seal_for=protection, amend=storage.amend)
     try:
         write_parts(parts, folder, options, context, lambda count: None, note=notes.append)
     except DataError:
         if not context.on_root(is_there, f"looking into {storage.folder}", bool):
             raise  # else another process has stored the same samples meanwhile
+    context.on_root(sign, f"signing {folder}")
     notes.append(f"the samples are stored in {os.path.relpath(folder)}, for this run and others")
     return folder

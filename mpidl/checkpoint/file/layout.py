@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from mpidl.checkpoint.file.format import META, Meta
 from mpidl.checkpoint.snapshot.snapshot import Dataset
 from mpidl.data.storage import hdf5
 from mpidl.files import reserve
-from mpidl.security.sealing.keys import envelope_for
+from mpidl.storage import PLAINTEXT, Protection
 
 # room for the metadata, which is reserved together with the data; and for each part more
 META_BYTES, PART_BYTES = 1 << 16, 512
@@ -35,11 +34,10 @@ def lay_out(path: Path, datasets: dict[str, Dataset], ranks: int) -> dict[str, i
     return {name: offset for name, offset in found.items() if offset is not None}
 
 
-def create(path: Path, datasets: dict[str, Dataset], seal_for: Sequence[str] = ()) -> Any:
+def create(path: Path, datasets: dict[str, Dataset], protection: Protection = PLAINTEXT) -> Any:
     """An open HDF5 file with room for all datasets."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    seal = envelope_for(seal_for) if seal_for else None
-    file = hdf5.open_file(path, "w", seal=seal, page_aligned=True)
+    file = hdf5.open_file(path, "w", seal=protection.create_key(), page_aligned=True)
     for name, one in datasets.items():
         properties = hdf5.early_allocation()
         file.create_dataset(name, (one.size,), np.dtype(one.dtype), dcpl=properties)

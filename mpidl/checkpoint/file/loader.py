@@ -21,7 +21,7 @@ from mpidl.checkpoint.snapshot.snapshot import Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError, SecurityError
-from mpidl.security.sealing.reader import is_sealed
+from mpidl.storage import is_sealed
 
 Admit = Callable[[Path], AbstractContextManager[Any]]
 

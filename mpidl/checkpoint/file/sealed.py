@@ -5,7 +5,7 @@ No rank but the first needs to know the recipients, and none has a key of the fi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +19,16 @@ from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Snapshot
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.files import sync
+from mpidl.storage import Protection
 
 
 def write_sealed_checkpoint(
-    partial: Path, held: Snapshot, context: Context, seal_for: Sequence[str]
+    partial: Path, held: Snapshot, context: Context, protection: Protection
 ) -> None:
     """Write a checkpoint under its partial name. Collective.
 
     Args:
         held: What this rank has of it; it is sent to rank 0 block by block.
-        seal_for: Recipients.
 
     Raises:
         MpidlError: On all ranks: it could not be written.
@@ -36,7 +36,7 @@ def write_sealed_checkpoint(
     file, parts = None, list[PartChecksum]()
     with context.fail_together(f"creating {partial}"):
         if context.is_root:
-            file = create(partial, held.datasets, seal_for)
+            file = create(partial, held.datasets, protection)
     try:
         with context.fail_together(f"writing {partial}"):
             failed: Exception | None = None

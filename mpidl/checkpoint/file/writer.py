@@ -29,6 +29,7 @@ from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import partial_path, publish
 from mpidl.messages import MessageText
 from mpidl.optim import RunState
+from mpidl.storage import Protection, SealFor, choose_protection, current_operation
 
 Task = tuple[str, Callable[[], Any]]  # what it does, for error messages, and the work itself
 Tasks = Generator[Task, Any, None]
@@ -126,7 +127,7 @@ def begin_writing(
     finish: Callable[[], None] = lambda: None,
     *,
     background: bool = False,
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
     local: str = "",
 ) -> Writing:
     """Begin to write a checkpoint; `Writing.advance` and `finish` do the rest. Collective.
@@ -136,23 +137,31 @@ def begin_writing(
         held: What this rank has of it, in host memory. In the background: a copy.
         finish: Called on rank 0 when the file is complete and has its name.
         background: See `Writing`.
-        seal_for: Recipients of the sealed file; none: it is not sealed. The ranks send each other
-            what is sealed, which no thread can: it is written at once.
+        seal_for: The recipients, see `choose_protection`. An encrypted file is written at once,
+            because its blocks travel to rank 0 and only the main thread communicates.
         local: Folder for a copy on the way, which frees the memory of `held`; "": none.
     """
-    unfinished = partial_path(path)
+    unfinished, operation = partial_path(path), current_operation()
+    protection = choose_protection(seal_for, context, stored=True)
+
+    def check() -> None:
+        operation.require("train")
+        operation.load_signer()
+        verify_lock(path)
 
     def conclude(meta: Meta, parts: Sequence[PartChecksum]) -> None:
         if context.is_root:
             verify_lock(path)  # the job may have been suspended while it wrote
-            if not seal_for:
+            if not protection:
                 add_metadata(unfinished, msgspec.structs.replace(meta, parts=tuple(parts)))
             publish(unfinished, path)
+            operation.sign(path)
+            operation.record("checkpoint.saved", path)
             note_saved(path, meta.step)
             finish()
 
-    context.on_root(partial(verify_lock, path), f"checking the lock of {path.parent}")
-    tasks = _write(path, held, context, conclude, seal_for, local)
+    context.on_root(check, f"preparing to write into {path.parent}")
+    tasks = _write(path, held, context, conclude, protection, local)
     writing = Writing(path, tasks, context, background=background)
     writing.advance()
     return writing
@@ -163,13 +172,13 @@ def _write(
     held: Snapshot,
     context: Context,
     conclude: Callable[[Meta, Sequence[PartChecksum]], None],
-    seal_for: Sequence[str],
+    protection: Protection,
     local: str,
 ) -> Tasks:
     unfinished, meta, parts = partial_path(path), held.meta, list[PartChecksum]()
     try:
-        if seal_for:
-            write_sealed_checkpoint(unfinished, held, context, seal_for)
+        if protection:
+            write_sealed_checkpoint(unfinished, held, context, protection)
         else:
             datasets, root = held.datasets, context.is_root
             create = (lambda: lay_out(unfinished, datasets, context.size)) if root else dict
@@ -207,7 +216,7 @@ def save(
     keep: int,
     best: bool,
     state: RunState | None = None,
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
 ) -> Path:
     """Write `folder`/step-N.h5 at once. Collective.
 
@@ -218,7 +227,7 @@ def save(
         keep: How many of the newest checkpoints to keep.
         best: Whether best.h5 becomes this one.
         state: What else a resumed run needs.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
 
     Raises:
         CheckpointError: It could not be written; earlier checkpoints are as they were.
@@ -236,7 +245,7 @@ def save_file(
     buffers: Mapping[str, Array],
     context: Context,
     *,
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
     state: RunState | None = None,
 ) -> None:
     """Write buffers under a name of their own. Collective.
@@ -245,7 +254,7 @@ def save_file(
         path: The checkpoint file, which is replaced if it exists.
         meta: Without parts and ranks, which are filled in.
         buffers: Name -> (n,) host arrays, equal on all ranks.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
         state: The Python state of a module, if the model has any.
 
     Raises:

@@ -25,7 +25,7 @@ from mpidl.checkpoint.stores.node_memory import local_disk
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import Admission
-from mpidl.security.sealing.reader import requiring
+from mpidl.storage import requiring
 
 Say = Callable[[str], None]
 

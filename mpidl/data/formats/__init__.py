@@ -29,6 +29,7 @@ from mpidl.files import meant
 from mpidl.messages import MessageText, Option
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
+from mpidl.storage import current_operation
 
 # In this order: the first that accepts a path reads it, and IDX accepts files without a suffix.
 IMPORTERS: Registry[type[Importer]] = Registry(
@@ -97,6 +98,7 @@ def open_source(
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
     where = name_files(paths)
     with together(context, f"opening {where}"):
+        current_operation().admit_data(*filter(Path.exists, paths))
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
         if not importer.HEEDS_ROLES:  # of tables the plan of their columns says so

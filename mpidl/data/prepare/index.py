@@ -45,7 +45,7 @@ from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
-from mpidl.security.sealing.reader import content_sha256
+from mpidl.storage import choose_protection, content_sha256, current_operation
 
 READ_BYTES = 32 << 20  # of samples, in memory at a time
 Progress = Callable[[int, int], None]
@@ -134,9 +134,15 @@ def index_files(
             plan = context.on_root(lambda: _plan(paths, options), "looking into the files", _Plan)
         for text in plan.notes:
             note(text)
-        context.on_root(lambda: save_manifest(unfinished, plan.manifest), f"writing {unfinished}")
+        protection = choose_protection(context=context)  # a manifest has statistics and names
+
+        def save(manifest: Manifest) -> None:
+            current_operation().access.allow_own(unfinished)
+            save_manifest(unfinished, manifest, protection.create_key())
+
+        context.on_root(lambda: save(plan.manifest), f"writing {unfinished}")
         indexed = _Pass(unfinished, plan, options, context, progress).run(note)
-        context.on_root(lambda: save_manifest(unfinished, indexed.manifest), f"writing {folder}")
+        context.on_root(lambda: save(indexed.manifest), f"writing {folder}")
         context.on_root(
             lambda: finish_folder(unfinished, folder, overwrite=replaces), f"publishing {folder}"
         )

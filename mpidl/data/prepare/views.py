@@ -25,7 +25,7 @@ from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_d
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
 from mpidl.files import reading
-from mpidl.security.sealing.reader import SealedFile, is_sealed
+from mpidl.storage import SealedFile, is_sealed
 
 Note = Callable[[str], None]
 

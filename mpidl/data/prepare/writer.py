@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -40,8 +41,7 @@ from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing
 from mpidl.messages import MessageText, Option
-from mpidl.security.sealing.keys import SealingKey, envelope_for
-from mpidl.security.sealing.reader import content_sha256, content_size
+from mpidl.storage import SealFor, SealingKey, choose_protection, content_sha256, content_size
 
 READ_BYTES = 32 << 20  # of the source, in memory at a time
 SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # the same for `Source.separate`
@@ -58,7 +58,7 @@ class WriteOptions:
         shared: Whether all ranks write one file.
         compression: None, "gzip" or "lzf".
         overwrite: Whether to replace an existing data set.
-        seal_for: Recipients of the sealed data set; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
         inputs: The raw files, which must not lie in the data set that is replaced.
         amend: Changes what a manifest says of the fields, before it is written.
     """
@@ -67,7 +67,7 @@ class WriteOptions:
     shared: bool = False
     compression: str | None = None
     overwrite: bool = False
-    seal_for: tuple[str, ...] = ()
+    seal_for: SealFor = ()
     inputs: tuple[Path, ...] = ()
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
 
@@ -78,16 +78,15 @@ class WriteOptions:
             SecurityError: One is unknown.
             DataError: Several ranks would write one file.
         """
-        if not self.seal_for:
-            return None
-        if self.shared:
+        protection = choose_protection(self.seal_for)
+        if protection and self.shared:
             raise DataError(
                 "a shared file cannot be sealed while several ranks write it",
                 where="",
                 option="--shared",
                 remedy="leave out --shared, or seal it afterwards: mpidl seal",
             )
-        return envelope_for(self.seal_for)
+        return protection.create_key()
 
 
 def write_dataset(
@@ -136,8 +135,9 @@ def write_parts(
     Returns:
         The manifest of each part, on every rank.
     """
+    protection = choose_protection(options.seal_for, context)
     with context.fail_together("sealing for the recipients"):
-        seal = options.envelope()
+        seal = dataclasses.replace(options, seal_for=protection).envelope()
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
         parts = {name: one.source for name, one in stored.items()}

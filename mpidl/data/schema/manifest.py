@@ -19,11 +19,10 @@ from mpidl.data.schema.stored_windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error
 from mpidl.messages import MessageText, Option, Phrase
-from mpidl.security.sealing.files import write_sealed
-from mpidl.security.sealing.reader import read_bytes
+from mpidl.storage import read_bytes, write_sealed
 
 if TYPE_CHECKING:
-    from mpidl.security.sealing.keys import SealingKey
+    from mpidl.storage import SealingKey
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"

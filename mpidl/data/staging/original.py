@@ -13,7 +13,7 @@ from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.staging.sources import FileSource, is_remote, open_file_source
 from mpidl.data.storage.node_copy import CopiedFile, copied_name
 from mpidl.errors import DataError, UnreadableError
-from mpidl.security.signing.statement import SIGNATURE
+from mpidl.storage import SIGNATURE
 
 MOST = 1 << 30  # bytes of a manifest
 

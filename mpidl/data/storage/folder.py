@@ -13,7 +13,7 @@ from pathlib import Path
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import DataError
 from mpidl.files import partial_path, publish
-from mpidl.security.signing.statement import SIGNATURE
+from mpidl.storage import SIGNATURE
 
 ABANDONED = 24 * 3600.0  # seconds without a change after which a job was killed
 _SHARD = re.compile(r"shard-\d{5,}\.h5")

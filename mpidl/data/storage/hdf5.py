@@ -24,8 +24,7 @@ from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.files import COPY, read_error
 from mpidl.own.python_state import list_names
-from mpidl.security.sealing.format import MAGIC
-from mpidl.security.sealing.reader import SealedFile, is_sealed, refuse_plain
+from mpidl.storage import MAGIC, SealedFile, is_sealed, refuse_plain
 
 mpi.preload()  # before h5py, see mpidl.comm.mpi
 import h5py as h5py  # noqa: E402
@@ -33,7 +32,7 @@ import h5py as h5py  # noqa: E402
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from mpidl.security.sealing.keys import SealingKey
+    from mpidl.storage import SealingKey
 
 Ranges = Sequence[tuple[int, int]]
 PAGE = 4096  # bytes

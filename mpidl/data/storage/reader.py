@@ -27,7 +27,7 @@ from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.errors import DataError
 from mpidl.files import reading
-from mpidl.security.sealing.reader import unseal_bytes
+from mpidl.storage import current_operation, unseal_bytes
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 
@@ -79,6 +79,8 @@ class Reader:
             self._stamps[0] = self._shared_file.stamp
 
     def _open(self, driver: str, verify: bool, fields: Sequence[str] | None) -> None:
+        if self.copy is None and self.folder.exists():  # staging has checked a copy's original
+            current_operation().admit_data(self.folder)
         self.manifest: Manifest = load_manifest(self.folder)
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}

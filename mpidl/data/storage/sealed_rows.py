@@ -1,7 +1,7 @@
 """Reads rows of a sealed file at their offsets in its plaintext.
 
 In C by one call, outside of Python's lock, with the AES-GCM of the OpenSSL that Python itself has
-loaded (for hashlib); where there is none, or no C library, by `mpidl.security.sealing.reader`.
+loaded (for hashlib); where there is none, or no C library, by `mpidl.storage.SealedFile`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from numpy.typing import NDArray
 from mpidl.backend.binder import Binder
 from mpidl.backend.signature import C, Kernel
 from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
-from mpidl.security.sealing.format import ROOM
-from mpidl.security.sealing.reader import NotAuthentic, SealedFile
+from mpidl.storage import ROOM, NotAuthentic, SealedFile
 
 PIECE = 4 << 20  # bytes that are decrypted before they are placed
 NOT_AUTHENTIC = 1 << 32

@@ -37,7 +37,7 @@ from mpidl.data.storage.sealed_rows import SealedRows
 from mpidl.errors import DataError
 from mpidl.files import read_error, reading
 from mpidl.messages import MessageText, Phrase
-from mpidl.security.sealing.reader import content_sha256, content_size
+from mpidl.storage import content_sha256, content_size
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -7,10 +7,9 @@ import io
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from mpidl.security.sealing.keys import SealingKey
+from mpidl.storage import SealedWriter, SealingKey
 
 
 class _Target(Protocol):
@@ -134,8 +133,6 @@ def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _Target:
         return _PlainFile(path, mode)
     if mode != "w":
         raise ValueError("a sealed file is written at once")
-    from mpidl.security.sealing.writer import SealedWriter
-
     return SealedWriter(path, seal)
 
 

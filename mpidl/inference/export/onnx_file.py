@@ -18,7 +18,7 @@ from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, DataError, MpidlError, notice
 from mpidl.extras import load_extra
-from mpidl.files import write_file, writing
+from mpidl.files import writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph
 from mpidl.inference.export.layers import convert
@@ -34,6 +34,7 @@ from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.nn import Model
 from mpidl.nn.verify.compare import count_samples
+from mpidl.storage import write_output
 from mpidl.task import Task
 
 NONE: Mapping[str, str] = {}
@@ -74,7 +75,7 @@ class Onnx(Exporter):
         about = {"model": predictor.config.model.name, "checkpoint": predictor.digest}
         describe(program, predictor.task, about, units)
         with writing(self.path):
-            write_file(self.path, program.SerializeToString())
+            write_output(self.path, program.SerializeToString())
         inputs = [f"{input_name(name, predictor.task)} ({dtypes[name]})" for name in names]
         outputs = [one.name for one in program.graph.output]
         return f"opset {OPSET}, from {', '.join(inputs)} to {', '.join(outputs)}"

@@ -23,7 +23,7 @@ from mpidl.errors import DataError, notice
 from mpidl.files import reading
 from mpidl.inference.inputs.ids import Columns, find_key, make_ids
 from mpidl.inference.inputs.raw import RawSamples
-from mpidl.security.sealing.reader import content_sha256
+from mpidl.storage import content_sha256
 from mpidl.task import InputSpec, Task
 
 

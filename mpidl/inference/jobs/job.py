@@ -39,6 +39,7 @@ from mpidl.inference.results.output import (
     export_predictions,
 )
 from mpidl.inference.results.store import PredictionLayout
+from mpidl.storage import choose_protection
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,7 @@ class PredictionSettings:
         outputs: NAME or NAME:ARGUMENT each; none: what the task predicts.
         metrics: Compare with the targets.
         source: Options of `open_source`, for raw files.
-        seal_for: Recipients of the sealed files; none: those of the model's checkpoints.
+        seal_for: Recipients of the results; by default those of the encrypted inputs.
         ids: Where tables have number, key and class name of samples, see `output.IDS`.
         join: Write the rows of the table again, with the predictions as further columns.
     """
@@ -142,9 +143,9 @@ class PredictionJob:
         restart: bool,
         begin: Begin,
     ) -> PredictionOutcome:
+        seal_for = choose_protection(self.settings.seal_for, self.context)
         with self.context.fail_together("preparing the prediction"):
             data = identify_samples(paths, self.settings.source)
-            seal_for = self.settings.seal_for or self.predictor.config.security.seal_for
             layout = replace(layout_of(self._prediction, samples, data), seal_for=seal_for)
             if not self.settings.join:  # which writes some rows at a time
                 check_size(out, layout.samples * layout.row_bytes)

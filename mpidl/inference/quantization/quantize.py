@@ -75,7 +75,6 @@ def quantize(
         buffers,
         context,
         state=python_state_of(model),
-        seal_for=predictor.config.security.seal_for,
     )
     return about
 

@@ -23,6 +23,7 @@ from mpidl.data.tables.text.table import TextTable
 from mpidl.errors import DataError
 from mpidl.inference.inputs.ids import KEY, SAMPLE
 from mpidl.inference.results.output import write_result
+from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 
 SEPARATORS = ",", ";", "\t"  # that are kept; spaces and others become commas
@@ -44,7 +45,7 @@ def join_predictions(
     spec: InputSpec,
     *,
     overwrite: bool,
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
 ) -> None:
     """Write the table that predictions were made of, with these as further columns.
 
@@ -54,7 +55,7 @@ def join_predictions(
         names: Names of its datasets that are wanted.
         files: The files of the table in their order, all rows of each.
         spec: What the model was trained for.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
 
     Raises:
         DataError: The file cannot be written, or the table has changed.

@@ -17,8 +17,7 @@ from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, partial_path, publish, publish_new, writing
 from mpidl.inference.inputs.ids import KEY, SAMPLE
-from mpidl.security.sealing.files import write_stream
-from mpidl.security.sealing.keys import envelope_for
+from mpidl.storage import SealFor, choose_protection, write_stream
 
 Columns = dict[str, NDArray[Any]]
 HDF5, TABLE = ".h5", ".csv"
@@ -83,7 +82,7 @@ def export_predictions(
     *,
     overwrite: bool,
     class_names: Sequence[str] = (),
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
     ids: str = "",
 ) -> None:
     """Write some datasets of an HDF5 file as a table or an archive.
@@ -93,7 +92,7 @@ def export_predictions(
         path: The file; its suffix is one of `WRITERS`. A table has one column for each element.
         names: Names of the datasets.
         class_names: Names of classes that are words; a table has them beside the numbers.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
         ids: One of `IDS`; empty: last, or as an earlier release would have it that has begun.
 
     Raises:
@@ -115,14 +114,14 @@ def write_result(
     source: Path,
     *,
     overwrite: bool,
-    seal_for: Sequence[str] = (),
+    seal_for: SealFor = (),
 ) -> None:
     """Write a file that is made of predictions.
 
     Args:
         pieces: Its content, which is made while it is written.
         source: The HDF5 file with the predictions.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
+        seal_for: The recipients, see `choose_protection`.
 
     Raises:
         DataError: The file cannot be written, or there is one.
@@ -130,7 +129,7 @@ def write_result(
     partial = partial_path(path)
     try:
         with writing(path):
-            write_stream(partial, pieces, envelope_for(seal_for) if seal_for else None)
+            write_stream(partial, pieces, choose_protection(seal_for).create_key())
             publish_result(partial, path, source, overwrite=overwrite)
     finally:
         with suppress(OSError):

@@ -9,7 +9,6 @@ the sealed file.
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,17 +19,12 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
-from mpidl.extras import load_extra
 from mpidl.files import sync, writing
 from mpidl.inference.results.output import ABOUT, publish_result
 from mpidl.inference.results.store import DONE, SUMS, PredictionFile, PredictionLayout, allocate
-from mpidl.security.sealing.format import ROOM, TAG, encode_header
-from mpidl.security.sealing.key_files import ACTIVITY, crypto
-from mpidl.security.sealing.keys import envelope_for
-from mpidl.security.sealing.reader import open_header
-from mpidl.security.sealing.writer import new_header
+from mpidl.storage import ROOM, ChunkCipher, choose_protection
 
-SEALS, HEADER, NONCE = "seals", "sealed header", 12
+SEALS, HEADER = "seals", "sealed header"
 
 
 class SealedStore(PredictionFile):
@@ -40,38 +34,41 @@ class SealedStore(PredictionFile):
         self, final: Path, layout: PredictionLayout, context: Context, *, restart: bool
     ) -> None:
         self._secret = b"", b""  # key and identity
+        self._protection = choose_protection(layout.seal_for, context)
         super().__init__(final, layout, context, restart=restart)
         self._secret = context.bcast_object(self._secret, tuple[bytes, bytes])
-        self._aead = crypto("ciphers.aead").AESGCM(self._secret[0])
+        self._cipher = ChunkCipher(self._secret)
 
     def _prepare(self, restart: bool) -> dict[str, int]:
         found = super()._prepare(restart)
         with writing(self.path), hdf5.open_file(self.path) as file:
             stored = file[HEADER][...].tobytes()
-        header, keys = open_header(stored, self.path)
-        self._secret = keys.segments, header.identity
+        self._secret, readers = ChunkCipher.open_secret(stored, self.path)
+        if not readers <= {recipient.key for recipient in self._protection.recipients}:
+            raise DataError(
+                "the interrupted prediction is encrypted for someone who is no longer a recipient",
+                file=self.path,
+                option="--restart",
+                remedy="start again with --restart",
+            )
         return found
 
     def _shapes(self) -> dict[str, tuple[tuple[int, ...], str]]:
         shapes = super()._shapes()
         parts = len(shapes) - 1
-        shapes[SEALS] = (self.layout.chunks, parts, NONCE + TAG), "u1"
+        shapes[SEALS] = (self.layout.chunks, parts, ChunkCipher.SEAL_BYTES), "u1"
         shapes[HEADER] = (ROOM,), "u1"
         return shapes
 
     def _note(self, file: Any) -> None:
-        header, keys = new_header(envelope_for(self.layout.seal_for))
-        encoded = encode_header(header)
-        file[HEADER][...] = np.frombuffer(encoded + keys.mac(encoded), np.uint8)
+        key = self._protection.create_key()
+        assert key is not None
+        file[HEADER][...] = np.frombuffer(ChunkCipher.create_header(key), np.uint8)
         file.attrs[ABOUT] = self._about()
 
     def _part(self, name: str) -> int:
         """The number of a dataset among those that are encrypted."""
         return [*self.layout.columns, SUMS].index(name)
-
-    def _data_of(self, name: str, chunk: int) -> bytes:
-        """The associated data: a chunk fits at its place only."""
-        return self._secret[1] + f"{chunk} {name}".encode()
 
     def _put(self, name: str, chunks: NDArray[np.int64], array: NDArray[Any], offset: int) -> None:
         first = self.layout.rows(int(chunks[0]))[0]
@@ -85,33 +82,26 @@ class SealedStore(PredictionFile):
         """Encrypt what a chunk has of a dataset, and write it."""
         if not array.nbytes:
             return
-        nonce = os.urandom(NONCE)
         plain = array.reshape(-1).view(np.uint8).data
-        sealed = np.frombuffer(
-            self._aead.encrypt(nonce, plain, self._data_of(name, chunk)), np.uint8
-        )
-        self._write(sealed[:-TAG], offset)
+        ciphertext, seal = self._cipher.encrypt(plain, f"{chunk} {name}")
+        self._write(np.frombuffer(ciphertext, np.uint8), offset)
         parts = self._shapes()[SEALS][0][1]
-        place = (chunk * parts + self._part(name)) * (NONCE + TAG)
-        seal = np.concatenate([np.frombuffer(nonce, np.uint8), sealed[-TAG:]])
-        self._write(seal, self._offsets[SEALS] + place)
+        place = (chunk * parts + self._part(name)) * ChunkCipher.SEAL_BYTES
+        self._write(np.frombuffer(seal, np.uint8), self._offsets[SEALS] + place)
 
     def _get(self, file: Any, name: str, chunk: int) -> NDArray[Any]:
         held = np.ascontiguousarray(super()._get(file, name, chunk))
         if not held.nbytes:
             return held
         seal = file[SEALS][chunk, self._part(name)].tobytes()
-        sealed = held.reshape(-1).view(np.uint8).tobytes() + seal[NONCE:]
-        invalid = load_extra("cryptography.exceptions", ACTIVITY).InvalidTag
-        try:
-            plain = self._aead.decrypt(seal[:NONCE], sealed, self._data_of(name, chunk))
-        except invalid as error:
+        plain = self._cipher.decrypt(held.tobytes(), seal, f"{chunk} {name}")
+        if plain is None:
             raise DataError(
                 f"chunk {chunk} of {name!r} is not authentic",
                 file=self.path,
                 column=name,
                 remedy="start again with --restart",
-            ) from error
+            )
         return np.frombuffer(plain, held.dtype).reshape(held.shape)
 
     def _publish(self, *, overwrite: bool) -> None:
@@ -119,7 +109,7 @@ class SealedStore(PredictionFile):
         temporary = self.final.with_name(f"{self.final.name}.sealed")
         try:
             with hdf5.open_file(self.path) as file:
-                seal = envelope_for(self.layout.seal_for)
+                seal = self._protection.create_key()
                 with hdf5.open_file(temporary, "w", seal=seal) as out:
                     self._copy(file, out)
             publish_result(temporary, self.final, self.path, overwrite=overwrite)

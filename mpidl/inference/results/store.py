@@ -26,6 +26,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError, UnreadableError, notice
 from mpidl.files import partial_path, reading, reserve, write_atomically, writing
 from mpidl.inference.results.output import ABOUT, publish_result
+from mpidl.storage import SealFor
 
 Columns = Mapping[str, NDArray[Any]]
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"
@@ -65,7 +66,7 @@ class PredictionLayout:
     sums: int
     about: Mapping[str, Any]
     notes: Notes
-    seal_for: Sequence[str] = ()
+    seal_for: SealFor = ()
 
     @property
     def chunks(self) -> int:

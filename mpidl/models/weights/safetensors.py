@@ -28,6 +28,7 @@ from mpidl.models.weights.formats import (
 from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
 from mpidl.own.python_state import PythonState
+from mpidl.storage import choose_protection, decrypted_path, write_output
 
 SUFFIX = ".safetensors"
 MOST_PROBLEMS = 3  # listed in one error
@@ -68,13 +69,17 @@ def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -
         CheckpointError: The file cannot be written.
     """
     check_weights(Path(path))
-    save_file = load_extra("safetensors.numpy", "writing weights").save_file
+    library = load_extra("safetensors.numpy", "writing weights")
+    metadata = {"release": mpidl.__version__, **about}
     error_type = load_extra("safetensors", "writing weights").SafetensorError
     try:
+        if protection := choose_protection():
+            write_output(path, library.save(dict(tensors), metadata), protection)
+            return
         with write_atomically(path) as partial:
             partial.touch()
             mode = partial.stat().st_mode  # as the umask says; `save_file` lets nobody else read
-            save_file(dict(tensors), partial, metadata={"release": mpidl.__version__, **about})
+            library.save_file(dict(tensors), partial, metadata)
             partial.chmod(mode)
     except (OSError, error_type) as error:
         code = errno_of(error)
@@ -108,7 +113,7 @@ def _opened(path: Path | str) -> Iterator[Any]:
     """
     safetensors = load_extra("safetensors", "reading weights")
     try:
-        with safetensors.safe_open(path, framework="numpy") as file:
+        with decrypted_path(path) as plain, safetensors.safe_open(plain, "numpy") as file:
             yield file
     except (OSError, safetensors.SafetensorError) as error:
         raise CheckpointError(

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID
 
-from mpidl.errors import UNDECODABLE, SecurityError
+from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
 from mpidl.security.identity import der
 from mpidl.security.identity.certificates import MALFORMED, SKEW
 from mpidl.security.identity.keystore import make_folder, read_public, write_private
@@ -68,7 +68,7 @@ class Revocations:
             )
         for certificate in chain:
             if certificate.serial_number in self.serials:
-                raise SecurityError(
+                raise ExpiredError(
                     "was revoked",
                     where=f"certificate {certificate.serial_number:040x}",
                     remedy="ask the site's authority for a new one, or why",

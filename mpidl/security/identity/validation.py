@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID, SignatureAlgorithmOID
 
-from mpidl.errors import SecurityError
+from mpidl.errors import ExpiredError, SecurityError
 from mpidl.security.identity.certificates import (
     MALFORMED,
     MOST_CERTIFICATES,
@@ -247,7 +247,8 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
     if at < start - SKEW:
         raise refuse(f"is not valid yet: it begins at {start:%Y-%m-%d %H:%M:%S} UTC", certificate)
     if at > end + SKEW:
-        raise refuse(f"expired at {end:%Y-%m-%d %H:%M:%S} UTC", certificate)
+        error = refuse(f"expired at {end:%Y-%m-%d %H:%M:%S} UTC", certificate)
+        raise ExpiredError(error.what, where=error.where, remedy=error.remedy)
 
 
 def check_issuer(certificate: x509.Certificate, name: Name, above: Name) -> None:

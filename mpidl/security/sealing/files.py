@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -140,6 +141,7 @@ def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -
         DataError: It is damaged, or cannot be written.
     """
     journal = path.with_name(path.name + JOURNAL)
+    _detach(path)
     with reading(path):
         handle = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -157,10 +159,19 @@ def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -
         with writing(path):
             write_file(journal, encoded + keys.mac(encoded))
             _complete(handle, path, journal)
-            keyring().remember_generation(changed)
+            keyring().remember_generation(changed, path)
         return tuple(one.name for one in changed.recipients)
     finally:
         os.close(handle)
+
+
+def _detach(path: Path) -> None:
+    """Replace a file that has other hard links by a copy, so that the others stay unchanged."""
+    with reading(path):
+        is_shared = path.stat().st_nlink > 1
+    if is_shared:
+        with writing(path), write_atomically(path.resolve()) as partial:
+            shutil.copy2(path, partial)
 
 
 def encrypt_anew(

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpidl.errors import SecurityError
+from mpidl.errors import ExpiredError, SecurityError
 from mpidl.extras import load_extra
 
 if TYPE_CHECKING:
@@ -79,6 +79,20 @@ def public_key(certificate: Certificate, where: Path) -> X25519PublicKey:
     return found
 
 
+def is_certificate_path(name: str) -> bool:
+    """Return whether a recipient is given by the path of a certificate, not by name."""
+    return "/" in name or name.endswith(".pem")
+
+
+def has_certificate(name: str, folder: Path) -> bool:
+    """Return whether `folder` or the site has a sealing certificate for this name."""
+    from mpidl.security.identity.keystore import site_folder
+
+    folders = folder, site_folder() / "certificates"
+    is_name = not is_certificate_path(name) and not name.startswith(".")
+    return is_name and any((parent / name / CERTIFICATE).exists() for parent in folders)
+
+
 def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     """Name and key of somebody to seal for.
 
@@ -96,7 +110,7 @@ def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     from mpidl.security.identity import identity, keystore
     from mpidl.security.identity.key_pair import load_certificates
 
-    is_path = "/" in name or name.endswith(".pem")
+    is_path = is_certificate_path(name)
     path = Path(name) if is_path else folder / name / CERTIFICATE
     known = is_path or path.exists()
     chain = load_certificates(path) if known else identity.load_published(name)
@@ -114,7 +128,8 @@ def _check_alone(certificate: Certificate, path: Path) -> str:
     now = datetime.now(UTC)
     if not certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc:
         remedy = "name a valid sealing-certificate.pem"
-        raise SecurityError("is not valid now", file=path, remedy=remedy)
+        error = ExpiredError if now > certificate.not_valid_after_utc else SecurityError
+        raise error("is not valid now", file=path, remedy=remedy)
     common = load_extra("cryptography.x509", ACTIVITY).NameOID.COMMON_NAME
     names = [str(one.value) for one in certificate.subject.get_attributes_for_oid(common)]
     return names[0] if names else path.parent.name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import os
 import secrets
@@ -226,9 +227,19 @@ class Keyring:
         _remember(own[0].sealed, key)
         return key
 
+    def is_rotation(self, old: bytes, new: bytes) -> bool:
+        """Return whether `old` is a retired key, in use here, of the identity that has `new`."""
+        with _keys_lock:
+            before, now = self._paths.get(old), self._paths.get(new)
+        return before is not None and now is not None and before.parent == now.parent / RETIRED
+
     def check_generation(self, header: Header, where: Any) -> None:
-        """Refuse a header from before a change of recipients that this user has made."""
-        known = self._generations.get(header.identity.hex(), 0)
+        """Reject a header from before this user's last change of recipients at the same path."""
+        if not self._generations:
+            return
+        # Earlier releases noted the identity alone, which every copy of a file shares
+        entries = header.identity.hex(), *_generation_entries(header, where)
+        known = max(self._generations.get(entry, 0) for entry in entries)
         if header.generation < known:
             raise SecurityError(
                 f"its recipients are those of change {header.generation - 1}, and you have made "
@@ -237,13 +248,20 @@ class Keyring:
                 remedy="find out who did; re-wrap the file with --new-key",
             )
 
-    def remember_generation(self, header: Header) -> None:
-        """Keep that this user has changed the recipients of a file."""
-        self._generations[header.identity.hex()] = header.generation
-        append_generation(self.folder, header.identity.hex(), header.generation)
+    def remember_generation(self, header: Header, path: Path) -> None:
+        """Record that this user has changed the recipients of a file."""
+        for entry in _generation_entries(header, path):
+            self._generations[entry] = header.generation
+            append_generation(self.folder, entry, header.generation)
 
     def __repr__(self) -> str:
         return f"Keyring of {len(self._paths)} key(s) in {self.folder}"
+
+
+def _generation_entries(header: Header, path: Path | str) -> set[str]:
+    """Return the digests of a file's identity with its path, as given and with links resolved."""
+    paths = Path(path).absolute(), Path(path).resolve()
+    return {hashlib.sha256(header.identity + bytes(name)).hexdigest() for name in paths}
 
 
 _chosen: list[Path] = []

@@ -19,6 +19,7 @@ from mpidl.files import read_error
 from mpidl.security.sealing.format import MAC, MAGIC, ROOM, TAG, Header, damaged_file, decode_header
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
 from mpidl.security.sealing.keys import FileKeys, keyring
+from mpidl.security.sealing.lineage import record_input
 
 MOST_CACHED = 16  # segments of a file, for readers of small pieces
 READ_BYTES = 4 << 20  # of the plaintext of a whole file, at a time
@@ -118,11 +119,13 @@ class Cipher:
             out: Memory that takes the plaintext.
 
         Raises:
-            NotAuthentic: It is not what was sealed; `out` holds nothing of it.
+            NotAuthentic: The segment was changed; `out` is then filled with zeros.
         """
         try:
             self._aead.decrypt_into(self.nonce(number), sealed, self.header.identity, out)
         except self._invalid as error:
+            memory = memoryview(out).cast("B")  # `cryptography` decrypts before it authenticates
+            memory[:] = bytes(len(memory))
             raise NotAuthentic(number) from error
 
 
@@ -307,6 +310,7 @@ def open_header(stored: bytes, path: Path | str) -> tuple[Header, FileKeys]:
     if not hmac.compare_digest(keys.mac(stored[:-MAC]), stored[-MAC:]):
         raise damaged_file(path, "its header is damaged")
     ring.check_generation(header, path)
+    record_input(header, path)
     return header, keys
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from mpidl.data.admission import Admission
-from mpidl.errors import MpidlError, notice, wrap
+from mpidl.errors import MpidlError, SecurityError, notice, wrap
 from mpidl.generation.text import BYTES, Coder
 from mpidl.hub import MODEL
 from mpidl.security.audit.journal import AuditedCommand
@@ -35,6 +35,7 @@ from mpidl.serving.scheduling.stats import ModelStatistics
 from mpidl.serving.settings import ModelSettings, Settings
 from mpidl.serving.workers.dispatch import BatchWorkload, Dispatcher
 from mpidl.serving.workers.generation import Generation
+from mpidl.storage import current_operation, is_sealed
 from mpidl.task import InputSpec
 
 READY, LOADING, UNAVAILABLE = "READY", "LOADING", "UNAVAILABLE"
@@ -89,7 +90,12 @@ class Repository:
     Args:
         settings: Read anew whenever a model is loaded.
         audit: Told what is loaded, refused and answered.
+
+    Attributes:
+        writes_files: Whether responses are written to files, which are not encrypted.
     """
+
+    writes_files = False
 
     def __init__(
         self,
@@ -230,6 +236,8 @@ class Repository:
             with ExitStack() as stack:  # other nodes may not have the site's settings
                 gate, path = Admission.of_site(), Path(load.path)
                 await asyncio.to_thread(gate.require_model, path)
+                if self.writes_files:
+                    await asyncio.to_thread(_check_plaintext_allowed, path)
                 await asyncio.to_thread(stack.enter_context, gate.file(path))
                 about = await self._open_on(workers[0], handle, load)
                 for worker in workers[1:]:
@@ -418,3 +426,17 @@ class Repository:
             await idle.wait()
         finally:
             self._dispatcher.on_idle.remove(look)
+
+
+def _check_plaintext_allowed(path: Path) -> None:
+    """Reject an encrypted model whose responses would be written to files without consent."""
+    operation = current_operation()
+    if is_sealed(path) and not operation.plaintext:
+        raise SecurityError(
+            "the model is encrypted, but --channel writes its responses as plaintext files",
+            file=path,
+            option="--plaintext",
+            remedy="add --plaintext, or serve it without --channel",
+        )
+    if is_sealed(path):
+        operation.access.require("export")

@@ -24,7 +24,6 @@ from mpidl.distributed import values as plain
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot.codec import Bytes
 from mpidl.optim import RunState
-from mpidl.security.section import site_security
 from mpidl.torch.values import join_tensors
 
 VERSION = 2  # version 1 has no index: see `read_version_1`
@@ -79,8 +78,7 @@ def write(path: Path, step: int, entries: Entries, keep: int, context: Context) 
             ckpt.retain(path, keep=keep)
 
     selected = ckpt.select(meta, {}, _deduplicate(entries, context), context)
-    seal_for = site_security(context).seal_for
-    ckpt.begin_writing(path, selected, context, finish, seal_for=seal_for).finish()
+    ckpt.begin_writing(path, selected, context, finish).finish()
 
 
 def _deduplicate(entries: Entries, context: Context) -> RunState:

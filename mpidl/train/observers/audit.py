@@ -1,26 +1,21 @@
-"""Observers of a run that sign its checkpoints, and tell the audit log what it does."""
+"""Records the events of a run in the audit log."""
 
 from __future__ import annotations
 
 import hashlib
-import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 import mpidl
-from mpidl.checkpoint import BEST
 from mpidl.checkpoint.code import code_digest, revision
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import Reader
 from mpidl.errors import SecurityError
-from mpidl.security.audit.journal import Journal
-from mpidl.security.section import site_security
-from mpidl.security.signing.statement import signature_path
+from mpidl.storage import Journal, current_operation
 from mpidl.train.observers.events import (
     EvaluationRecord,
     Observer,
@@ -31,9 +26,6 @@ from mpidl.train.observers.events import (
     StepRecord,
 )
 
-if TYPE_CHECKING:
-    from mpidl.security.signing.signer import Signer
-
 FILES = 64  # named in one record
 
 
@@ -43,43 +35,10 @@ def security_observers(config: Config, context: Context) -> list[Observer]:
     Raises:
         MpidlError: Nobody can sign, or there can be no log; on every rank.
     """
-    security = config.security
-    found: list[Observer] = []
-    if security.sign_checkpoints:
-        with context.fail_together("preparing to sign checkpoints"):
-            found += [SigningObserver(security.load_signer())] if context.is_root else []
-    journal = Journal.open(security, context)
-    return [*found, AuditObserver(journal, config, context)] if journal.wanted else found
-
-
-def sign_written(path: Path) -> None:
-    """Sign a model that a command has written, where the site's settings sign checkpoints.
-
-    Raises:
-        MpidlError: There is no such identity, or its key cannot be used.
-    """
-    security = site_security()
-    if security.sign_checkpoints:
-        SigningObserver(security.load_signer()).sign(path)
-
-
-class SigningObserver(Observer):
-    """Signs each checkpoint as it is written. On rank 0."""
-
-    def __init__(self, signer: Signer) -> None:
-        self._signer = signer
-
-    def sign(self, path: Path) -> Path:
-        """Sign a file; returns that of the signature."""
-        from mpidl.security.signing.files import sign
-
-        return sign(path, self._signer)
-
-    def saved(self, record: SavedRecord) -> None:
-        """Sign the file; the best one has the same signature under its other name."""
-        written = self.sign(record.path)
-        if record.best:
-            shutil.copyfile(written, signature_path(record.path.with_name(BEST)))
+    if config.security.sign_checkpoints:
+        context.on_root(current_operation().load_signer, "preparing to sign checkpoints")
+    journal = Journal.open(config.security, context)
+    return [AuditObserver(journal, config, context)] if journal.wanted else []
 
 
 class AuditObserver(Observer):

@@ -165,11 +165,14 @@ class TraceObserver(Observer):
         own = encode_trace(rank + 1, f"rank {rank}", self._slices())
         self._phases, self._journals, self._spans, self._rounds = [], [], [], []
         sizes = self._context.allgather_object(len(own), int)
-        whole = np.empty(sum(sizes) if rank == 0 else 0, np.uint8)
-        self._context.comm.Gatherv(np.frombuffer(own, np.uint8), [whole, sizes])
-        if rank == 0:
-            write_file(self._path, whole.tobytes())
-            self._say(f"trace: {self._path} (open it at ui.perfetto.dev)")
+        if rank != 0:  # not Gatherv, which encrypted ranks lack
+            self._context.comm.Send(np.frombuffer(own, np.uint8), dest=0)
+            return
+        parts = [np.empty(size, np.uint8) for size in sizes[1:]]
+        for source, part in enumerate(parts, 1):
+            self._context.comm.Recv(part, source=source)
+        write_file(self._path, b"".join([own, *(part.data for part in parts)]))
+        self._say(f"trace: {self._path} (open it at ui.perfetto.dev)")
 
     def _slices(self) -> list[Slice]:
         """All that was recorded, by the clock of rank 0."""

@@ -18,11 +18,12 @@ from mpidl.collectives.safety import watchdog
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases
+from mpidl.comm.protected import is_protected
 from mpidl.config import Config
 from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.sources import is_remote
 from mpidl.data.staging.stage import close_stagings
-from mpidl.errors import CheckpointError, notice
+from mpidl.errors import CheckpointError, ConfigError, notice
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.pool import LostRanks
 from mpidl.fault.survive import check_reported, survive
@@ -112,6 +113,13 @@ class TrainingJob(Generic[T]):
         if self._config.fault.mode == "off":
             return self.train(context, None)
         fault, parallel = self._config.fault, self._config.parallel
+        if is_protected(context.comm):  # MPIDL_CHANNEL, which the settings do not show
+            raise ConfigError(
+                "encrypted ranks do not go on without lost ranks",
+                setting="fault.mode",
+                remedy='set fault.mode = "off", or unset MPIDL_CHANNEL',
+                agreed=True,
+            )
         check_reported(fault, context)
         parallel = parallel.over(context.size - fault.spares)  # as it is divided at first
         self._config = replace(self._config, parallel=parallel)

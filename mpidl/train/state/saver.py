@@ -25,6 +25,7 @@ from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.models.added import shorten
 from mpidl.optim import RunState, Stateful
+from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
@@ -96,6 +97,22 @@ class Saver:
     def is_current(self, position: Position) -> bool:
         """Whether the newest checkpoint has all of this."""
         return self._current == (position.step, position.evaluated)
+
+    def check_protection(self) -> None:
+        """Check that checkpoints can be protected as the inputs require. Collective.
+
+        Raises:
+            SecurityError: No valid recipient is left.
+            ConfigError: The run would keep an unencrypted state in node memory.
+        """
+        protection = choose_protection(self.config.security.seal_for, self.context, stored=True)
+        if protection and self.config.checkpoint.memory_steps:
+            raise ConfigError(
+                "an input is encrypted, but a state in node memory would not be",
+                setting="checkpoint.memory_steps",
+                remedy="remove checkpoint.memory_steps, or set security.plaintext = true",
+                agreed=True,
+            )
 
     # --- a new run ---
     def prepare_folder(self, overwrite: bool) -> None:

@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.origin import JobOrigin
+from mpidl.cli.provenance import describe_checkpoint, open_bundle, seal
 from mpidl.comm.context import init
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.security.signing.envelope import IN_TOTO
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import TrustedSigners
-from mpidl.train.provenance import describe_checkpoint, open_bundle, seal
 from tests.raising import raises
 from tests.unit.security.certified import EXAMPLES, new_ec
 

@@ -1,0 +1,64 @@
+"""Whole files for code that needs a file object or a path, without plaintext on disk."""
+
+from __future__ import annotations
+
+import io
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from mpidl.files import reading, write_atomically
+from mpidl.security.sealing.files import write_sealed
+from mpidl.security.sealing.reader import SealedFile, is_sealed
+from mpidl.storage.operation import current_operation
+from mpidl.storage.protection import SealFor, choose_protection
+
+
+def write_output(path: Path | str, content: bytes | memoryview, seal_for: SealFor = ()) -> None:
+    """Write a result atomically, encrypted as `choose_protection` decides.
+
+    Raises:
+        OSError: The file cannot be written.
+        SecurityError: It must be encrypted, but no valid recipient is left.
+    """
+    write_sealed(path, content, choose_protection(seal_for).create_key())
+
+
+@contextmanager
+def open_output(path: Path | str, seal_for: SealFor = ()) -> Iterator[BinaryIO]:
+    """Yield a binary file whose content is published as `write_output` does at the block's end.
+
+    An encrypted result is held in memory until then.
+    """
+    protection = choose_protection(seal_for)
+    if protection:
+        buffer = io.BytesIO()
+        yield buffer
+        write_output(path, buffer.getbuffer(), protection)
+    else:
+        with write_atomically(path) as partial, open(partial, "wb") as file:
+            yield file
+
+
+def temporary_file() -> BinaryIO:
+    """Return an unnamed file for samples: in memory if the operation encrypts its results."""
+    operation = current_operation()
+    if operation.seal_for or operation.security.seal_for or operation.encrypted_inputs:
+        return open(os.memfd_create("mpidl"), "w+b")
+    return tempfile.TemporaryFile(prefix="mpidl-")
+
+
+@contextmanager
+def decrypted_path(path: Path | str) -> Iterator[Path | str]:
+    """Yield a path from which a library can read a file's plaintext, decrypted into memory."""
+    if not is_sealed(path):
+        yield path
+        return
+    with open(os.memfd_create("mpidl"), "w+b") as memory:
+        with reading(path), SealedFile(path) as file:
+            memory.writelines(file.pieces())
+        memory.flush()
+        yield f"/proc/self/fd/{memory.fileno()}"
