@@ -1,0 +1,14 @@
+"""The fixtures of a site with identities."""
+
+import pytest
+
+from mpidl.security.sealing import keys, reader
+from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def _fresh_keys():
+    keys.forget()
+    yield
+    keys.forget()
+    reader.require(False)

@@ -1,0 +1,180 @@
+"""How the marker test uses each command and entry point on encrypted data.
+
+Each use starts in a directory with the encrypted dataset `data`, its configuration `run.toml` and
+the trained `run`, and the same for a text in `book`, `book.toml` and `writer`.
+"""
+
+import runpy
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+import mpidl
+from mpidl.cli.main import main
+from mpidl.errors import SecurityError
+
+
+@dataclass(frozen=True)
+class Use:
+    """A use of mpidl.
+
+    Attributes:
+        run: A function, or command lines separated by " && ".
+        restricted: It reads samples or runs a model, which a policy can deny.
+    """
+
+    run: object
+    restricted: bool = True
+
+    def succeeds(self):
+        if isinstance(self.run, str):
+            return all(main(shlex.split(line)) == 0 for line in self.run.split(" && "))
+        try:
+            self.run()
+        except SecurityError:
+            return False
+        return True
+
+
+def _serve_files():
+    """The file channel would write responses as plaintext."""
+    ports = ["--http-port", "0", "--grpc-port", "0"]
+    assert main(["serve", "run", "--channel", "requests", *ports]) == 1
+
+
+NEW = "--set train.output=new"
+BEST = "run/checkpoints/best.h5"
+COMMANDS = {
+    "shard": Use("shard fields.h5 --label y --out new"),
+    "index": Use("index fields.h5 --label y --out new"),
+    "look": Use("look data/train --picture samples.png && look data/train --write plan.toml"),
+    "init": Use("init data --out new.toml"),
+    "check": Use("check run.toml --steps 2"),
+    "submit": Use(f"submit run.toml --scheduler slurm --dry-run {NEW}", False),
+    "train": Use(f"train run.toml {NEW} && train run.toml --resume --set train.epochs=2"),
+    "why": Use("why run", False),
+    "runs": Use("runs run", False),
+    "top": Use("top run --once", False),
+    "report": Use("report run --output new.html", False),
+    "compare": Use("compare run.toml --strategies allreduce,local_sgd --out new"),
+    "evaluate": Use("evaluate run --plot confusion.png"),
+    "predict": Use("predict run data/test --out new.csv && predict run data/test --out new.h5"),
+    "generate": Use("generate writer --prompt a --max-tokens 2"),
+    "serve": Use(_serve_files, False),
+    "quantize": Use("quantize run --out small.h5 --mode weight_only"),
+    "export": Use("export run new.onnx && export run new.safetensors"),
+    "seal": Use(f"seal {BEST} --for bob --out new", False),
+    "unseal": Use("unseal run/checkpoints --check", False),
+    "rewrap": Use("rewrap run/checkpoints --add portal --new-key", False),
+    "sign": Use(f"sign {BEST} --identity ada", False),
+    "verify": Use("verify data/train", False),
+    "bundle": Use("bundle run --identity ada", False),
+    "reproduce": Use(
+        "bundle run --identity ada && reproduce run/provenance.json --trusted site --output new"
+    ),
+    "summary": Use("summary run.toml --input 3", False),
+    "plan": Use("plan run.toml --ranks 2", False),
+}
+# These open no samples, weights or predictions
+OTHER_COMMANDS = {"jobs", "audit", "tune", "bench", "doctor", "stage-env", "keys", "policy"}
+OTHER_COMMANDS |= {"query"}  # needs a server: tests/unit/serving/client/test_query.py
+
+QUIET = {"epochs": 1, "verbose": False}
+ADA = {"seal_for": ["ada"]}
+
+
+def _samples():
+    from tests.unit.storage.scan import TEXT, VALUE
+
+    x = np.full((40, 3), VALUE, np.float32)
+    x[:, 0] = np.arange(40)
+    return x, np.array([f"{TEXT}-a", f"{TEXT}-b"] * 20)
+
+
+def _fit():
+    mpidl.fit("data", model="mlp", **QUIET)
+    mpidl.fit(zip(*_samples(), strict=True), model="mlp", security=ADA, **QUIET)
+
+
+def _continue():
+    mpidl.load("run").fit(**QUIET)
+    mpidl.load("run").fit(*_samples(), **QUIET)
+
+
+def _train():
+    trainer = mpidl.Trainer(mpidl.load_config("run.toml", ["train.output=new"]))
+    trainer.prepare()
+    trainer.run()
+    trainer.close()
+
+
+def _read():
+    with mpidl.Reader("data/train") as reader:
+        reader.read([(0, 2)])
+
+
+def _fleet_loop():
+    from mpidl import fleet, nn, optim
+
+    _read()
+    model = nn.Model([nn.Dense(2)], (3,), mpidl.create_ops("numpy"))
+    fleet.init("allreduce")
+    optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
+    optimizer.save("loop")
+    assert optimizer.resume("loop") is not None
+
+
+def _torch_loop():
+    import torch
+
+    import mpidl.torch as hvd
+
+    model = torch.nn.Linear(3, 2)
+    for x, y in hvd.Shards("data/train", 16):
+        hvd.State("loop", model=model).commit()
+        assert hvd.State("loop", model=model).restore()
+        hvd.save_model("saved", model, x, y.long())
+        break
+
+
+def _fit_module():
+    import torch
+
+    mpidl.fit("data", model=torch.nn.Linear(3, 2), **QUIET)
+
+
+def _custom_job():
+    """A dataset that reads encrypted shards, and a callback that saves a result."""
+    Path("job.py").write_text((Path(__file__).parent / "job.py").read_text())
+    job = runpy.run_path("job.py")
+    mpidl.fit(job["Rows"](), model="job.py:Net", callbacks=[job["Saver"]()], test=None, **QUIET)
+
+
+ENTRY_POINTS = {
+    "fit": Use(_fit),
+    "load Run.predict Run.predict_proba Run.predictor": Use(
+        lambda: mpidl.load("run").predict(_samples()[0])
+    ),
+    "Run.evaluate": Use(lambda: mpidl.load("run").evaluate("data/test")),
+    "Run.fit": Use(_continue),
+    "Run.save": Use(lambda: mpidl.load("run").save("copy"), False),
+    "Predictor": Use(lambda: mpidl.Predictor("run")),
+    "Trainer load_config Config": Use(_train),
+    "Reader": Use(_read),
+    "fleet": Use(_fleet_loop),
+}
+TORCH_ENTRY_POINTS = {
+    "torch.State torch.Shards torch.save_model torch.elastic": Use(_torch_loop),
+    "Run.module": Use(_fit_module),
+    "step": Use(_custom_job),
+}
+# These work in memory, or with files of settings and metrics
+OTHER_ENTRY_POINTS = {
+    *("Context", "DividedStep", "Division", "MpidlError", "ONNX_CONVERTERS", "ParallelConfig"),
+    *("PIPELINE_SCHEDULES", "Run", "StepBatch", "StepOptions", "TrainingStep", "best_interval"),
+    *("build_onnx", "create_ops", "describe_onnx", "distributed", "init", "nn", "optim"),
+    *("parameter_array", "simulate_pipeline"),
+    *("Run.classes", "Run.metrics", "Run.plot", "Run.settings", "Run.test_metrics"),
+}
