@@ -21,7 +21,7 @@ from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError, DataError
-from mpidl.files import write_file
+from mpidl.storage import choose_protection, read_bytes, write_output
 
 SCAN_FILE = "dataset-statistics.json"
 SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
@@ -176,15 +176,17 @@ def describe_training(
 
 
 def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:
-    """Keep a scan for resumed jobs, unless the files of the run are to be encrypted."""
+    """Keep a scan for resumed jobs, encrypted like the run's checkpoints."""
     path = Path(config.train.output) / SCAN_FILE
+    protection = choose_protection(config.security.seal_for, context, stored=True)
 
     def write() -> None:
         is_kept = path.exists() and ckpt.list_checkpoints(path.parent / "checkpoints")
         if path.parent.is_dir() and not is_kept:
-            write_file(path, msgspec.json.encode(DatasetScan(len(reader), reader.fields)))
+            scan = DatasetScan(len(reader), reader.fields)
+            write_output(path, msgspec.json.encode(scan), protection)
 
-    if not (config.security.seal_for or _needs_no_scan(config, reader.fields)):
+    if not _needs_no_scan(config, reader.fields):
         context.on_root(write, f"writing {path}")
 
 
@@ -200,7 +202,7 @@ def _read_scan(path: Path, samples: int, first: dict[str, Field]) -> dict[str, F
     if not ckpt.list_checkpoints(path.parent / "checkpoints"):
         return {}
     try:
-        scan = msgspec.json.decode(path.read_bytes(), type=DatasetScan)
+        scan = msgspec.json.decode(read_bytes(path), type=DatasetScan)
     except (OSError, ValueError, RecursionError):
         return {}
     layouts = [

@@ -34,7 +34,7 @@ class Scanner:
         unlink = os.unlink
 
         def scan_and_unlink(path, *, dir_fd=None):
-            folder = Path() if dir_fd is None else Path(os.readlink(f"/proc/self/fd/{dir_fd}"))
+            folder = Path() if dir_fd is None else Path(f"/proc/self/fd/{dir_fd}").readlink()
             self._scan((folder / path).absolute())
             unlink(path, dir_fd=dir_fd)
 

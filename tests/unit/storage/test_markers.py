@@ -118,9 +118,10 @@ def _enforce(site, monkeypatch, policy, settings=""):
 
 def _cases(quick=()):
     cases = uses.COMMANDS | uses.ENTRY_POINTS | uses.TORCH_ENTRY_POINTS
-    for name, use in cases.items():
-        marks = () if name in quick else pytest.mark.full
-        yield pytest.param(name, use, id=name.split()[0], marks=marks)
+    return [
+        pytest.param(name, use, id=name.split()[0], marks=() if name in quick else pytest.mark.full)
+        for name, use in cases.items()
+    ]
 
 
 def _succeeds(name, use):

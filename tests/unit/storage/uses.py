@@ -4,8 +4,10 @@ Each use starts in a directory with the encrypted dataset `data`, its configurat
 the trained `run`, and the same for a text in `book`, `book.toml` and `writer`.
 """
 
+import os
 import runpy
 import shlex
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +15,8 @@ import numpy as np
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.errors import SecurityError
+from mpidl.errors import ConfigError, SecurityError
+from tests.raising import raises
 
 
 @dataclass(frozen=True)
@@ -52,7 +55,7 @@ COMMANDS = {
     "look": Use("look data/train --picture samples.png && look data/train --write plan.toml"),
     "init": Use("init data --out new.toml"),
     "check": Use("check run.toml --steps 2"),
-    "submit": Use(f"submit run.toml --scheduler slurm --dry-run {NEW}", False),
+    "submit": Use(f"submit run.toml --dry-run {NEW}", False),
     "train": Use(f"train run.toml {NEW} && train run.toml --resume --set train.epochs=2"),
     "why": Use("why run", False),
     "runs": Use("runs run", False),
@@ -75,7 +78,7 @@ COMMANDS = {
         "bundle run --identity ada && reproduce run/provenance.json --trusted site --output new"
     ),
     "summary": Use("summary run.toml --input 3", False),
-    "plan": Use("plan run.toml --ranks 2", False),
+    "plan": Use("plan run.toml --split --ranks 2", False),
 }
 # These open no samples, weights or predictions
 OTHER_COMMANDS = {"jobs", "audit", "tune", "bench", "doctor", "stage-env", "keys", "policy"}
@@ -149,7 +152,10 @@ def _custom_job():
     """A dataset that reads encrypted shards, and a callback that saves a result."""
     Path("job.py").write_text((Path(__file__).parent / "job.py").read_text())
     job = runpy.run_path("job.py")
-    mpidl.fit(job["Rows"](), model="job.py:Net", callbacks=[job["Saver"]()], test=None, **QUIET)
+    rows, callbacks = job["Rows"](), [job["Saver"]()]
+    # A site's policy and signatures cannot be applied to a dataset that opens its own files
+    with raises(ConfigError) if "MPIDL_SECURITY" in os.environ else nullcontext():
+        mpidl.fit(rows, model="job.py:Net", callbacks=callbacks, test=None, **QUIET)
 
 
 ENTRY_POINTS = {
