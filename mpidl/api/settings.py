@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
@@ -222,7 +223,9 @@ def _has_optimizers(given: Tree) -> bool:
         return False
     sections = {name: given[name] for name in ("model", "security") if name in given}
     model = build(sections | {"data": {"train": "-"}}).model
-    return bool(model.chosen.has_step(asdict(model.options), "configure_optimizers"))
+    defines = partial(model.chosen.has_step, asdict(model.options))
+    is_replaced = given.get("task", {}).get("name", AUTO) not in (AUTO, CUSTOM) and defines()
+    return not is_replaced and bool(defines("configure_optimizers"))
 
 
 def _merge(name: str, suggested: Tree, given: Tree) -> Tree:

@@ -129,8 +129,12 @@ class TorchModule(Layer, PythonState):
 
     @property
     def has_optimizers(self) -> bool:
-        """Whether the module defines `configure_optimizers`."""
-        return callable(getattr(self.module, "configure_optimizers", None))
+        """Whether the run uses the module's `configure_optimizers`.
+
+        A built-in task replaces the module's `training_step`, and with it its optimizers.
+        """
+        module = self.module
+        return hasattr(module, "configure_optimizers") and not hasattr(module, "training_step")
 
     def configure_optimizers(self) -> Any:
         """Return what the module's method of this name returns."""

@@ -37,6 +37,9 @@ def build_run_optimizer(
         if _find_configuring_layer(model) is not None:
             _check_settings(config, strategy)
             return GradientRecorder(strategy)
+        modules = [getattr(layer, "module", None) for layer in model.layers]
+        if any(hasattr(module, "configure_optimizers") for module in modules):
+            say("note: task.name is set, so training_step and configure_optimizers are not used")
         optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
         if config.optim.groups:
             optimizer.groups = assign_groups(config.optim, model.parameters, say)

@@ -290,6 +290,8 @@ class Restorer:
         if self.arrays.names() != buffers - {"parameters"}:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]
             what = f"optim.name is {optim!r}, but the run to resume has {had!r}"
+            if optim == had:
+                what = "only one of this run and the run to resume uses configure_optimizers"
             remedy = "resume with the optimizer it was made with, or start a new run"
             raise _mismatch(what, "optim.name", where, remedy)
 

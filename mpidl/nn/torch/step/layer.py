@@ -114,6 +114,11 @@ class StepModule(TorchModule):
             remedy="use 'mpidl predict' or 'mpidl evaluate', or train it with a built-in task.name",
         )
 
+    @property
+    def has_optimizers(self) -> bool:
+        """Whether the module defines `configure_optimizers`."""
+        return hasattr(self.module, "configure_optimizers")
+
     def method(self, name: str) -> Any:
         """Return a method of the module, compiled if `model.compile` is set."""
         if name not in self._methods:

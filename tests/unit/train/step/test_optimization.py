@@ -92,6 +92,12 @@ def test_export_writes_the_average_or_the_raw_weights(context, tmp_path):
     assert not job.weights(last)["head.bias"].equal(job.weights(last, ema=True)["head.bias"])
 
 
+@pytest.mark.full
+def test_built_in_task_replaces_the_step_and_its_optimizers(context, tmp_path):
+    job = Job(context, tmp_path, "Custom", task={"name": "regression"}, optim={"name": "adam"})
+    assert "optimizer.second" in ckpt.read_checkpoint(job.train(steps=1)).buffers
+
+
 GROUPED = {"name": "adam", "eps": 1e-3, "ema": 0.8, "groups": [{"params": "head", "lr": 0.01}]}
 
 
