@@ -6,6 +6,7 @@ from torch.nn.functional import mse_loss
 from torch.optim import lr_scheduler as lrs
 
 from mpidl import step
+from mpidl.comm.context import init
 
 
 class Net(nn.Module):
@@ -44,6 +45,14 @@ class Sharpness(optim.SGD):
         super().step()
 
 
+class Failing(Sharpness):
+    """Fails on one rank, while the others call the closure again."""
+
+    def zero_grad(self):
+        if init().rank == 1:
+            raise ZeroDivisionError
+
+
 def radam(net):
     groups = [{"params": net.body.parameters(), "lr": 0.01}, {"params": net.head.parameters()}]
     net.optimizer = optim.RAdam(groups, lr=0.05)
@@ -73,6 +82,7 @@ RECIPES = {
     "misspelled": lambda net: plateau(net, "val_los"),
     "foreign": lambda net: optim.SGD([torch.zeros(1, requires_grad=True)]),
     "raises": lambda net: 1 / 0,
+    "fails": lambda net: Failing(net.parameters()),
 }
 
 

@@ -47,7 +47,7 @@ def train_reference(net):
     return average.module, losses
 
 
-@pytest.mark.ranks(1, 2, 3, 4)
+@pytest.mark.ranks(1, 3)
 @pytest.mark.quick("zero2-True")
 @pytest.mark.parametrize(
     ("strategy", "late"),
@@ -70,7 +70,6 @@ def test_equals_pytorch(context, shared_path, strategy, late):
 
 
 @pytest.mark.full
-@pytest.mark.ranks(2, 4)
 def test_resumes_to_the_bit_on_other_ranks(context, shared_path):
     job = Job(context, shared_path, optim=OPTIM | {"groups": GROUPS})
     job.check_resume(job.train())

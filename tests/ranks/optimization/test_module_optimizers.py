@@ -48,10 +48,12 @@ def train_reference(net, clip):
     return rates
 
 
-@pytest.mark.ranks(1, 2, 4)
 @pytest.mark.quick("radam-Configured")
-@pytest.mark.parametrize("module", ["Configured", "Custom"])
-@pytest.mark.parametrize("recipe", ["radam", "fused", "plateau", "lbfgs", "subclass"])
+@pytest.mark.parametrize(
+    ("recipe", "module"),
+    [(recipe, "Configured") for recipe in ("radam", "plateau", "lbfgs")]
+    + [(recipe, "Custom") for recipe in ("fused", "plateau", "subclass")],
+)
 def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     options, clip = {"recipe": recipe, "late": recipe == "radam"}, 0.3 * (recipe != "lbfgs")
     job = Job(context, shared_path, module, model=options, optim={"clip_norm": clip})
@@ -61,7 +63,7 @@ def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     job.check_resume(last)
 
 
-@pytest.mark.ranks(1, 2, 3, 4)
+@pytest.mark.ranks(1, 2, 4)
 def test_alternating_phases_equal_pytorch(context, shared_path):
     job = Job(context, shared_path, "Adversarial", optim={"clip_norm": 0.2, "ema": 0.7})
     last, net = job.train(), models.Adversarial()
@@ -81,12 +83,10 @@ def test_alternating_phases_equal_pytorch(context, shared_path):
         assert ("fake" in record.metrics) == bool(step % 2)
     assert_close(job.weights(last), net)
     assert_close(job.weights(last, ema=True), average.module)
-    if context.size != 3:
-        job.check_resume(last)
+    job.check_resume(last)
 
 
 @pytest.mark.full
-@pytest.mark.ranks(1, 2, 4)
 def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
     job, net = Job(context, shared_path, "Switching"), models.Switching()
     last, optimizers = job.train(), net.configure_optimizers()
@@ -101,7 +101,6 @@ def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
 
 
 @pytest.mark.full
-@pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(("fault", "faulty"), [("skips", 0), ("skips", 3), ("raises", 3)])
 def test_fault_in_a_later_phase_leaves_the_last_checkpoint(context, shared_path, fault, faulty):
     job = Job(context, shared_path, "Adversarial", model={"fault": fault, "faulty": faulty})
@@ -137,6 +136,7 @@ def test_rejected_before_a_step_is_finished(context, shared_path, module, sectio
 
 
 @pytest.mark.full
-def test_error_in_configure_optimizers_has_the_traceback(context, shared_path):
+@pytest.mark.parametrize("recipe", ["raises", "fails"])
+def test_error_of_user_code_reaches_all_ranks(context, shared_path, recipe):
     with raises(MpidlError, match="ZeroDivisionError"):
-        Job(context, shared_path, "Configured", model={"recipe": "raises"}).train()
+        Job(context, shared_path, "Configured", model={"recipe": recipe}).train()
