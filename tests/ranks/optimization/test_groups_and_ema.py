@@ -13,7 +13,15 @@ from mpidl.errors import ConfigError  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization.models import Net  # noqa: E402
-from tests.ranks.optimization.runs import EPOCHS, STEPS, Job, X, Y, assert_close, batches  # noqa: E402
+from tests.ranks.optimization.runs import (  # noqa: E402
+    EPOCHS,
+    STEPS,
+    Job,
+    X,
+    Y,
+    assert_close,
+    batches,
+)
 
 pytestmark = pytest.mark.mpi
 GROUPS = [
