@@ -12,7 +12,7 @@ from pathlib import Path
 from mpidl import checkpoint as ckpt
 from mpidl.api.settings import Tree, essential, write_settings
 from mpidl.api.training import SETTINGS, Records
-from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, write_file
@@ -89,6 +89,9 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
         for one in (file, signature_path(file)):
             if one.is_file():
                 _link(one, partial / "checkpoints" / (name + one.name.removeprefix(file.name)))
+        for shared in frozen_files(file):
+            if not (partial / "checkpoints" / shared.name).exists():
+                _link(shared, partial / "checkpoints" / shared.name)
     for name in COPIED:
         if (source / name).is_file():
             shutil.copyfile(source / name, partial / name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,6 +18,8 @@ from numpy.typing import DTypeLike
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.python_state import align_construction, load_python_state
 from mpidl.backend import Ops
+from mpidl.collectives import Group, all_gather
+from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.data.admission import Admission
@@ -25,7 +28,7 @@ from mpidl.errors import ConfigError, ShapeError
 from mpidl.models.base import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
-from mpidl.nn.torch.sharded.requests import Requests, sharding_modules
+from mpidl.nn.torch.sharded.requests import Requests, ShardingRanks, sharding_modules
 from mpidl.optim import Optimizer, Parameters
 from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
@@ -50,7 +53,11 @@ def shard_modules(config: Config, context: Context) -> AbstractContextManager[No
     is_sharded = config.sync.strategy == "zero" and options.stage == 3 and context.size > 1
     if not (is_sharded and is_code(config.model.name)) or config.parallel.divides_model:
         return nullcontext()
-    return sharding_modules(Requests(context, bucket_bytes(options.bucket_mib)))
+    group = Group(context.comm, name="sharded module")
+    gather = partial(all_gather, comm=group, name="parameters of the module")
+    block = partial(block_range, context.rank, context.size)
+    ranks = ShardingRanks(context.size, block, gather, context.raise_on_all)
+    return sharding_modules(Requests(ranks, bucket_bytes(options.bucket_mib)))
 
 
 def build_for_data(

@@ -12,6 +12,7 @@ from collections.abc import Container, Iterable
 
 import numpy as np
 
+from mpidl.assembly.constants import ConstantState
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.comm.context import Context
 from mpidl.errors import notice
@@ -84,6 +85,7 @@ class PythonReplicas:
     Attributes:
         has_modules: Whether the model contains a PyTorch module.
         unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
+        constants: The frozen parameters that have not changed.
         is_private: Training is differentially private, so checkpoints get only the Python state
             from before the first pass: attributes may hold samples or their activations.
     """
@@ -104,6 +106,7 @@ class PythonReplicas:
         self._initial: dict[str, int] | None = None  # checksums of the buffers before training
         self._loaded: dict[str, Export] = {}
         self._micro_batches = 1
+        self.constants = ConstantState(model.parameters)
         self.is_private = False
         self.unfrozen: Container[str] = ()
         self._named: set[tuple[str, str]] = set()
@@ -124,11 +127,13 @@ class PythonReplicas:
     def begin(self) -> None:
         """Record the state before the first pass, to find out later what training changes."""
         if self._initial is None:
+            self.constants.start()
             self._initial = self._checksums()
             self._loaded = {name: holder.export_state() for name, holder in self._holders.items()}
 
     def _checksums(self) -> dict[str, int]:
-        return {name: tensor_checksum(self._model.parameters.value(name)) for name in self._buffers}
+        known, value = self.constants.checksums, self._model.parameters.value
+        return {n: known[n] if n in known else tensor_checksum(value(n)) for n in self._buffers}
 
     # --- checkpoints ---
     def state(self) -> RunState:
@@ -164,6 +169,7 @@ class PythonReplicas:
             return
         with self._context.fail_together("saving the state of the module"):
             exports = {name: holder.export_state() for name, holder in self._holders.items()}
+        self.constants.check(self.unfrozen)
         checksums = self._checksums()
         for name, export in exports.items():
             self._warn_of_changes(name, export, checksums)
@@ -180,6 +186,7 @@ class PythonReplicas:
         trainers = self._context.allgather_object(has_trained, bool)
         source = trainers.index(True) if any(trainers) else 0
         buffers = [name for name, flag in zip(checksums, differs, strict=False) if flag]
+        self.constants.discard(buffers)
         for name, flag in zip(exports, differs[len(checksums) :], strict=True):
             names = self._merge_buffers(name, buffers, source, self._group)
             names += self._copy_state(name, exports[name], source) if flag else []

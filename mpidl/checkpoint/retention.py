@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, Meta, NotAdmitted
-from mpidl.checkpoint.file.reader import read_checkpoint, read_step
+from mpidl.checkpoint.file.reader import frozen_files, read_checkpoint, read_step
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
 from mpidl.messages import MessageText, Option
@@ -233,6 +233,9 @@ def adopt(folder: Path, loaded: Path, step: int, warn: Callable[[str], None]) ->
     folder.mkdir(parents=True, exist_ok=True)
     if own.exists():
         _set_aside(own, step, warn)
+    for file in frozen_files(loaded):
+        if not (folder / file.name).exists() or not file.samefile(folder / file.name):
+            _link(file, folder / file.name)
     _link(loaded, own)
     return own
 

@@ -18,7 +18,8 @@ class ExportCommand(Command, frozen=True):
     """Options of `mpidl export`.
 
     Attributes:
-        output: The file to write, with the suffix of its format.
+        output: The file to write, with the suffix of its format; without a suffix, a folder for the
+            PEFT adapter of the model.
         input_dtype: Type of the inputs of an ONNX program (default: as the training data are
             stored, or float32 where they are not at hand).
         overwrite: Replace an existing file.

@@ -18,11 +18,11 @@ from mpidl.files import reading
 from mpidl.options import Positive
 
 if TYPE_CHECKING:
-    from mpidl.generation import Engine, Request
+    from mpidl.generation import Engine, Request, Sampling
     from mpidl.generation.text import Coder
     from mpidl.inference.predict import Predictor
 
-Written = dict[int, tuple[int, ...]]  # number of a text -> its tokens
+Completions = dict[int, tuple[str, int]]  # number of a text -> the text and its number of tokens
 
 
 class GenerateCommand(Command, frozen=True):
@@ -32,7 +32,7 @@ class GenerateCommand(Command, frozen=True):
         prompt: The beginning of a text; may be given several times.
         prompts: A file with one prompt a line.
         tokenizer: The tokenizer of the training data: a file, a folder, or a model on the Hugging
-            Face hub (default: tokens are bytes).
+            Face hub (default: tokens are bytes; for a transformers model, its own tokenizer).
         max_tokens: Maximum number of tokens to generate.
         temperature: Divides the logits; 0: always the most probable token.
         top_k: Draw from so many tokens; 0: from all.
@@ -72,43 +72,88 @@ class GenerateCommand(Command, frozen=True):
 
 
 def _generate(args: GenerateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
+    from mpidl.generation.pretrained import find_language_model
+
+    args.audit.add_file("model.loaded", predictor.path)
+    with context.fail_together("reading the prompts"):
+        language_model = find_language_model(predictor.model)
+        if language_model is None:
+            _check_task(predictor, args.checkpoint)
+        prompts = _prompts(args)
+    is_streamed = language_model is None and len(prompts) * args.texts == 1 and not args.json
+    if language_model is None:
+        local, seconds = _run_engine(args, predictor, prompts, context, is_streamed)
+    else:
+        local, seconds = _run_transformers(args, predictor, language_model, prompts, context)
+    parts = context.allgather_object((local, seconds), tuple[Completions, float])
+    texts = {n: completion for part, _ in parts for n, completion in part.items()}
+    rate = sum(count for _, count in texts.values()) / max(seconds for _, seconds in parts)
+    args.audit.add("generate.result", texts=len(texts))
+    results = [
+        {"prompt": prompts[n // args.texts], "text": texts[n][0], "seed": args.seed + n}
+        for n in sorted(texts)
+    ]
+    if context.is_root:
+        for each in results if not args.json and not is_streamed else ():
+            heading = f"--- seed {each['seed']}\n" if len(results) > 1 else ""
+            print(f"{heading}{each['prompt']}{each['text']}")
+        print(f"{rate:,.0f} tokens/s", file=sys.stderr)
+    return {"texts": results, "tokens_per_second": rate}
+
+
+def _run_engine(
+    args: GenerateCommand,
+    predictor: Predictor,
+    prompts: list[str],
+    context: Context,
+    is_streamed: bool,
+) -> tuple[Completions, float]:
+    """Return this rank's completions by a built-in model, and the seconds that they took."""
     from mpidl.generation import Engine
     from mpidl.generation.eos import model_eos_tokens
     from mpidl.generation.text import Coder
 
-    task = args.audit
-    task.add_file("model.loaded", predictor.path)
     with context.fail_together("reading the prompts"):
-        _check_task(predictor, args.checkpoint)
         spec = predictor.spec
         known, eos = spec.features[0].reference, model_eos_tokens(predictor.config.model)
         coder = Coder(spec.target.classes or 0, args.tokenizer, known=known, eos=eos)
-        prompts = _prompts(args)
         requests = _requests(args, coder, prompts)
         make = predictor.make_decoder
         engine = Engine(predictor.model, cache=args.cache, make_decoder=make)
         own = range(context.rank, len(requests), context.size)
         for number in own:
             engine.submit(requests[number])
-    written: Written = {}
     start = time.perf_counter()
     with context.fail_together("generating"):
-        shown = context.is_root and len(requests) == 1 and not args.json
-        for number, tokens in _work(engine, coder, prompts[0] if shown else None):
-            written[own[number]] = tokens
-    parts = context.allgather_object((written, time.perf_counter() - start), tuple[Written, float])
-    found = {n: tokens for part, _ in parts for n, tokens in part.items()}
-    rate = sum(map(len, found.values())) / max(seconds for _, seconds in parts)
-    task.add("generate.result", texts=len(found))
-    results = [
-        {"prompt": prompts[n // args.texts], "text": coder.decode(found[n]), "seed": args.seed + n}
-        for n in sorted(found)
-    ]
-    if context.is_root:
-        for each in results if not args.json and not shown else ():
-            print(f"--- seed {each['seed']}\n{each['prompt']}{each['text']}")
-        print(f"{rate:,.0f} tokens/s", file=sys.stderr)
-    return {"texts": results, "tokens_per_second": rate}
+        written = _work(engine, coder, prompts[0] if is_streamed and context.is_root else None)
+    seconds = time.perf_counter() - start
+    return {own[n]: (coder.decode(tokens), len(tokens)) for n, tokens in written}, seconds
+
+
+def _run_transformers(
+    args: GenerateCommand,
+    predictor: Predictor,
+    language_model: Any,
+    prompts: list[str],
+    context: Context,
+) -> tuple[Completions, float]:
+    """Return this rank's completions by a transformers model, and the seconds that they took."""
+    from mpidl.generation.pretrained import PretrainedGenerator
+
+    with context.fail_together("generating"):
+        if args.cache != "float":
+            what = "a transformers model keeps its keys and values as floats"
+            raise ConfigError(what, option="--cache", remedy="omit the option")
+        generator = PretrainedGenerator(predictor.model, language_model, args.tokenizer)
+        stop = generator.stop_tokens(args.stop, eos=not args.ignore_eos)
+        start = time.perf_counter()
+        completions = {
+            n: generator.complete(
+                prompts[n // args.texts], args.max_tokens, _sampling(args, n), stop
+            )
+            for n in range(context.rank, len(prompts) * args.texts, context.size)
+        }
+    return completions, time.perf_counter() - start
 
 
 def _check_task(predictor: Predictor, checkpoint: Path) -> None:
@@ -144,7 +189,7 @@ def _prompts(args: GenerateCommand) -> list[str]:
 
 
 def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[Request]:
-    from mpidl.generation import Request, Sampling
+    from mpidl.generation import Request
 
     stop = [] if args.ignore_eos else list(coder.eos)
     for text in args.stop:
@@ -160,18 +205,19 @@ def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[R
         Request(
             coder.encode(prompt),
             args.max_tokens,
-            Sampling(
-                args.temperature,
-                args.top_k,
-                args.top_p,
-                args.seed + index * args.texts + number,
-                args.repetition_penalty,
-            ),
+            _sampling(args, index * args.texts + number),
             frozenset(stop),
         )
         for index, prompt in enumerate(prompts)
         for number in range(args.texts)
     ]
+
+
+def _sampling(args: GenerateCommand, number: int) -> Sampling:
+    from mpidl.generation import Sampling
+
+    seed = args.seed + number
+    return Sampling(args.temperature, args.top_k, args.top_p, seed, args.repetition_penalty)
 
 
 def _work(engine: Engine, coder: Coder, prompt: str | None) -> list[tuple[int, tuple[int, ...]]]:

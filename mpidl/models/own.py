@@ -64,16 +64,23 @@ class ModuleOptions(OwnOptions, frozen=True):
     kernels: Literal["auto", "mpidl", "pytorch"] | msgspec.UnsetType = msgspec.UNSET
 
 
+def _make_disposable(make: Callable[[], Any]) -> Any:
+    """Call a model function without using up random numbers, or the memory of a whole module."""
+    if "torch" not in sys.modules:
+        return make()
+    from mpidl.nn.torch.device import PROCESSORS
+    from mpidl.nn.torch.sharded.construction import construction_pager
+
+    pager = construction_pager()
+    with PROCESSORS.seeded(0, exact=True):
+        return pager.construct(make) if pager else make()
+
+
 def _call_for_layers(make: Callable[[], Any]) -> list[Layer] | None:
     """Return the layers that a model function returns, or None if it returns something else."""
-    if (torch := sys.modules.get("torch")) is not None:
-        from mpidl.nn.torch.device import PROCESSORS
-        from mpidl.nn.torch.sharded.construction import construction_pager
-
-        pager = construction_pager()
-        with PROCESSORS.seeded(0, exact=True):  # a discarded module must not use up random numbers
-            if isinstance(pager.construct(make) if pager else make(), torch.nn.Module):
-                return None
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(_make_disposable(make), torch.nn.Module):
+        return None
     result = make()
     layers = [result] if isinstance(result, Layer) else result
     is_sequence = isinstance(layers, list | tuple)
@@ -159,15 +166,9 @@ class OwnModel:
         if inspect.isclass(self.function):
             return hasattr(self.function, method)
         make, _ = self._without_data(options)
-        torch = sys.modules.get("torch")
         if self._positional() or self._missing(options):
             return False
-        if torch is None:
-            return hasattr(make(), method)
-        from mpidl.nn.torch.device import PROCESSORS
-
-        with PROCESSORS.seeded(0, exact=True):
-            return hasattr(make(), method)
+        return hasattr(_make_disposable(make), method)
 
     def step_layer(self, options: Mapping[str, Any]) -> Layer:
         """Return the layer of a module with `training_step`.

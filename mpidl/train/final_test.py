@@ -67,4 +67,5 @@ def _find_best(last: Path, last_step: int) -> tuple[Path, int]:
 
 
 def _load(path: Path, saver: Saver) -> None:
-    saver.load_weights([load_snapshot(path, saver.context, saver.restorer.gate.file)])
+    admit, streamed = saver.restorer.gate.file, saver.files.streamed
+    saver.load_weights([load_snapshot(path, saver.context, admit, streamed=streamed)])

@@ -84,9 +84,9 @@ def evaluate_steps(
     local = pieces[low:high][: 1 if is_trial else None]
     source.prefetch([piece for _, piece in local])
     run = _LocalEvaluation(layer, source, plan)
-    with context.fail_together("evaluating"):
+    with context.fail_together("evaluating"), model.parameters.storage.serving("evaluating"):
         partials = list(run.evaluate(local))
-        if model.parameters.gathers_in_passes:  # all ranks must run the same number of passes
+        if run.is_lockstep:
             for _ in range(len(local), 1 if is_trial else -(-len(pieces) // context.size)):
                 list(run.evaluate(pieces[:1]))
     every = [part for rank in context.allgather_object(partials, list[_Partial]) for part in rank]
@@ -109,6 +109,8 @@ class _LocalEvaluation:
         self._source = source
         self._plan = plan
         self._where = f"{layer.title}, {VALIDATION}"
+        # All ranks must run the same number of passes.
+        self.is_lockstep = layer.parameters.gathers_in_passes and not layer.parameters.on_demand
         self._functions: dict[str, Any] = {}
 
     def evaluate(self, pieces: Sequence[tuple[int, range]]) -> Iterator[_Partial]:
@@ -130,7 +132,7 @@ class _LocalEvaluation:
             try:
                 return self._record(forward.run(self._read(batch, cuts, samples)).terms)
             except GatherPending:
-                if not self._layer.parameters.gathers_in_passes:
+                if not self.is_lockstep:
                     raise
                 raise ConfigError(
                     "step.gather cannot run in an evaluation under stage 3 of zero",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, TypeVar
 
@@ -53,12 +53,20 @@ class StepExchange:
     Args:
         context: These ranks; None if this rank has the whole batch.
         exact: Sum along one binary tree, so that the bits do not depend on the number of ranks.
+        before: Called before each collective.
 
     Attributes:
         is_expected: The other ranks will call `agree` next, so `fail` can reach them.
     """
 
-    def __init__(self, context: Context | None = None, *, exact: bool = False) -> None:
+    def __init__(
+        self,
+        context: Context | None = None,
+        *,
+        exact: bool = False,
+        before: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._before = before
         self._context = context if context is not None and context.size > 1 else None
         self._group = Group(self._context.comm, name="custom step") if self._context else None
         self._exact = exact
@@ -97,6 +105,7 @@ class StepExchange:
 
     def _maximum(self, values: list[int]) -> list[int]:
         row = np.array(values, np.int64)
+        self._before()
         all_reduce(row, comm=self._group, op="max", name="progress of the step")
         return list(row.tolist())
 
@@ -104,6 +113,7 @@ class StepExchange:
         """Return the items of all ranks in rank order, and the index of this rank's first item."""
         if self._context is None:
             return items, 0
+        self._before()
         lists = self._context.allgather_object(items, list[kind])
         return [item for part in lists for item in part], sum(map(len, lists[: self._context.rank]))
 
@@ -114,5 +124,6 @@ class StepExchange:
         total = rows[0]
         if self._group is not None and total.size:
             total = total.copy()
+            self._before()
             all_reduce(total, comm=self._group, exact=self._exact, name="sums of the step")
         return total

@@ -187,7 +187,6 @@ class ForwardPasses:
     def _wait_for_parts(self, parts: list[EncodedTensor]) -> None:
         if not self._is_alone:
             raise GatherPending(parts)
-        self._layer.before_collective()
         self._exchange.agree((Event.GATHER, 0), self._where)
         self._complete_gather([parts])
 

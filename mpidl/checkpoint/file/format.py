@@ -13,7 +13,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -88,6 +88,28 @@ class QuantizedStorage(msgspec.Struct, frozen=True):
     pruned: float
 
 
+class Span(NamedTuple):
+    """`length` elements of the state from `start` on, which a dataset holds from `stored` on."""
+
+    start: int
+    stored: int
+    length: int
+
+
+class FrozenFile(msgspec.Struct, frozen=True):
+    """The reference to a run's file of frozen weights (mpidl.checkpoint.file.frozen).
+
+    Attributes:
+        digest: SHA-256 of the checksums of that file, which determines its name.
+        size: Elements of the whole state.
+        spans: The elements of the state to read from that file, in ascending order.
+    """
+
+    digest: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+    size: int
+    spans: tuple[Span, ...]
+
+
 class Meta(msgspec.Struct, frozen=True):
     """What a checkpoint says of itself.
 
@@ -111,6 +133,7 @@ class Meta(msgspec.Struct, frozen=True):
         numbers: The run state as numbers in place of arrays, which files of 0.1.0 have.
         frozen: Name -> where a frozen parameter lies in the state of the layers.
         thawed: Where all parameters would lie if none was frozen; as `parameters`.
+        frozen_file: Holds the elements that the dataset "state" lacks; None: it lacks none.
     """
 
     version: int
@@ -134,6 +157,7 @@ class Meta(msgspec.Struct, frozen=True):
     numbers: dict[str, float] = {}
     frozen: dict[str, int] = {}
     thawed: dict[str, tuple[int, list[int]]] = {}
+    frozen_file: FrozenFile | None = None
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,10 @@ So neither the number of ranks that wrote the file matters, nor how they had div
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -14,10 +16,19 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import META, Meta, NotAdmitted, PartChecksum, compute_digest
-from mpidl.checkpoint.file.reader import damaged, open_array, open_checkpoint, read_meta
+from mpidl.checkpoint.file.reader import (
+    damaged,
+    open_array,
+    open_checkpoint,
+    open_frozen,
+    read_meta,
+    read_part,
+    reject_frozen_file,
+)
 from mpidl.checkpoint.retention import list_checkpoints, newest_intact
-from mpidl.checkpoint.snapshot.snapshot import Dataset, Snapshot
+from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError, SecurityError
@@ -32,13 +43,20 @@ class _Head(msgspec.Struct, frozen=True):
 
 
 def load_snapshot(
-    path: Path, context: Context, admit: Admit = nullcontext, only: Collection[str] | None = None
+    path: Path,
+    context: Context,
+    admit: Admit = nullcontext,
+    only: Collection[str] | None = None,
+    *,
+    streamed: bool = False,
 ) -> Snapshot:
     """This rank's share of a checkpoint, verified on all ranks. Collective.
 
     Args:
         admit: A block in which rank 0 may use a file.
         only: Names of the datasets that are wanted; None: all.
+        streamed: Parameters and optimizer buffers are verified, and read again when they are used,
+            so that the snapshot needs no memory for them.
 
     Raises:
         DamagedCheckpoint: The file is not what was written; on all ranks, as the next.
@@ -58,24 +76,85 @@ def load_snapshot(
         meta, datasets = head.meta, head.datasets
         if only is not None:
             datasets = {name: one for name, one in datasets.items() if name in only}
-        own = _choose_parts(meta, datasets, _readers(path, context), context.rank)
-        made = Snapshot.allocate(
-            meta, datasets, [(part.dataset, part.start, part.stop) for part in own]
-        )
+        readers = _readers(path, context)
         with context.fail_together(activity):
-            if own:
-                _fill(path, made, own)
+            made = _read_share(path, meta, datasets, readers, context.rank, streamed=streamed)
         with context.fail_together(activity), _admitting():
             admitted.close()
     return made
 
 
+def _read_share(
+    path: Path,
+    meta: Meta,
+    datasets: dict[str, Dataset],
+    readers: Sequence[int],
+    rank: int,
+    *,
+    streamed: bool,
+) -> Snapshot:
+    """Read and verify the share of a rank, including its share of the frozen weights."""
+    parts = _choose_parts(meta, datasets, readers, rank)
+    large = ("parameters", "optimizer.") if streamed else ()
+    later = [part for part in parts if part.dataset.startswith(large)]
+    parts = [part for part in parts if not part.dataset.startswith(large)]
+    made = Snapshot.allocate(meta, datasets, [(p.dataset, p.start, p.stop) for p in parts])
+    if parts:
+        _fill(path, made, parts)
+    reference, state = meta.frozen_file, datasets.get("state")
+    pieces = [*made.pieces, *_stream(path, later)]
+    if reference is None or state is None:
+        return Snapshot(meta, datasets, pieces) if later else made
+    stored = [piece for piece in pieces if piece.dataset == "state"]
+    pieces = [piece for piece in pieces if piece.dataset != "state"]
+    pieces += frozen.from_stored(stored, frozen.remaining_spans(reference))
+    if rank in readers:
+        with open_frozen(path, reference, state) as (source, dataset, inner):
+            for part in _choose_parts(inner, {frozen.FROZEN: state}, readers, rank):
+                piece = ArrayPiece("", part.start, read_part(dataset, part, source))
+                pieces += frozen.from_stored([piece], reference.spans)
+    return Snapshot(meta, datasets | {"state": Dataset(reference.size, state.dtype)}, pieces)
+
+
+class _StoredValues:
+    """The values of a piece, which are read from an open file when they are sliced."""
+
+    def __init__(self, dataset: Any, part: PartChecksum, path: Path, file: ExitStack) -> None:
+        self._read = partial(read_part, dataset, part, path)
+        self._file = file  # closed with the last of its pieces
+        self.size = part.stop - part.start
+
+    def __getitem__(self, elements: slice) -> Any:
+        return self._read()[elements]
+
+
+def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
+    """Verify parts, and return pieces that do not hold their values."""
+    if not parts:
+        return []
+    pieces, kept = [], ExitStack()
+    with ExitStack() as opened:
+        file = opened.enter_context(open_checkpoint(path))
+        for part in parts:
+            values = _StoredValues(open_array(file, part.dataset, path), part, path, kept)
+            values[:0]
+            pieces.append(ArrayPiece(part.dataset, part.start, values))
+        weakref.finalize(kept, opened.pop_all().close)
+    return pieces
+
+
 def load_newest(
-    folder: Path, context: Context, warn: Callable[[str], None], admit: Admit = nullcontext
+    folder: Path,
+    context: Context,
+    warn: Callable[[str], None],
+    admit: Admit = nullcontext,
+    *,
+    streamed: bool = False,
 ) -> tuple[Path, Snapshot]:
     """The newest checkpoint that is intact, as `newest_intact` chooses. Collective."""
     paths = context.on_root(lambda: list_checkpoints(folder), f"looking into {folder}", list[Path])
-    return newest_intact(folder, paths, warn, lambda path: load_snapshot(path, context, admit))
+    load = partial(load_snapshot, context=context, admit=admit, streamed=streamed)
+    return newest_intact(folder, paths, warn, load)
 
 
 @contextmanager
@@ -103,6 +182,7 @@ def _read_head(path: Path) -> _Head:
                 file=path,
                 remedy="name a checkpoint of the run that it was made from",
             )
+        reject_frozen_file(file, path)
         found = {name: open_array(file, name, path) for name in file if name != META}
         datasets = {name: Dataset(one.size, one.dtype.str) for name, one in found.items()}
     covered = dict.fromkeys(datasets, 0)

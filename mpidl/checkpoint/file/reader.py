@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +12,9 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
+from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
     AVERAGE,
     BEST,
@@ -24,9 +26,13 @@ from mpidl.checkpoint.file.format import (
     Buffers,
     Checkpoint,
     DamagedCheckpoint,
+    FrozenFile,
     Meta,
     PartChecksum,
+    Span,
+    compute_digest,
 )
+from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
 from mpidl.collectives.schedule import segments
 from mpidl.comm.context import Context
 from mpidl.comm.device import transport
@@ -38,6 +44,7 @@ from mpidl.models.added import add_former_defaults
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import EMA, RunState
 from mpidl.own.allowed import distrust
+from mpidl.storage import signature_path
 
 READ_BYTES = 64 << 20  # of what is only verified, at a time
 Score = Callable[[float, Mapping[str, float]], float]
@@ -69,6 +76,7 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
                 file=path,
                 remedy="name a checkpoint of the run that it was made from",
             )
+        reject_frozen_file(file, path)
         own = {f"{OWN}{name}" for name in meta.own}
         datasets = {name: open_array(file, name, path) for name in file if name != META}
         buffers = {
@@ -76,6 +84,9 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
         }
         streamed = {name: dataset for name, dataset in datasets.items() if name in own}
         _verify(path, meta, buffers, streamed)
+    if (reference := meta.frozen_file) is not None:
+        buffers["state"] = _complete_state(path, reference, buffers.get("state"))
+        meta = msgspec.structs.replace(meta, frozen_file=None)
     state = RunState(
         {name: buffers.pop(f"{SHARED}{name}").reshape(shape) for name, shape in meta.shared.items()}
     )
@@ -85,6 +96,61 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
         return thaw(Checkpoint(path, meta, buffers, state))
     except (KeyError, ValueError) as error:
         raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
+
+
+def reject_frozen_file(file: Any, path: Path) -> None:
+    """Reject an open file of frozen weights that was named in place of a checkpoint."""
+    if frozen.FROZEN in file:
+        remedy = "name the run directory, best.h5 or a file step-*.h5"
+        raise CheckpointError("holds only the frozen weights of a run", file=path, remedy=remedy)
+
+
+@contextmanager
+def open_frozen(path: Path, reference: FrozenFile, state: Any) -> Iterator[tuple[Path, Any, Meta]]:
+    """Open the frozen weights of a checkpoint; yield their path, dataset and metadata.
+
+    Args:
+        state: The checkpoint's dataset "state"; only its size and dtype are used.
+
+    Raises:
+        CheckpointError: They are missing, damaged, or belong to another run.
+    """
+    source = frozen.find_frozen(path, reference)
+    try:
+        with open_checkpoint(source) as file:
+            meta = read_meta(file, source)
+            if frozen.digest_parts(meta.parts) != reference.digest or frozen.FROZEN not in file:
+                raise damaged(source, "it has other checksums than the checkpoint names")
+            dataset = open_array(file, frozen.FROZEN, source)
+            if state is None or not frozen.fits(reference, meta.parts, state, dataset):
+                raise damaged(source, "its size or dtype does not fit the checkpoint")
+            yield source, dataset, meta
+    except DamagedCheckpoint as error:
+        raise frozen.frozen_error(path, reference, f"is damaged: {error.what}") from error
+
+
+def _complete_state(path: Path, reference: FrozenFile, stored: Any) -> NDArray[Any]:
+    """Return the whole state, from a checkpoint's part of it and the file of frozen weights."""
+    with open_frozen(path, reference, stored) as (source, dataset, meta):
+        state = np.empty(reference.size, stored.dtype)
+
+        def insert(start: int, values: NDArray[Any], spans: Sequence[Span]) -> None:
+            for piece in frozen.from_stored([ArrayPiece("", start, values)], spans):
+                state[piece.start : piece.stop] = piece.values
+
+        insert(0, stored, frozen.remaining_spans(reference))
+        for part in meta.parts:
+            insert(part.start, read_part(dataset, part, source), reference.spans)
+    return state
+
+
+def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
+    """Return the verified elements of a part of a dataset."""
+    values = np.asarray(dataset[part.start : part.stop])
+    if compute_digest(values) != part.sha256:
+        place = f"{part.dataset!r}[{part.start}:{part.stop}]"
+        raise damaged(path, f"the checksum of {place} is wrong")
+    return values
 
 
 def _use_average(buffers: Buffers, state: RunState) -> None:
@@ -113,6 +179,15 @@ def read_best_score(folder: Path, score: Score | None = None) -> float | None:
     if meta is None or score is None or not meta.metrics:
         return None if meta is None else meta.best_score
     return score(meta.metrics.get("loss", math.nan), meta.metrics)
+
+
+def frozen_files(path: Path) -> list[Path]:
+    """Return the file of frozen weights that a checkpoint needs, if any, and its signature."""
+    meta = _look_at(path)
+    if meta is None or meta.frozen_file is None:
+        return []
+    source = frozen.find_frozen(path, meta.frozen_file)
+    return [file for file in (source, signature_path(source)) if file.is_file()]
 
 
 def _look_at(path: Path) -> Meta | None:
@@ -284,9 +359,9 @@ def thaw(saved: Checkpoint) -> Checkpoint:
     end = max(start + math.prod(shape) for start, shape in meta.thawed.values())
     values = np.zeros(-(-end // ALIGNMENT) * ALIGNMENT, trained.dtype)
     for name, (start, shape) in meta.thawed.items():
-        frozen, size = name in meta.frozen, math.prod(shape)
+        is_frozen, size = name in meta.frozen, math.prod(shape)
         source, place = (
-            (state, meta.frozen[name]) if frozen else (trained, meta.parameters[name][0])
+            (state, meta.frozen[name]) if is_frozen else (trained, meta.parameters[name][0])
         )
         values[start : start + size] = source[place : place + size]
     statistics = state[: min(meta.frozen.values())]

@@ -24,8 +24,8 @@ from mpidl.storage import Protection
 
 def write_sealed_checkpoint(
     partial: Path, held: Snapshot, context: Context, protection: Protection
-) -> None:
-    """Write a checkpoint under its partial name. Collective.
+) -> list[PartChecksum]:
+    """Write a checkpoint under its partial name; return its checksums on rank 0. Collective.
 
     Args:
         held: What this rank has of it; it is sent to rank 0 block by block.
@@ -57,6 +57,7 @@ def write_sealed_checkpoint(
     finally:
         if file is not None:
             file.close()
+    return parts
 
 
 def _write_piece(file: Any, piece: ArrayPiece) -> PartChecksum:

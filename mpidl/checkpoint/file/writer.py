@@ -17,6 +17,7 @@ import msgspec
 from mpidl.backend import Array
 from mpidl.checkpoint.file.blocks import write_pieces
 from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
+from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import add_metadata, lay_out
 from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
 from mpidl.checkpoint.lock.file import RunLockError, verify_lock
@@ -43,10 +44,14 @@ class Writing:
 
     Args:
         background: Work in a thread; else in `advance`.
+
+    Attributes:
+        digest: On rank 0, the digest of the checksums of the complete file.
     """
 
     def __init__(self, path: Path, tasks: Tasks, context: Context, *, background: bool) -> None:
         self.path = path
+        self.digest = ""
         self._tasks = tasks
         self._context = context
         self._threads = ThreadPoolExecutor(1, "mpidl-checkpoint") if background else None
@@ -143,6 +148,7 @@ def begin_writing(
     """
     unfinished, operation = partial_path(path), current_operation()
     protection = choose_protection(seal_for, context, stored=True)
+    is_frozen = FROZEN in held.datasets  # such a file is named after its digest
 
     def check() -> None:
         operation.require("train")
@@ -154,10 +160,13 @@ def begin_writing(
             verify_lock(path)  # the job may have been suspended while it wrote
             if not protection:
                 add_metadata(unfinished, msgspec.structs.replace(meta, parts=tuple(parts)))
-            publish(unfinished, path)
-            operation.sign(path)
-            operation.record("checkpoint.saved", path)
-            note_saved(path, meta.step)
+            writing.digest = digest_parts(parts)
+            final = path.with_name(frozen_name(writing.digest)) if is_frozen else path
+            publish(unfinished, final)
+            operation.sign(final)
+            operation.record("checkpoint.saved", final)
+            if not is_frozen:
+                note_saved(path, meta.step)
             finish()
 
     context.on_root(check, f"preparing to write into {path.parent}")
@@ -178,7 +187,7 @@ def _write(
     unfinished, meta, parts = partial_path(path), held.meta, list[PartChecksum]()
     try:
         if protection:
-            write_sealed_checkpoint(unfinished, held, context, protection)
+            parts = write_sealed_checkpoint(unfinished, held, context, protection)
         else:
             datasets, root = held.datasets, context.is_root
             create = (lambda: lay_out(unfinished, datasets, context.size)) if root else dict

@@ -21,6 +21,7 @@ from mpidl.checkpoint.retention import (
     step_in_name,
 )
 from mpidl.checkpoint.snapshot.snapshot import Snapshot
+from mpidl.checkpoint.stores.frozen import FrozenStore
 from mpidl.checkpoint.stores.node_memory import local_disk
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
@@ -41,6 +42,8 @@ class FileStore:
 
     Attributes:
         saved: The newest complete file that this job has written or read.
+        streamed: Keep no copy of the parameters and optimizer buffers of a file that is loaded.
+        frozen: The file of frozen weights.
     """
 
     def __init__(
@@ -55,6 +58,8 @@ class FileStore:
     ) -> None:
         self.folder = folder
         self.saved: Path | None = None
+        self.streamed = False
+        self.frozen = FrozenStore(folder, context, seal_for)
         self._context = context
         self._config = config
         self._gate = gate
@@ -185,11 +190,13 @@ class FileStore:
         with requiring(bool(self._seal_for)):
             if file is not None:
                 self.saved = file
-                return [load_snapshot(file, context, self._gate.file)]
+                return [load_snapshot(file, context, self._gate.file, streamed=self.streamed)]
             give_up = partial(give_up_bad, self.folder, self._say)
             context.on_root(give_up, f"looking into {self.folder}")
             say = self._say if context.is_root else lambda text: None
-            self.saved, found = load_newest(self.folder, context, say, self._gate.file)
+            self.saved, found = load_newest(
+                self.folder, context, say, self._gate.file, streamed=self.streamed
+            )
             return [found]
 
     def go_on(self, step: int, *, former: bool) -> bool:

@@ -79,7 +79,7 @@ EXPORTERS: Registry[type[Exporter]] = Registry(
 
 
 def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
-    """The exporter for a file.
+    """Return the exporter for a file, or for a folder if the name has no suffix.
 
     Args:
         path: The file to write.
@@ -88,10 +88,15 @@ def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
     Raises:
         ConfigError: There is none for its suffix.
     """
+    if not path.suffix:
+        from mpidl.inference.export.adapter import PeftAdapter
+
+        return PeftAdapter(path, input_dtype)
     if path.suffix not in EXPORTERS:
         raise ConfigError(
             f"unknown kind of file {path.suffix!r}",
             file=path,
-            remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}",
+            remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}, or a folder name "
+            "without a suffix for a PEFT adapter",
         )
     return EXPORTERS[path.suffix](path, input_dtype)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights.formats import Tensor, Tensors
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH, ModuleParameter
@@ -35,6 +35,29 @@ def refresh_module(model: Model) -> Any:
     else:
         source.module.load_state_dict(source.state_dict(model))
     return source.module
+
+
+def find_submodule(model: Model, is_wanted: Callable[[Any], bool], kind: str) -> Any:
+    """Return the outermost submodule of a kind, with the model's weights; None if there is none.
+
+    Raises:
+        ConfigError: There are several, and not exactly one of them is trained.
+    """
+    if find_module_source(model) is None:
+        return None
+    parts: dict[str, Any] = {}
+    for name, part in refresh_module(model).named_modules():
+        if is_wanted(part) and not any(name.startswith(outer) for outer in parts):
+            parts[name and f"{name}."] = part
+    trained = [part for part in parts.values() if any(p.requires_grad for p in part.parameters())]
+    if len(parts) > 1 and len(trained) != 1:
+        names = ", ".join(name.rstrip(".") for name in parts)
+        raise ConfigError(
+            f"the module must have one trained {kind}, but has {len(trained)} among {names}",
+            setting="model.name",
+            remedy="choose one in Python, from mpidl.load(RUN).module",
+        )
+    return next(iter(trained or parts.values()), None)
 
 
 def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[str]] | None:

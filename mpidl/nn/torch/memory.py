@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import ctypes
 import os
-from functools import cache
 
 KEPT = 256 << 20  # bytes: larger blocks are given back
+# While a module is sharded: freed buckets would fragment the heap to several times their size.
+KEPT_IF_SHARDED = 256 << 10
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of mallopt, see malloc.h
 _CHOSEN = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
-@cache
-def keep_memory() -> bool:
-    """Once a process; not where its environment says how memory is handled.
+def keep_memory(limit: int = KEPT) -> bool:
+    """Keep freed blocks of up to `limit` bytes, unless the environment configures malloc.
 
     Returns:
         Whether the C library could be told.
@@ -27,4 +27,4 @@ def keep_memory() -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:  # no glibc
         return False
-    return bool(mallopt(_TRIM_THRESHOLD, KEPT) and mallopt(_MMAP_THRESHOLD, KEPT))
+    return bool(mallopt(_TRIM_THRESHOLD, limit) and mallopt(_MMAP_THRESHOLD, limit))

@@ -30,9 +30,10 @@ from mpidl.nn.torch.arguments import FLOAT, Arguments
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding, device_of
-from mpidl.nn.torch.memory import keep_memory
+from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.sharded.binding import ShardedBinding
+from mpidl.nn.torch.sharded.construction import construction_pager
 from mpidl.nn.torch.state import BufferState, stored, stored_shape
 from mpidl.nn.torch.state_dict import from_numpy
 from mpidl.nn.torch.tensors import to_array, to_tensor
@@ -99,7 +100,7 @@ class TorchModule(Layer, PythonState):
     ) -> None:
         super().__init__()
         _follow_threads()
-        keep_memory()
+        keep_memory(KEPT if construction_pager() is None else KEPT_IF_SHARDED)
         self.title = title
         self._blueprint = self.blueprint_type(make, title, arguments or Arguments())
         self._initial: dict[str, Any] = {}  # drawn, but not asked for yet
@@ -407,7 +408,7 @@ class TorchModule(Layer, PythonState):
                 torch.set_grad_enabled(train or self._trial.needs_autograd),
                 cast,
             ):
-                this.result = call()
+                this.result = self._binding.keep(call())
         except BaseException:
             self._binding.after_forward(train=False)
             raise
@@ -473,9 +474,7 @@ class TorchModule(Layer, PythonState):
             self._reduction.lockstep = False
 
     def _to_array(self, tensor: Any) -> Array:
-        # The output may be a view of a parameter, whose memory a sharded module is about to free.
-        tensor = tensor.detach().to(self._dtype, copy=self.parameters.on_demand)
-        return to_array(tensor, self._device)
+        return to_array(tensor.detach().to(self._dtype), self._device)
 
     def _sum(self, statistics: Any) -> None:
         """Sum a tensor over the ranks."""

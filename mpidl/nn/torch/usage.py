@@ -99,6 +99,9 @@ class Binding(Protocol):
     def accept_update(self) -> None:
         """Note that an optimizer, and not the layer, has changed the parameters in place."""
 
+    def touched_frozen(self) -> list[str]:
+        """Return the frozen parameters that the layer may have written to."""
+
     def requires_grad(self) -> list[bool]:
         """Return for each of `names` whether it was unfrozen in the last training pass."""
 

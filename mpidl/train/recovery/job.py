@@ -191,7 +191,7 @@ class TrainingJob(Generic[T]):
         """Run, and keep what the others need if this fails."""
         self._held = []
         store = PartnerStore(trainer.context, self._memory, self._losses)
-        layers = LayerState(trainer.parts.model.parameters.state)
+        layers = LayerState(trainer.parts.model.parameters.state, trainer.parts.step.shared.varying)
         whole = trainer.parts.strategy.replicated and trainer.parts.step.division is None
         if whole:  # each rank has all of the state between steps, and keeps it when others are lost
             self._memory.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
@@ -86,15 +87,19 @@ class LayerState(Observer):
 
     Args:
         state: Those of the model.
+        varying: Returns the ranges of `state` that may have changed; None: all.
     """
 
-    def __init__(self, state: Array) -> None:
+    def __init__(
+        self, state: Array, varying: Callable[[], list[tuple[int, int]]] | None = None
+    ) -> None:
         self._state = state
+        self._varying = varying or (lambda: [(0, state.size)])
         self._kept: Array = state.copy()
 
     def _keep(self) -> None:
-        if self._state.size:
-            self._kept[...] = self._state
+        for start, stop in self._varying() if self._state.size else ():
+            self._kept[start:stop] = self._state[start:stop]
 
     def epoch_started(self) -> None:
         """After the ranks have averaged them."""

@@ -10,6 +10,7 @@ import msgspec
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.lock.file import verify_lock
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
@@ -78,7 +79,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
                 SettingName("train.output"),
             ),
         )
-    patterns = ("*.partial", "*.h5.sig", ckpt.RESTARTS)
+    patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS)
     old = (path for pattern in patterns for path in folder.glob(pattern))
     for path in (*existing, *old, output / METRICS):
         path.unlink(missing_ok=True)

@@ -82,6 +82,7 @@ class Saver:
             config.checkpoint.mode == "async"
             and not config.security.seal_for
             and isinstance(parts.strategy, SynchronousStrategy)
+            and not parts.model.parameters.on_demand  # a copy would nearly double its memory
         )
         self.files = FileStore(
             self.output / "checkpoints",
@@ -92,6 +93,8 @@ class Saver:
             self._background,
             say,
         )
+        self.files.streamed = parts.model.parameters.on_demand
+        self._constants = parts.step.shared.python.constants
         self.restorer = Restorer(config, context, parts, self.arrays, self.files, say)
 
     def is_current(self, position: Position) -> bool:
@@ -184,6 +187,8 @@ class Saver:
         """
         at, state = self.restorer.fill(held, file)
         self._origins = held[0].meta.origins
+        self._constants.start(again=True)
+        self.files.frozen.resume(held[0].meta)
         return at, state
 
     def load_weights(self, held: Sequence[ckpt.Snapshot]) -> None:
@@ -264,7 +269,7 @@ class Saver:
                     partial(self._wins_tie, last.loss), "reading best.h5", bool
                 )
             there = replace(position, best_score=last.score) if best else position
-        held = self._hold(self.select(there, steps, state))
+        held = self._hold(self._without_frozen(self.select(there, steps, state)))
         self._current = (step, position.evaluated)
         record = SavedRecord(step, ckpt.checkpoint_path(self.files.folder, step), best)
 
@@ -274,6 +279,15 @@ class Saver:
                 observer.saved(record)
 
         self.files.save(held, best=best, since=started, then=tell)
+
+    def _without_frozen(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
+        """Return a snapshot that refers to the run's file of frozen weights. Collective."""
+        constants = self._constants
+        if self.model.parameters.whole.state_length:
+            for names in self.context.allgather_object(sorted(constants.changed), list[str]):
+                constants.changed.update(names)
+        ranges = constants.ranges(constant=True, whole=True)
+        return self.files.frozen.split(selected, ranges, self.model.ops.to_host)
 
     def _hold(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
         """A snapshot that can be written: a copy where the run goes on, or is on a device."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl.assembly.python_state import SECTION, PythonReplicas
 from mpidl.backend import Array
@@ -14,6 +16,7 @@ from mpidl.nn import Model
 from mpidl.optim import RunState
 
 STATISTICS = "statistics"
+RANGES = "ranges"  # of the statistics that are saved, if frozen parameters lie among them
 
 
 class SharedState:
@@ -59,8 +62,22 @@ class SharedState:
         state = self.python.state()
         is_local = self.group is not None and self._has_local_statistics
         if is_local or (self.python.has_modules and self._statistics.size):
-            state.own[STATISTICS] = np.array(self.model.ops.to_host(self._statistics))
+            size = self._statistics.size
+            ranges = np.minimum(np.array(self.varying(), np.int64).reshape(-1, 2), size)
+            state.own[STATISTICS] = self._read(ranges)
+            if state.own[STATISTICS].size != size:
+                state.own[RANGES] = ranges
         return state
+
+    def varying(self) -> list[tuple[int, int]]:
+        """Return the ranges of the model's state, except for unchanged frozen parameters."""
+        self.python.constants.check(self.python.unfrozen)
+        return self.python.constants.ranges(constant=False)
+
+    def _read(self, ranges: NDArray[np.int64] | None) -> NDArray[Any]:
+        """Return a host copy of these ranges of the statistics; None: of all."""
+        pairs = [(0, None)] if ranges is None else [(0, 0), *ranges.tolist()]
+        return np.concatenate([self.model.ops.to_host(self._statistics[a:b]) for a, b in pairs])
 
     def complete(self, state: RunState) -> RunState:
         """Return a run state as a checkpoint holds it, after `synchronize`. Collective.
@@ -74,8 +91,9 @@ class SharedState:
         section = state.take_section(SECTION)
         self.python.complete(section)
         local = section.own.get(STATISTICS) if self.python.has_modules else None
-        if local is not None and np.array_equal(local, self.model.ops.to_host(self._statistics)):
+        if local is not None and np.array_equal(local, self._read(section.own.get(RANGES))):
             del section.own[STATISTICS]
+            section.own.pop(RANGES, None)
         state.add(SECTION, section)
         return state
 
@@ -83,8 +101,11 @@ class SharedState:
         """Resume from saved statistics and Python state."""
         is_used = self._has_local_statistics or self.python.has_modules
         saved = state.take(STATISTICS) if is_used else None
+        ranges = state.take(RANGES)
         if saved is not None:
-            self._statistics[...] = self.model.ops.to_device(saved)
+            for start, stop in [(0, saved.size)] if ranges is None else ranges.tolist():
+                self._statistics[start:stop] = self.model.ops.to_device(saved[: stop - start])
+                saved = saved[stop - start :]
         self.python.load_state(state)
 
     def synchronize(self) -> None:

@@ -8,7 +8,7 @@ any other route, such as `.data` of a view.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -21,6 +21,7 @@ from mpidl.nn.torch.usage import ATOL, RTOL
 AUDIT_INTERVAL = 256  # steps between comparisons of checksums; before that, at powers of two
 # Process-wide, like the property that reads it: the tracker whose module is running.
 _active: ChangeTracker | None = None
+_unaccessed: set[int] = set()  # ids of the frozen parameters whose `.data` has not been used
 
 
 @cache
@@ -28,11 +29,13 @@ def _intercept_data() -> None:
     """Wrap `Parameter.data` in a property that behaves the same and notifies the tracker."""
 
     def get(parameter: Any) -> Any:
+        _unaccessed.discard(id(parameter))
         if _active is not None:
             _active.accessed(parameter)
         return super(Parameter, parameter).data
 
     def assign(parameter: Any, value: Any) -> None:
+        _unaccessed.discard(id(parameter))
         if _active is not None:
             _active.accessed(parameter)
         inherited: Any = super(Parameter, type(parameter))
@@ -44,6 +47,23 @@ def _intercept_data() -> None:
 
 def _is_audited(step: int) -> bool:
     return step & (step - 1) == 0 or step % AUDIT_INTERVAL == 0
+
+
+class FrozenWatch:
+    """Finds the frozen parameters that have been accessed for writing since its construction."""
+
+    def __init__(self, tensors: Mapping[str, Any]) -> None:
+        _intercept_data()
+        self._versions = [(name, tensor, tensor._version) for name, tensor in tensors.items()]
+        _unaccessed.update(map(id, tensors.values()))
+
+    def touched(self) -> list[str]:
+        """Return their names."""
+        return [
+            name
+            for name, tensor, version in self._versions
+            if tensor._version != version or id(tensor) not in _unaccessed
+        ]
 
 
 class ChangeTracker:

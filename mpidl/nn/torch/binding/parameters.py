@@ -12,7 +12,7 @@ import torch
 from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.storage import Storage
-from mpidl.nn.torch.binding.changes import ChangeTracker
+from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch
 from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
 from mpidl.nn.torch.binding.structure import Structure
 from mpidl.nn.torch.device import TorchDevice
@@ -86,6 +86,7 @@ class ParameterBinding:
         self._views: list[Any] = [None] * len(bound)
         self._addresses = [0] * len(bound)
         self._absent = False
+        self._watch: FrozenWatch | None = None
         self._all = [*self._tensors, *self._frozen.values()]
         self._flags = [tensor.requires_grad for tensor in self._all]
 
@@ -100,6 +101,10 @@ class ParameterBinding:
 
     def before_collective(self) -> None:
         """Prepare for a collective inside `gathering`, such as that of a batch norm."""
+
+    def keep(self, outputs: Any) -> Any:
+        """Return the outputs of a pass in memory that remains valid after `gathering`."""
+        return outputs
 
     def before_forward(self) -> None:
         """Point each parameter at its current location in the flat buffer."""
@@ -125,6 +130,8 @@ class ParameterBinding:
             absent: The samples are placeholders, because this rank has none.
         """
         self._absent = absent
+        if self._watch is None:
+            self._watch = FrozenWatch(self._frozen)
         self._gradients.before_forward()
         if self._changes is not None:
             self._changes.begin_pass(temporary=absent or not train)
@@ -310,6 +317,9 @@ class ParameterBinding:
     def accept_update(self) -> None:
         if self._changes is not None:
             self._changes.accept_versions()
+
+    def touched_frozen(self) -> list[str]:
+        return list(self._frozen) if self._watch is None else self._watch.touched()
 
     def requires_grad(self) -> list[bool]:
         return self._flags

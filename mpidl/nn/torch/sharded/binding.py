@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_leaves, tree_map
 
 from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters
@@ -66,14 +67,18 @@ class _BucketPager(pager.Pager):
             self._windows.append(window)
             self.add(window.untyped_storage())
             self.trim(0)
-        self.set_class(pager.ShardedParameter)
+        self.guard(True)
 
     def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         for storage in pager.written_storages(operation, args, kwargs):
             if storage in self._numbers:
                 raise _change_error(self.buckets[self._numbers[storage]].name)
         self.use(pager.storages_in((*args, *kwargs.values())))
-        return operation(*args, **kwargs)
+        result = operation(*args, **kwargs)
+        if operation.is_view:
+            views = result if isinstance(result, list | tuple) else [result]
+            self.views.update({id(view): view for view in views if self.has_page(view)})
+        return result
 
     def check_assignments(self) -> None:
         """Reject parameters whose `.data` has been replaced."""
@@ -160,6 +165,12 @@ class ShardedBinding(ParameterBinding):
 
     def before_collective(self) -> None:
         self._requests.meet()
+
+    def keep(self, outputs: Any) -> Any:
+        pages = self._gradients.pages
+        if not any(map(pages.has_page, tree_leaves(outputs))):
+            return outputs
+        return tree_map(lambda leaf: leaf.clone() if pages.has_page(leaf) else leaf, outputs)
 
     def before_forward(self) -> None:
         storage = self._parameters.storage

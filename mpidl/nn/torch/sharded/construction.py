@@ -20,8 +20,7 @@ from numpy.typing import NDArray
 from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
-from mpidl.collectives import all_gather
-from mpidl.collectives.schedule import block_range
+from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import SHARDING, RequestKind, Requests
 from mpidl.nn.torch.tracking.walk import Walk
@@ -59,10 +58,13 @@ class ConstructionPager(pager.Pager):
         self._trainable: WeakSet[Any] = WeakSet()
         self.changes_parameters = False
         requests.servers[RequestKind.PAGE] = self._serve
+        keep_memory(KEPT_IF_SHARDED)
 
     def construct(self, make: Callable[[], Any]) -> Any:
         """Return the result of `make`, whose parameters are paged if it is a module. Collective."""
         first = len(self._sizes)
+        if first:
+            gc.collect()  # disposable instances have reference cycles
         with self.reading("constructing the module"):
             self.requests.is_strict = True
             try:
@@ -184,7 +186,7 @@ class ConstructionPager(pager.Pager):
         del self._blocks[storage]
 
     def _block(self, size: int) -> slice:
-        return slice(*block_range(self.requests.group.rank, self.requests.group.size, size))
+        return slice(*self.requests.ranks.block(size))
 
     def _serve(self, number: int, size: int, is_local: bool) -> None:
         storage, block = self._storages.get(number), self._block(size)
@@ -195,7 +197,7 @@ class ConstructionPager(pager.Pager):
             whole[block] = self._blocks[storage]
         else:
             whole[block] = pager.host_bytes(storage)[block]
-        all_gather(whole, comm=self.requests.group, name="parameter of a new module")
+        self.requests.ranks.all_gather(whole)
 
 
 def construction_pager() -> ConstructionPager | None:

@@ -44,8 +44,8 @@ def reads_values(name: str) -> bool:
     return name not in METADATA and not (name.startswith("is_") and name != "is_nonzero")
 
 
-class ShardedParameter(Parameter):
-    """The class of a parameter outside passes, when reading it would access freed memory."""
+class _ShardedView(torch.Tensor):
+    """The class of a view outside passes, when reading it would access freed memory."""
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -59,8 +59,12 @@ class ShardedParameter(Parameter):
             f"with ZeRO stage 3, parameters have values only in forward and backward passes, but "
             f"{name} was called on one outside of them",
             setting="sync.stage",
-            remedy=f"read the parameter in forward or in the step, or {STAGE_2}",
+            remedy=f"use it in forward or in the step, keep only clones of it, or {STAGE_2}",
         )
+
+
+class _ShardedParameter(_ShardedView, Parameter):
+    """The class of a parameter outside passes."""
 
 
 def storages_in(values: Iterable[Any]) -> list[Any]:
@@ -100,7 +104,7 @@ class _Interception(TorchDispatchMode):
         self._pager = pager
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if any(kind is not torch.Tensor for kind in types):
+        if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # a tensor subclass first, whose inner operations return here
         return self._pager.run(func, args, kwargs or {})
 
@@ -109,12 +113,14 @@ class Pager(ABC):
     """Keeps the most recently used pages in memory.
 
     Attributes:
-        parameters: The parameters that are `ShardedParameter` outside `active`, by id.
+        parameters: The parameters whose values cannot be read outside `active`, by id.
+        views: Their views, by id.
     """
 
     def __init__(self, requests: Requests) -> None:
         self.requests = requests
         self.parameters: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self.views: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._budget = RESIDENT_BUCKETS * requests.bucket_bytes
         self._numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         self._storages: WeakValueDictionary[int, Any] = WeakValueDictionary()
@@ -167,10 +173,17 @@ class Pager(ABC):
             if (storage := self._storages.get(number)) is not None:
                 self._free(number, storage)
 
-    def set_class(self, kind: type) -> None:
-        """Give all parameters this class."""
+    def has_page(self, tensor: Any) -> bool:
+        """Return whether a tensor's memory is a page."""
+        return any(storage in self._numbers for storage in storages_in([tensor]))
+
+    def guard(self, is_on: bool) -> None:
+        """Make reading the parameters and their views an error, or allow it."""
         for parameter in list(self.parameters.values()):
-            parameter.__class__ = kind
+            parameter.__class__ = _ShardedParameter if is_on else Parameter
+        for view in list(self.views.values()):
+            if type(view) in (torch.Tensor, _ShardedView):
+                view.__class__ = _ShardedView if is_on else torch.Tensor
 
     @contextmanager
     def active(self, activity: str) -> Iterator[None]:
@@ -179,11 +192,11 @@ class Pager(ABC):
             yield
             return
         self._is_active = True
-        self.set_class(Parameter)
+        self.guard(False)
         try:
             with self.requests.serving(activity), _Interception(self):
                 yield
         finally:
             self._is_active = False
-            self.set_class(ShardedParameter)
+            self.guard(True)
             self.trim(0)

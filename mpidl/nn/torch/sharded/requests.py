@@ -11,12 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
-from mpidl.collectives import Group, all_gather
-from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 
 STAGE_2 = "set sync.stage = 2, which keeps all parameters on each rank"
@@ -33,8 +32,23 @@ class RequestKind(IntEnum):
     GRADIENTS = 5  # reduce-scatter a bucket
 
 
+class ShardingRanks(NamedTuple):
+    """The ranks that shard a module, and their collectives on host arrays.
+
+    Attributes:
+        block: Returns this rank's range [start, stop) of an array of a given length.
+        all_gather: Fills an array with the block of each rank.
+        raise_on_all: See `Context.raise_on_all`.
+    """
+
+    size: int
+    block: Callable[[int], tuple[int, int]]
+    all_gather: Callable[[NDArray[Any]], None]
+    raise_on_all: Callable[[Exception | None, str], None]
+
+
 class Requests:
-    """The rounds of the ranks that shard a module. Construction is collective.
+    """The rounds of the ranks that shard a module.
 
     Args:
         bucket_bytes: Size of a bucket.
@@ -46,10 +60,9 @@ class Requests:
         pager: The `ConstructionPager`, once a module is constructed.
     """
 
-    def __init__(self, context: Context, bucket_bytes: int) -> None:
-        self.context = context
+    def __init__(self, ranks: ShardingRanks, bucket_bytes: int) -> None:
+        self.ranks = ranks
         self.bucket_bytes = bucket_bytes
-        self.group = Group(context.comm, name="sharded module")
         self.servers: dict[int, Callable[[int, int, bool], None]] = {}
         self.is_strict = False
         self.pager: Any = None
@@ -86,7 +99,7 @@ class Requests:
         while max(self._round(kind)) > RequestKind.FAILED:
             pass
         if self._has_failed_peer:
-            self.context.raise_on_all(error, activity)
+            self.ranks.raise_on_all(error, activity)
 
     def ask(self, kind: RequestKind, index: int, size: int = 0) -> None:
         """Perform a collective with all ranks, and those that they ask for in the same round."""
@@ -99,6 +112,8 @@ class Requests:
         Raises:
             ConfigError: Some rank has finished its block without it.
         """
+        if not self._is_open:
+            return
         while max(kinds := self._round(RequestKind.MEETING)) > RequestKind.MEETING:
             pass
         if kinds != {RequestKind.MEETING}:
@@ -126,9 +141,8 @@ class Requests:
     def _round(self, *request: int) -> set[int]:
         """Exchange and perform the requests of all ranks; return their kinds."""
         local = (*request, 0, 0)[:3]
-        table = np.zeros((self.group.size, 3), np.int64)
-        table[self.group.rank] = local
-        all_gather(table.reshape(-1), comm=self.group, name="requests for parameters")
+        table = np.full((self.ranks.size, 3), local, np.int64)
+        self.ranks.all_gather(table.reshape(-1))
         rows = sorted(set(map(tuple, table.tolist())))
         self._has_diverged |= self.is_strict and len(rows) > 1
         for kind, index, size in rows:

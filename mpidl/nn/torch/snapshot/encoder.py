@@ -205,8 +205,6 @@ class NodeEncoder:
             if getattr(value, f"is_{kind}"):
                 raise _rejected(path, f"a {kind} tensor", "store a dense or sparse tensor")
         if value.layout == torch.strided:
-            if value.numel() and not value.untyped_storage().nbytes():
-                raise _rejected(path, "a view of a sharded parameter", "store a clone")
             return self._dense(value)
         sparse = value.detach()
         if value.is_sparse:

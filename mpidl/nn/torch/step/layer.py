@@ -243,12 +243,11 @@ class StepModule(TorchModule):
             yield
 
     def before_collective(self) -> None:
-        """Announce a collective that the running pass is about to join."""
+        """Announce a collective that this rank is about to join."""
         self._binding.before_collective()
 
     def _sum(self, statistics: Any) -> None:
         if self.before_norm is not None:
-            self.before_collective()
             self.before_norm()
         super()._sum(statistics)
 

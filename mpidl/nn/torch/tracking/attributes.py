@@ -58,13 +58,21 @@ class Attributes:
         root: The newly constructed object.
         stored: Ids of its tensors that the flat buffers hold.
         device: Device of restored tensors that were not on the CPU.
+        summarized: Large tensors that are only compared, and so are recorded by a checksum.
 
     Attributes:
         initial: The records of the newly constructed object.
         unstable: Entries that are always saved, because construction does not reproduce them.
     """
 
-    def __init__(self, root: Any, stored: Collection[int] = (), device: Any = None) -> None:
+    def __init__(
+        self,
+        root: Any,
+        stored: Collection[int] = (),
+        device: Any = None,
+        summarized: Iterable[Any] = (),
+    ) -> None:
+        self._summarized = {id(tensor): tensor for tensor in summarized}
         self._root = root
         self._device = device
         self.entries = Walk(root, stored).entries
@@ -83,6 +91,13 @@ class Attributes:
             return EntryRecord("stored")
         if entry.kind == "alias":
             return EntryRecord("alias", first=entry.first)
+        if id(value) in self._summarized and value.layout == torch.strided and value.dim():
+            words = value.detach().reshape(-1).view(torch.uint8)
+            words = (
+                words if len(words) % 4 or words.storage_offset() % 4 else words.view(torch.int32)
+            )
+            checksum = int(words.sum(dtype=torch.int32))
+            return EntryRecord("opaque", f"{value.shape}{value.dtype}{checksum}".encode())
         if entry.kind == "value":
             try:
                 return EntryRecord("value", codec.encode(value, "", self._known).tobytes())

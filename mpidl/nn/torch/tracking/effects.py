@@ -53,7 +53,7 @@ class EffectProbe:
         self._shapes = {name: buffer.shape for name, buffer in module.named_buffers()}
         self._trainable = {id(tensor) for tensor in module.parameters() if tensor.requires_grad}
         self._frozen = [tensor for tensor in module.parameters() if not tensor.requires_grad]
-        self.attributes = Attributes(module, self._trainable)
+        self.attributes = Attributes(module, self._trainable, summarized=self._frozen)
 
     def _records(self) -> Records:
         return self.attributes.records(Walk(self._module, self._trainable).entries)

@@ -62,7 +62,8 @@ class CustomStep(TrainingStep):
         self.phase = 0
         self.may_skip = self.reuses_batch = self.is_skipped = False
         peers = None if strategy.averages_locally else context
-        self._exchange = StepExchange(peers, exact=strategy.run.exact)
+        before = self.layer.before_collective
+        self._exchange = StepExchange(peers, exact=strategy.run.exact, before=before)
         self._where = f"{self.layer.title}, {TRAINING}"
         self._shares_norms = model.needs_collective and context.size > 1
         self._names: list[str] = []  # of all terms so far, in the same order on all ranks
@@ -105,7 +106,8 @@ class CustomStep(TrainingStep):
         exchange = self._exchange
         exchange.is_expected = True
         try:
-            return super()._compute(batches, step)
+            with self.model.parameters.storage.serving("training"):
+                return super()._compute(batches, step)
         except PeerFailure:
             self._tree.reset()
             return StepScalars(failed=1.0)

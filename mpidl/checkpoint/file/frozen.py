@@ -1,0 +1,104 @@
+"""The frozen weights of a run, which its checkpoints share as one file in their folder.
+
+That file has the format of a checkpoint, with the single dataset "frozen". A checkpoint's dataset
+"state" then lacks the elements that `Meta.frozen_file` takes from there. The digest in that
+reference covers every byte of the file, so the signature of a checkpoint covers its frozen weights.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from mpidl.checkpoint.file.format import SUFFIX, FrozenFile, PartChecksum, Span
+from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
+from mpidl.errors import CheckpointError
+
+FROZEN = "frozen"
+PATTERN = f"{FROZEN}-*{SUFFIX}"
+_REMEDY = (
+    "copy that file from the run's folder checkpoints next to this checkpoint; a copy of the run "
+    "directory, or run.save in Python, includes it"
+)
+
+
+def digest_parts(parts: Sequence[PartChecksum]) -> str:
+    """Return the SHA-256 of the checksums of a file."""
+    return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
+
+
+def frozen_name(digest: str) -> str:
+    """Return the name of the file of frozen weights with this digest."""
+    return f"{FROZEN}-{digest[:16]}{SUFFIX}"
+
+
+def find_frozen(checkpoint: Path, reference: FrozenFile) -> Path:
+    """Return the file of frozen weights next to a checkpoint, or next to the target of its link.
+
+    Raises:
+        CheckpointError: It is missing.
+    """
+    name = frozen_name(reference.digest)
+    for path in (checkpoint.with_name(name), checkpoint.resolve().with_name(name)):
+        if path.is_file():
+            return path
+    raise frozen_error(checkpoint, reference, "is missing")
+
+
+def frozen_error(checkpoint: Path, reference: FrozenFile, what: str) -> CheckpointError:
+    """Return an error that no earlier checkpoint avoids, since all of them share the file."""
+    name = frozen_name(reference.digest)
+    what = f"the file {name}, which holds the frozen weights of this checkpoint, {what}"
+    return CheckpointError(what, file=checkpoint, remedy=_REMEDY)
+
+
+def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[Span, ...]:
+    """Return the spans of a dataset that holds these ranges of the state without gaps."""
+    spans, end = [], 0
+    for start, stop in ranges:
+        if start < stop:
+            spans.append(Span(start, end, stop - start))
+            end += stop - start
+    return tuple(spans)
+
+
+def remaining_spans(reference: FrozenFile) -> tuple[Span, ...]:
+    """Return the spans of the dataset "state" of a checkpoint."""
+    starts = [0, *(span.start + span.length for span in reference.spans)]
+    stops = [*(span.start for span in reference.spans), reference.size]
+    return pack_spans(zip(starts, stops, strict=True))
+
+
+def fits(reference: FrozenFile, parts: Sequence[PartChecksum], state: Any, dataset: Any) -> bool:
+    """Return whether the two stored datasets give each element of the state exactly once."""
+    edges = [edge for span in reference.spans for edge in (span.start, span.start + span.length)]
+    ordered = sorted((part.start, part.stop) for part in parts)
+    return (
+        all(low <= high for low, high in pairwise([0, *edges, reference.size]))
+        and all(0 <= span.stored <= dataset.size - span.length for span in reference.spans)
+        and [0, *(stop for _, stop in ordered)] == [*(start for start, _ in ordered), dataset.size]
+        and sum(span.length for span in reference.spans) + state.size == reference.size
+        and dataset.dtype == state.dtype
+    )
+
+
+def to_stored(
+    pieces: Iterable[ArrayPiece], spans: Sequence[Span], dataset: str
+) -> Iterator[ArrayPiece]:
+    """Yield the elements of pieces of the state that belong to a stored dataset, as views."""
+    for piece in pieces:
+        for span in spans:
+            start, stop = max(piece.start, span.start), min(piece.stop, span.start + span.length)
+            if start < stop:
+                values = piece.values[start - piece.start : stop - piece.start]
+                yield ArrayPiece(dataset, span.stored + start - span.start, values)
+
+
+def from_stored(pieces: Iterable[ArrayPiece], spans: Sequence[Span]) -> Iterator[ArrayPiece]:
+    """Yield pieces of a stored dataset as pieces of the whole state."""
+    return to_stored(pieces, [Span(s.stored, s.start, s.length) for s in spans], "state")
