@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +23,7 @@ from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
 from mpidl.own.code import is_code
+from mpidl.own.signature import parameters_of
 from mpidl.paths import expand_settings
 from mpidl.task import AUTO
 from mpidl.task.custom import CUSTOM
@@ -112,6 +114,8 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
             ):  # it has learned from raw inputs
                 sections["data"] = {"mean": 0.0, "std": 1.0} | sections.get("data", {})
             value = name_model(value, folder)
+        if name == "loss":
+            value = _name_loss(value, folder)
         if name in FitOptions.__annotations__:
             options[name] = _read_option(name, value)
         elif name in SHORT and not isinstance(value, Mapping):
@@ -125,6 +129,33 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
         train = sections.setdefault("train", {})
         train["callbacks"] = [*train.get("callbacks", ()), *_plain(entries)]
     return expand_settings(sections, EXPANDED), FitOptions(**options)
+
+
+def _name_loss(loss: Any, folder: Path) -> Any:
+    """Return a function, a class or a loss object of `torch.nn` as `[loss]` takes it."""
+    if isinstance(loss, Mapping):
+        named = _name_loss(loss.get("name"), folder)
+        options = named if isinstance(named, dict) else {"name": named}
+        return {**options, **loss, "name": options["name"]}
+    if not callable(loss):
+        return loss
+    is_code_object = inspect.isclass(loss) or inspect.isfunction(loss)
+    kind = loss if is_code_object else type(loss)
+    if kind.__module__ in ("torch.nn.modules.loss", "torch.nn.functional"):
+        name = f"{kind.__module__.removesuffix('.modules.loss')}:{kind.__name__}"
+        values = {} if is_code_object else {k: getattr(loss, k, None) for k in parameters_of(kind)}
+        options = {k: v.tolist() if hasattr(v, "tolist") else v for k, v in values.items()}
+        if not any(map(callable, options.values())):
+            return {"name": name, **options}
+    if not is_code_object:
+        raise ConfigError(
+            f"a run cannot construct this object of the class {kind.__name__} again",
+            where=WHERE,
+            setting="loss",
+            remedy='give a function or class, with its arguments as in loss={"name": MyLoss, '
+            '"alpha": 0.5}; or create the object in a file and name it, loss="loss.py:criterion"',
+        )
+    return name_model(loss, folder)
 
 
 def split_callbacks(given: Mapping[str, Any]) -> tuple[list[Any], list[Any]]:
@@ -195,12 +226,12 @@ def choose_settings(
     data = given.get("data", {})
     names = [data.get(role) or () for role in ("feature", "label")]
     features, labels = ((one,) if isinstance(one, str) else tuple(one) for one in names)
-    wish = DataWish(str(given.get("task", {}).get("name", "auto")), features, labels, ranks)
+    task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
+    wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
     if manifest is None:
         facts = collect(train, test, wish, len(allowed_cores()), validation)
     else:
         facts = read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
-    model = str(given.get("model", {}).get("name", ""))
     found: Tree = {
         block.name: {one.key: one.value for one in block.settings if one.active}
         for block in suggest(facts, "", model).blocks

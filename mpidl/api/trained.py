@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from mpidl.api.inputs.arrays import FEATURES, Features, read_features
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
-from mpidl.assembly.build import build_loss
 from mpidl.assembly.evaluate import pass_size
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
@@ -70,7 +69,7 @@ class Trained:
         """Loss and metrics for samples and their labels."""
         predictor, samples = self.predictor, self._open(pair, scored=True)
         task, ops = predictor.task, predictor.ops
-        loss = task.loss_of_evaluation(build_loss(predictor.config.loss, task, ops))
+        loss = task.loss_of_evaluation(predictor.build_loss(ops))
         sums = np.zeros(task.sums)
         for arrays in self._batches(samples):
             outputs, _ = predictor.through.forward(predictor.inputs.features(arrays))

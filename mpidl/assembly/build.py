@@ -16,20 +16,22 @@ from msgspec.structs import asdict
 from numpy.typing import DTypeLike
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.python_state import align_construction, load_python_state
+from mpidl.assembly.custom_loss import load_parameters, parameter_layers
+from mpidl.assembly.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.backend import Ops
 from mpidl.collectives import Group, all_gather
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.data.admission import Admission
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.models.base import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
+from mpidl.nn.frozen import LOSS
 from mpidl.nn.torch.sharded.requests import Requests, ShardingRanks, sharding_modules
-from mpidl.optim import Optimizer, Parameters
+from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.sync.synchronous.buckets import bucket_bytes
@@ -66,27 +68,24 @@ def build_for_data(
     ops: Ops,
     precision: str = "float32",
     part: Divide | None = None,
+    loss: LossConfig | None = None,
 ) -> Model:
     """Return the model for a task, with zero parameters; `task.spec` gets the dtypes of its inputs.
 
     Args:
         precision: The type that activations and matrix products have.
         part: See `build_model`.
+        loss: A loss whose parameters are trained with the model.
 
     Raises:
         ConfigError: Its outputs cannot be compared with the targets, or an option is impossible.
     """
     for outputs in task.output_sizes:
-        model = build_model(
-            config,
-            task.input_shape,
-            outputs,
-            ops,
-            precision,
-            input_gradient=task.needs_input_gradient,
-            part=part,
-            fields=task.spec.fields if task.spec.apart else None,
-        )
+        fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
+        layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
+        layers = layers if loss is None else [*layers, *parameter_layers(loss, ops)]
+        needs_gradient = task.needs_input_gradient
+        model = model_of_layers(layers, config, shape, ops, precision, needs_gradient, chunks)
         if task.fits(model.ends.output_shape):
             if task.spec.apart:
                 task.spec = task.spec.taken_as(model.field_dtypes)
@@ -118,12 +117,16 @@ def build_model(
     Raises:
         ConfigError: An option of the model is impossible.
     """
+    layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
+    return model_of_layers(layers, config, shape, ops, precision, input_gradient, chunks)
+
+
+def _make_layers(
+    config: ModelConfig, inputs: Any, shape: Shape, outputs: int, ops: Ops, part: Divide | None
+) -> tuple[list[Layer], list[range] | None]:
     with _building(config):
-        layers = config.chosen(fields or shape, outputs, **asdict(config.options))
-        own = None
-        if part is not None:
-            layers, own = part(layers, shape, config.chosen.split, ops)
-    return model_of_layers(layers, config, shape, ops, precision, input_gradient, own)
+        layers = config.chosen(inputs, outputs, **asdict(config.options))
+        return (layers, None) if part is None else part(layers, shape, config.chosen.split, ops)
 
 
 def model_of_layers(
@@ -168,7 +171,8 @@ def _building(config: ModelConfig) -> Iterator[None]:
 
 def _parameter_dtype(layers: Sequence[Layer], shape: Shape) -> DTypeLike:
     """Return float32, or the dtype that a PyTorch module needs if it is the model."""
-    choose = getattr(layers[0], "parameter_dtype", None) if len(layers) == 1 else None
+    is_alone = all(layer.kind == LOSS for layer in layers[1:])
+    choose = getattr(layers[0], "parameter_dtype", None) if layers and is_alone else None
     return np.float32 if choose is None else choose(tuple(shape))
 
 
@@ -223,9 +227,16 @@ def _parts_refused(name: str, shape: Shape, why: str) -> ConfigError:
     )
 
 
-def build_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
-    """The loss; "auto" is the first that the task can be trained with."""
-    return task.loss_of_sample(build_chosen_loss(config, task, ops))
+def build_loss(config: LossConfig, task: Task, ops: Ops, state: RunState | None = None) -> Loss:
+    """Return the loss; "auto" is the first that the task can be trained with.
+
+    Args:
+        state: The state of a checkpoint, with the attributes and parameters of a user's loss.
+    """
+    loss = build_chosen_loss(config, task, ops)
+    if state is not None:
+        load_loss_state(loss, state)
+    return task.loss_of_sample(loss)
 
 
 def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
@@ -236,22 +247,30 @@ def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
     return loss
 
 
-def try_loss(loss: Loss, task: Task, output_shape: Shape, fields: Mapping[str, Field]) -> None:
+def try_loss(
+    loss: Loss,
+    task: Task,
+    output_shape: Shape,
+    fields: Mapping[str, Field],
+    samples: Arrays | None = None,
+) -> None:
     """Call a user's loss on a small batch, so that its mistakes show before a run.
 
     Args:
         loss: The result of `build_chosen_loss`; built-in ones are not tried.
         fields: The fields of the data set, by name.
+        samples: Samples of the dataset; None: two of zeros.
 
     Raises:
-        ConfigError: It fails, returns no number, or has trainable parameters.
+        ConfigError: It fails, returns no number, or has parameters that cannot be trained.
     """
     if not loss.is_own:
         return
-    arrays = {name: np.zeros((2, *one.shape), one.dtype) for name, one in fields.items()}
-    outputs = np.random.default_rng(0).random((2, *output_shape)).astype(task.dtype)
-    pair = loss.ops.to_device(outputs), loss.ops.to_device(task.targets(arrays))
-    loss.try_on(lambda trial: task.loss_of_sample(trial)(*pair, 2))
+    zeros = {name: np.zeros((2, *field.shape), field.dtype) for name, field in fields.items()}
+    targets = task.targets(samples or zeros)
+    outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
+    pair = loss.ops.to_device(outputs), loss.ops.to_device(targets)
+    loss.try_on(lambda trial: task.loss_of_sample(trial)(*pair, len(targets)))
 
 
 def check_same_model(model: Model, context: Context) -> None:
@@ -376,6 +395,7 @@ def fill_model(
             saved = ckpt.read_checkpoint(Path(weights), ema=True)
             left = load_tensors(model, _tensors(saved, model), weights, new_outputs=True)
             load_python_state(model, saved.state)
+            load_parameters(model, saved.state.shared)
         else:
             left = load_weights(model, weights, new_outputs=True)
     if left:

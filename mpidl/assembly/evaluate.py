@@ -195,6 +195,7 @@ def evaluate(
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))
     if rows is not None:
+        sums[-1] /= rows.group.size if loss.has_weights else 1  # as `join` divides the loss
         rows.join(sums)
     total = np.empty_like(sums)
     context.comm.Allreduce(sums, total)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Container, Iterable
+from typing import Any
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.comm.context import Context
 from mpidl.errors import notice
 from mpidl.nn import Loss, Model
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
 from mpidl.own.python_state import Export, PythonState, list_names
 from mpidl.sync.consistency import tensor_checksum
@@ -53,6 +55,16 @@ def load_python_state(model: Model, state: RunState) -> None:
     for name, module in modules_of(model).items():
         saved = state.shared.get(f"{SECTION}.{PREFIX}{name}")
         module.import_state(b"" if saved is None else saved.tobytes())
+
+
+def load_loss_state(loss: Any, state: RunState) -> None:
+    """Give a user's loss the attributes and the trained parameters that a checkpoint has."""
+    if not hasattr(loss, "load_parameters"):
+        return
+    if (saved := state.shared.get(f"{SECTION}.{PREFIX}{LOSS}")) is not None:
+        loss.import_state(saved.tobytes())
+    names = [name for name in state.shared if name.startswith(OF_LOSS)]
+    loss.load_parameters({name.removeprefix(OF_LOSS): state.shared[name] for name in names})
 
 
 def align_construction(model: Model, seed: int, context: Context) -> None:

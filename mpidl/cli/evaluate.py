@@ -63,7 +63,6 @@ def _evaluate(
     args: EvaluateCommand, context: Context, predictor: Predictor, ranks: Context
 ) -> dict[str, Any]:
     """Evaluate; `ranks` divide the data."""
-    from mpidl.assembly.build import build_loss
     from mpidl.assembly.evaluate import evaluate
     from mpidl.inference.inputs.grid import follow_samples
 
@@ -81,7 +80,7 @@ def _evaluate(
     follow_samples(predictor, [Path(folder)], context, options)
     data = _open(args, folder, predictor, context)
     task.add_data(folder)
-    loss = build_loss(predictor.config.loss, predictor.task, predictor.ops)
+    loss = predictor.build_loss(predictor.ops)
     inputs = predictor.own_inputs
     result = evaluate(predictor.model, loss, inputs, data, ranks, predictor.through)
     data.close()

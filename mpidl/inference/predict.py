@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data, refuse_other_parameters
+from mpidl.assembly.build import build_for_data, build_loss, refuse_other_parameters
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.backend import Ops
@@ -27,7 +27,9 @@ from mpidl.data.schema.field import Arrays
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
 from mpidl.models.own import as_stored
-from mpidl.nn import Forward, Model
+from mpidl.nn import Forward, Loss, Model
+from mpidl.optim import RunState
+from mpidl.own.code import is_code
 from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
 
@@ -55,6 +57,7 @@ class Predictor:
     """
 
     make_decoder: MakeDecoder | None = None
+    _saved_state: RunState | None = None
 
     def __init__(
         self,
@@ -85,6 +88,11 @@ class Predictor:
             self.through: Forward = self.task.through_samples(self.model)
             quantized.load(saved, self.model)
         self.path, self.meta = saved.path, saved.meta
+        self._saved_state = saved.state if is_code(self.config.loss.name) else None
+
+    def build_loss(self, ops: Ops) -> Loss:
+        """Return the loss of the run, with the state that it had in the checkpoint."""
+        return build_loss(self.config.loss, self.task, ops, self._saved_state)
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         """Take samples with fields of another size, if the model is the same for them.

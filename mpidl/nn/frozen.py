@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 SETTING = "model.frozen"
 TORCH = "torch"  # kind of the layer that a PyTorch module is
+LOSS = "loss"  # kind of the last layer that holds the parameters of a loss
+OF_LOSS = f"{LOSS}1."  # prefix of their names
 SHOWN = 40  # names in a message
 
 

@@ -16,7 +16,7 @@ from mpidl.errors import BackendError, ShapeError
 from mpidl.former import with_former_names
 from mpidl.nn.activations import ActivationPool
 from mpidl.nn.described import describe_layers
-from mpidl.nn.frozen import check_patterns, freeze, is_learned, need_gradients
+from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.fuse import fuse
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape, number_layers
 from mpidl.nn.layers.per_field import FieldBatch
@@ -188,6 +188,11 @@ class Model:
     def accept(self, shape: Shape) -> None:
         """Let samples of another shape pass, for which the layers are known to be right."""
         self._shapes.add(tuple(shape))
+
+    @property
+    def output_layer(self) -> Layer:
+        """Return the last layer, not counting one that only holds the parameters of a loss."""
+        return self.layers[-2 if self.layers[-1].kind == LOSS else -1]
 
     def walk(self) -> Iterator[Layer]:
         """All layers, including nested ones."""

@@ -148,6 +148,7 @@ class FrameLoss(Loss):
     def __init__(self, frame: Loss) -> None:
         super().__init__(frame.ops)
         self.frame = frame
+        self.has_weights = frame.has_weights
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if output_shape[:1] != target_shape[:1]:
@@ -167,6 +168,7 @@ class FrameLoss(Loss):
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         frames = outputs.shape[1]
         rows = outputs.reshape(-1, *outputs.shape[2:])
+        self.frame.gradient_scale = self.gradient_scale
         found = self.frame.compute(
             rows, targets.reshape(len(rows), *targets.shape[2:]), scale / frames
         )
@@ -175,4 +177,5 @@ class FrameLoss(Loss):
             len(outputs),
             found.losses,
             found.elements_per_sample * frames,
+            weight=found.weight,
         )

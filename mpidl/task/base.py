@@ -111,6 +111,7 @@ class Task(ABC):
         self.spec = spec
         self.dtype: np.dtype[Any] = np.dtype(np.float32)  # of the model, once it has inputs
         self.metrics = self.make_metrics()
+        self._has_weights = False  # the last of the sums is then the denominator of the loss
 
     # --- the data ---
     @classmethod
@@ -239,6 +240,7 @@ class Task(ABC):
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
         """The loss for data that may have other gaps than those of training, see `evaluation`."""
+        self._has_weights = loss.has_weights
         return loss
 
     # --- batches ---
@@ -296,7 +298,7 @@ class Task(ABC):
     @property
     def sums(self) -> int:
         """Number of sums of all metrics, and of loss and samples."""
-        return 2 + sum(metric.size for metric in self.metrics)
+        return 2 + sum(metric.size for metric in self.metrics) + self._has_weights
 
     def add(self, sums: Sums, scored: Scored) -> None:
         """Add a batch.
@@ -305,6 +307,8 @@ class Task(ABC):
             sums: (self.sums,) float64, changed in place.
         """
         sums[:2] += scored.result.total, scored.count
+        if self._has_weights:
+            sums[-1] += scored.result.present
         for metric, own in self._shared_out(sums):
             metric.add(own, scored)
 
@@ -320,6 +324,8 @@ class Task(ABC):
         samples = int(sums[1])
         share = math.prod(metric.present(own) for metric, own in self._shared_out(sums))
         loss = float(sums[0] / share / sums[1]) if share else math.nan
+        if self._has_weights:
+            loss = float(sums[0] / sums[-1]) if sums[-1] else math.nan
         values: dict[str, float] = {}
         details: dict[str, Any] = {}
         for metric, own in self._shared_out(sums):

@@ -146,7 +146,7 @@ class Regression(Task):
         if isinstance(loss, RegressionLoss) and loss.leaves_out:
             loss = copy(loss)
             loss.present = 1.0
-        return loss
+        return super().loss_of_evaluation(loss)
 
     @cached_property  # asked for in every batch
     def scales(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:

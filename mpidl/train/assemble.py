@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,6 +18,13 @@ from mpidl.assembly.build import (
     try_loss,
 )
 from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.custom_loss import (
+    check_parameters,
+    describe_split,
+    loss_of_model,
+    parameter_layers,
+    read_trial_samples,
+)
 from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.assembly.own_rows import find_own_rows
 from mpidl.assembly.rank_samples import RankSamples
@@ -31,9 +39,12 @@ from mpidl.data.order.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.meaning import is_cut
 from mpidl.data.storage.mixture import Mixture
+from mpidl.errors import notice
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import Optimizer
+from mpidl.own.code import is_code
+from mpidl.own.python_state import list_names
 from mpidl.parallel.ranks import Division, divide_ranks
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.privacy.steps import PrivateSteps, prepare
@@ -165,7 +176,7 @@ def _build_standard(
     data, task, options = pieces.data, pieces.task, pieces.options
     inputs, context = pieces.feed.inputs, data.context
     model, through = inputs.model, options.through or inputs.model
-    chosen = _build_loss(config.loss, task, model, through, data.train, context)
+    chosen = _build_loss(config, inputs, through, data.train, context)
     loss = task.loss_of_sample(chosen)
     data_ranks = division.data_ranks if division else context
     evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
@@ -202,17 +213,20 @@ def _build_custom(
 
 
 def _build_loss(
-    config: LossConfig,
-    task: Task,
-    model: Model,
-    through: Forward,
-    reader: Reader | Mixture,
-    context: Context,
+    config: Config, inputs: Inputs, through: Forward, reader: Reader | Mixture, context: Context
 ) -> Loss:
     """Build and try the loss that the settings name. Collective."""
+    task, model, shape = inputs.task, inputs.model, through.output_shape
     with context.fail_together("trying the loss"):
-        loss = build_chosen_loss(config, task, model.ops)
-        try_loss(loss, task, through.output_shape, reader.fields)
+        loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
+        is_combined = config.task.distill.run or config.parallel.sequence > 1
+        loss.has_weights &= not (is_combined or config.privacy.is_on)
+        # With differential privacy, nothing may depend on the samples without noise.
+        is_read = loss.is_own and inputs.rows is None and not config.privacy.is_on
+        samples = read_trial_samples(reader, task, shape) if is_read else None
+        try_loss(loss, task, shape, reader.fields, samples)
+    if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
+        notice(f"{config.loss.name}: {text}", "warning")
     loss.runtime = model.runtime
     return loss
 
@@ -253,11 +267,14 @@ def _build_model(
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
     reader, context = data.train, data.context
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
-    with shard_modules(config, context), context.fail_together("setting up the model"):
+    loss = config.loss if not has_step and _has_trained_loss(config, ops, context, say) else None
+    # The buckets of a module are gathered on demand only if it is all that the model holds.
+    sharding = nullcontext() if loss else shard_modules(config, context)
+    with sharding, context.fail_together("setting up the model"):
         if has_step:
             task, model = _build_custom_model(config, reader, ops)
         else:
-            task, model = _build_standard_model(config, reader, division, ops, say)
+            task, model = _build_standard_model(config, reader, division, ops, loss, say)
         if division is not None:
             division.connect(model)
             for note in division.notes():
@@ -281,15 +298,33 @@ def _build_model(
     return task, Inputs(task, model, rows), run
 
 
+def _has_trained_loss(config: Config, ops: Ops, context: Context, say: Say) -> bool:
+    """Return whether the loss has parameters, and name them. Collective."""
+    if not is_code(config.loss.name):
+        return False
+    with context.fail_together("constructing the loss"):
+        layers = parameter_layers(config.loss, ops)
+        check_parameters(config, layers)
+    for layer in layers:
+        names = list_names([spec.name for spec in layer.declare(())])
+        say(f"note: the parameters of the loss are trained with the model: {names}")
+    return bool(layers)
+
+
 def _build_standard_model(
-    config: Config, reader: Reader | Mixture, division: Division | None, ops: Ops, say: Say
+    config: Config,
+    reader: Reader | Mixture,
+    division: Division | None,
+    ops: Ops,
+    loss: LossConfig | None,
+    say: Say,
 ) -> tuple[Task, Model]:
     task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
     if division is not None:
         check_divisible(config, task)
     reader.select(task.spec.field_names)
     part = None if division is None else division.divide
-    model = build_for_data(config.model, task, ops, config.train.precision, part)
+    model = build_for_data(config.model, task, ops, config.train.precision, part, loss)
     check_standard(config, model)
     verify_conversion(reader, task, model)
     say_remarks(model, say)

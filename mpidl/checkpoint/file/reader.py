@@ -41,6 +41,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableErro
 from mpidl.files import reading
 from mpidl.messages import MessageText
 from mpidl.models.added import add_former_defaults
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import EMA, RunState
 from mpidl.own.allowed import distrust
@@ -59,6 +60,7 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
     """Load and verify one checkpoint.
 
     `state.own` is only verified: `load_snapshot` loads it. Frozen parameters are with the others.
+    With either option, the parameters of the loss are not with the model's but in `state.shared`.
 
     Args:
         inference: It may be a quantized model.
@@ -93,7 +95,8 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
     try:
         if ema and AVERAGE in buffers:
             _use_average(buffers, state)
-        return thaw(Checkpoint(path, meta, buffers, state))
+        saved = thaw(Checkpoint(path, meta, buffers, state))
+        return _separate_loss(saved) if inference or ema else saved
     except (KeyError, ValueError) as error:
         raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
 
@@ -151,6 +154,20 @@ def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
         place = f"{part.dataset!r}[{part.start}:{part.stop}]"
         raise damaged(path, f"the checksum of {place} is wrong")
     return values
+
+
+def _separate_loss(saved: Checkpoint) -> Checkpoint:
+    """Move the parameters of the loss, which follow those of the model, to the run state."""
+    places = saved.meta.parameters
+    of_loss = {name: place for name, place in places.items() if name.startswith(OF_LOSS)}
+    if not of_loss:
+        return saved
+    values = saved.buffers["parameters"]
+    for name, (start, shape) in of_loss.items():
+        saved.state.shared[name] = values[start : start + math.prod(shape)].reshape(shape).copy()
+    saved.buffers["parameters"] = values[: min(start for start, _ in of_loss.values())]
+    others = {name: place for name, place in places.items() if name not in of_loss}
+    return replace(saved, meta=msgspec.structs.replace(saved.meta, parameters=others))
 
 
 def _use_average(buffers: Buffers, state: RunState) -> None:

@@ -59,12 +59,14 @@ class DataWish:
         features: Names of the input fields; empty: all.
         labels: Names of the label fields; empty: all.
         ranks: Number of ranks; None: any.
+        joins: Whether the input fields must be joinable; custom code may take each by itself.
     """
 
     task: str = AUTO
     features: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
     ranks: int | None = None
+    joins: bool = True
 
 
 @dataclass(frozen=True)
@@ -203,7 +205,8 @@ def _chosen(
 
 def _features(manifest: Manifest, wish: DataWish, where: str) -> dict[str, Field]:
     features = _chosen(manifest, "feature", wish.features, where)
-    _check_joinable(features, "feature", where)
+    if wish.joins:
+        _check_joinable(features, "feature", where)
     return features
 
 

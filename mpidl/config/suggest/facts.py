@@ -12,6 +12,7 @@ import numpy as np
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.meaning import is_cut
+from mpidl.errors import DataError
 from mpidl.task.spec import Shape, join_shapes
 
 Layout = Literal["image", "series"]
@@ -122,7 +123,10 @@ class Facts:
             frame = next(iter(self.features.values())).shape[1:]
             return frame if len(frame) > self.frame_axes else (*frame, 1)
         shapes = [field.shape for field in self.features.values()]
-        return join_shapes(shapes, self.layout or "image")
+        try:
+            return join_shapes(shapes, self.layout or "image")
+        except DataError:  # only a model that takes each field by itself gets such fields
+            return (sum(map(math.prod, shapes)),)
 
     @cached_property
     def kind(self) -> Kind:

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from mpidl.assembly.build import build_loss
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.formats import choose_importers, open_tables
@@ -93,7 +92,7 @@ class PredictionJob:
             outputs = choose_outputs(settings.outputs, predictor)
             loss = None
             if settings.metrics:
-                loss = build_loss(predictor.config.loss, predictor.task, predictor.scoring_ops)
+                loss = predictor.build_loss(predictor.scoring_ops)
             self._prediction = Prediction(predictor, outputs, loss, context)
 
     def run(

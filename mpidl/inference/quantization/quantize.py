@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_loss
 from mpidl.assembly.evaluate import evaluate
 from mpidl.assembly.python_state import python_state_of
 from mpidl.comm.context import Context
@@ -92,7 +91,7 @@ def score(predictor: Predictor, folder: str, context: Context) -> Evaluation:
             if isinstance(data, Reader):
                 predictor.task.check(data.manifest, folder)
                 data.select([*predictor.spec.field_names, *predictor.task.extra_fields])
-        loss = build_loss(predictor.config.loss, predictor.task, predictor.ops)
+        loss = predictor.build_loss(predictor.ops)
         return evaluate(predictor.model, loss, predictor.inputs, data, context)
 
 

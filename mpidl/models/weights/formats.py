@@ -14,6 +14,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.former import provide_former_names
 from mpidl.models.added import add_former_defaults
 from mpidl.nn import Model
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.registry import Registry
 
 Tensor = NDArray[Any]
@@ -138,7 +139,7 @@ class OwnFormat(Format):
     @staticmethod
     def sources(model: Model, tensors: Tensors) -> dict[str, WeightSource]:
         names = [*model.parameters.slots, *model.parameters.state_slots]
-        if all(name in tensors for name in names):
+        if all(name in tensors or name.startswith(OF_LOSS) for name in names):
             return {name: WeightSource(name) for name in names}
         from mpidl.migrations.parameters_1 import rename
 

@@ -22,7 +22,7 @@ def find_converted(model: Model) -> Any:
 
 def find_module_source(model: Model) -> Any:
     """Return the object with the `module` and the `arguments` of a model; None if it has none."""
-    if len(model.layers) == 1 and model.layers[0].kind == TORCH:
+    if model.layers[0].kind == TORCH and model.output_layer is model.layers[0]:
         return model.layers[0]
     return find_converted(model)
 
@@ -90,7 +90,7 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
         complete |= dict.fromkeys(group, tensors[given[0]]) if given else {}
     if not is_converted:
         return {**source.adopt(complete), **unchanged}, problems
-    return _adopt_converted(source, complete, model.layers[-1].name, problems), problems
+    return _adopt_converted(source, complete, model.output_layer.name, problems), problems
 
 
 def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dict[str, Tensor]]:

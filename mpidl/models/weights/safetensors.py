@@ -27,6 +27,7 @@ from mpidl.models.weights.formats import (
 )
 from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.own.python_state import PythonState
 from mpidl.storage import choose_protection, decrypted_path, write_output
 
@@ -288,7 +289,7 @@ def _reject(problems: list[str], path: Path | str) -> None:
 def _fill(
     model: Model, tensors: Tensors, kind: type[Format], path: Path | str, *, new_outputs: bool
 ) -> list[str]:
-    sources = kind.sources(model, tensors)
+    sources = {n: s for n, s in kind.sources(model, tensors).items() if not n.startswith(OF_LOSS)}
     used = {source.name for source in sources.values()}
     if used.isdisjoint(tensors) and (used or tensors):
         raise CheckpointError(
@@ -301,7 +302,7 @@ def _fill(
     problems = [f"{name} is missing" for name in sorted(used) if name not in tensors]
     problems += [f"{name} has no place in the model" for name in extra]
     ready, misfits = _convert(model, tensors, sources)
-    head = f"{model.layers[-1].name}."
+    head = f"{model.output_layer.name}."
     left = [name for name in misfits if new_outputs and name.startswith(head) and name in ready]
     left = [name for name in left if ready[name].shape[:-1] == _shape(model, name)[:-1]]
     problems += [what for name, what in misfits.items() if name not in left]
@@ -323,6 +324,7 @@ def _convert(
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Convert the tensors of a file to parameters; returns also what does not fit, by parameter."""
     names = [*model.parameters.slots, *model.parameters.state_slots]
+    names = [name for name in names if not name.startswith(OF_LOSS)]
     misfits = {name: f"{name} is not in the file" for name in names if name not in sources}
     ready: dict[str, Tensor] = {}
     for name, source in sources.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -35,6 +35,8 @@ class LossResult:
         elements_per_sample: Divisor that makes the sum of `losses` a sum over samples.
         correct_mask: (rows,) uint8, 1 for correct predictions; None for losses without classes.
         known_mask: (rows,) uint8, 1 where there is a target; None: everywhere.
+        weight: How many rows the mean of `losses` stands for in the mean of the global batch; None:
+            as many as there are.
     """
 
     gradient: Array
@@ -43,10 +45,13 @@ class LossResult:
     elements_per_sample: int = 1
     correct_mask: Array | None = None
     known_mask: Array | None = None
+    weight: float | None = field(default=None, kw_only=True)
 
     @property
     def present(self) -> float:
         """Samples, each by the share of its positions that have a target."""
+        if self.weight is not None:
+            return self.weight / self.elements_per_sample
         if self.known_mask is None:
             return float(self.count)
         return int(self.known_mask.sum(dtype=np.int64)) / self.elements_per_sample
@@ -54,7 +59,11 @@ class LossResult:
     @property
     def total(self) -> float:
         """Sum of the losses over the samples."""
-        return float(self.losses.sum(dtype=np.float64)) / self.elements_per_sample
+        return float(self.losses.sum(dtype=np.float64)) * self._factor / self.elements_per_sample
+
+    @property
+    def _factor(self) -> float:
+        return 1.0 if self.weight is None else self.weight / self.losses.size
 
     @property
     def correct(self) -> float:
@@ -69,7 +78,7 @@ class LossResult:
     def write_present(self, ops: Ops, out: Array) -> None:
         """Leave `present` in device memory (1,), as `write`."""
         if self.known_mask is None:
-            out[...] = self.count
+            out[...] = self.present
         else:
             ops.sum_into(self.known_mask, out, 1 / self.elements_per_sample)
 
@@ -80,7 +89,7 @@ class LossResult:
             out: (2,), overwritten.
         """
         share = 1 / self.elements_per_sample
-        ops.sum_into(self.losses, out[:1], share)
+        ops.sum_into(self.losses, out[:1], share * self._factor)
         if self.correct_mask is None:
             out[1:] = 0
         else:
@@ -101,6 +110,9 @@ class Loss(ABC):
             of the backend do.
         runtime: Gives the key of random numbers in a user's code; None: a constant key.
         is_own: Whether it is somebody's own code, which is tried before a run begins.
+        has_weights: Whether results may have a `weight`. A caller that cannot add weights up clears
+            it, and gets means.
+        depends_on_split: Whether its trial found that micro-batches do not add up to the batch.
 
     Raises:
         ConfigError: An option is unknown or impossible.
@@ -113,6 +125,8 @@ class Loss(ABC):
     capturable: ClassVar[bool] = True
     is_own: ClassVar[bool] = False
     recordable = False
+    has_weights = False
+    depends_on_split = False
     runtime: Runtime | None = None
 
     def __init__(self, ops: Ops, **options: Any) -> None:

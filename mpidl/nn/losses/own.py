@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,10 @@ def adapt(code: Code, found: Callable[..., Any]) -> Any:
     if inspect.isclass(found) and issubclass(found, Loss):
         return found
     return OwnLoss(code, found)
+
+
+def _parameters(function: Any) -> Any:
+    return function.parameters() if hasattr(function, "named_parameters") else ()
 
 
 class OwnLoss:
@@ -52,15 +57,26 @@ class OwnLoss:
         Raises:
             ConfigError: The class cannot be instantiated.
         """
-        load_extra("torch", f"the loss {self.code.name!r}")
+        given = self.arguments(options)
         from mpidl.nn.torch.loss import TorchLoss
 
-        given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         if self._is_class:
             construct = partial(self.construct, given)
             return TorchLoss(ops, construct(), self.code.name, construct)
+        if not given and any(p.requires_grad for p in _parameters(self.function)):
+            renew = partial(deepcopy, self.function)  # each run trains its own copy
+            return TorchLoss(ops, renew(), self.code.name, renew)
         function = partial(self.function, **given) if given else self.function
         return TorchLoss(ops, function, self.code.name)
+
+    def arguments(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that are set; lists become tensors if the signature asks for these."""
+        torch = load_extra("torch", f"the loss {self.code.name!r}")
+        given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
+        for key, parameter in parameters_of(self.function).items():
+            if isinstance(given.get(key), list | tuple) and "Tensor" in str(parameter.annotation):
+                given[key] = torch.tensor(given[key], dtype=torch.float32)
+        return given
 
     def construct(self, options: dict[str, Any]) -> Any:
         """Return an object of the class, with the same random constants on every rank."""

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import DTypeLike
+from numpy.typing import DTypeLike, NDArray
 
-from mpidl.backend import Array, Ops
-from mpidl.errors import ConfigError
+from mpidl.backend import Array, Ops, accumulator
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn.frozen import LOSS
+from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.losses.base import Loss, LossResult, Shape, squeeze
+from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import device_of
+from mpidl.nn.torch.state import stored
+from mpidl.nn.torch.step.reductions import SUM, TorchReductions, depends_on_split
+from mpidl.nn.torch.step.terms import to_number
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes
@@ -23,15 +33,32 @@ from mpidl.nn.torch.tracking.walk import display_name
 from mpidl.own.python_state import Export, PythonState, list_names
 
 STREAM = -1  # the last part of the key of random numbers; layers have their number there
+FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)"
+
+
+class _Reduced(NamedTuple):
+    """What a loss has returned for a micro-batch, as a `(sum, count)` term.
+
+    Attributes:
+        factor: Turns `value` into the sum.
+        count: None for a mean over the samples, `SUM` for a sum that nothing divides.
+    """
+
+    value: Any
+    factor: float = 1.0
+    count: float | None = None
 
 
 class TorchLoss(Loss, PythonState):
-    """The mean over samples that a function of (outputs, targets) returns.
+    """The loss that a function of (outputs, targets) returns: a mean, or a pair (sum, count).
 
     Args:
         function: The function, or an object of a loss class.
         title: Its name in messages.
         renew: Constructs another object of the loss class, for the trial.
+
+    Attributes:
+        trained: The trainable parameters of a loss that is a module, by name.
     """
 
     targets = "values"  # of whatever kind the data have: nothing asks
@@ -46,68 +73,154 @@ class TorchLoss(Loss, PythonState):
         renew: Callable[[], Any] | None = None,
     ) -> None:
         super().__init__(ops)
-        self._function = function
+        self.function: Any = function
         self._renew = renew
         self.title = title
+        self.has_weights = True
         self._device = device_of(ops)
-        self._attributes = Attributes(function, device=self._device.kind)
-        self._rejects_parameters = False
+        self.trained: dict[str, Any] = {}
+        if isinstance(function, torch.nn.Module):
+            with self._device.working():
+                function.to(self._device.kind)
+            self.trained = {n: p for n, p in function.named_parameters() if is_trainable(p)}
+        self._stored = {id(parameter) for parameter in self.trained.values()}
+        self._attributes = Attributes(function, self._stored, self._device.kind)
+        self._layer: LossParameters | None = None
+        self._intercepts = True
+        # The count of a typical sample. Dividing by it keeps the gradients of micro-batches at the
+        # scale of a mean, and makes the weight of a loss without masks exactly its samples.
+        self._unit = 1.0
+        self._is_trial = False
+
+    def layers(self) -> list[Layer]:
+        """Return the layers that a model must end with for the parameters to be trained."""
+        self._layer = LossParameters(self) if self.trained else None
+        return [self._layer] if self._layer else []
 
     def try_on(self, call: Callable[[Loss], object]) -> None:
-        """Try another object of the loss class, and reject parameters that nothing would train."""
-        function = self._function if self._renew is None else self._renew()
-        self._attributes.unstable = frozenset(unstable_paths(self._function, function))
-        self.is_reproducible = not self._attributes.unstable
+        """Try another object of the loss class, and find out how the loss is reduced."""
+        function = self.function if self._renew is None else self._renew()
         trial = TorchLoss(self.ops, function, self.title)
-        trial._rejects_parameters = True
+        if function is not self.function:
+            self._attributes.unstable = frozenset(unstable_paths(self.function, function))
+        self.is_reproducible = not self._attributes.unstable
+        trial._is_trial, trial.has_weights = True, self.has_weights
         call(trial)
-        self._attributes.restore(())  # of an object that the user's file has constructed
+        self._intercepts, self._unit = trial._intercepts, trial._unit
+        self.depends_on_split = trial.depends_on_split
+        self._attributes.restore((), self._stored)  # of an object from the user's file
 
     def export_state(self) -> Export:
         with self._device.working():
-            return export_state(self._attributes, self._attributes.changes())
+            return export_state(self._attributes, self._attributes.changes(self._stored))
 
     def import_state(self, data: bytes) -> None:
         with self._device.working():
-            self._attributes.restore(decode_state(data, self.title).changes)
+            self._attributes.restore(decode_state(data, self.title).changes, self._stored)
+
+    def load_parameters(self, values: Mapping[str, NDArray[Any]]) -> None:
+        """Set the parameters of a loss that is not bound to a model, for an evaluation."""
+        with self._device.working():
+            for name in self.trained.keys() & values.keys():
+                target = self.trained[name].detach()
+                target = torch.view_as_real(target) if target.is_complex() else target
+                target.copy_(torch.tensor(values[name]))
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         """The function decides."""
 
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
-        raise NotImplementedError  # `__call__` keeps that of the targets
+        return accumulator(np.dtype(dtype))  # of frames; `__call__` keeps that of the targets
 
     def __call__(self, outputs: Array, targets: Array, global_count: int) -> LossResult:
         return self.compute(outputs, targets, self.gradient_scale / max(global_count, 1))
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
-        count, xp = len(outputs), self.ops.xp
+        samples, xp = len(outputs), self.ops.xp
         classes = targets.dtype.kind != "f"
         positions = math.prod(outputs.shape[1 : -1 if classes else None])
-        if not count:
+        if not samples:
             return LossResult(xp.zeros_like(outputs), 0, xp.zeros(0, outputs.dtype))
         if not classes and squeeze(outputs.shape) == squeeze(targets.shape):
             targets = targets.reshape(outputs.shape)  # (n,) and (n, 1) would give (n, n)
-        with self._device.working():
-            x = to_tensor(outputs, self._device).detach().requires_grad_()
-            value, slope = self._differentiate(x, to_tensor(targets, self._device))
-            slope = torch.zeros_like(x) if slope is None else slope * (count * scale)
-            # rows as of other losses, for metrics that add some of them up
-            losses = value.detach().to(x.dtype).repeat(count * positions)
-            gradient, rows = (to_array(one, self._device) for one in (slope, losses))
-        correct = _correct(outputs, targets) if classes else None
-        return LossResult(gradient, count, rows, positions, correct)
-
-    def _differentiate(self, x: Any, targets: Any) -> tuple[Any, Any]:
-        """Return the loss and its gradient, with the random numbers of the current micro-batch."""
-        key = (0, 0, 0) if self.runtime is None else self.runtime.key
         self.has_trained = True
+        with self._device.working(), self._layer.computing() if self._layer else nullcontext():
+            x, y = to_tensor(outputs, self._device).detach(), to_tensor(targets, self._device)
+            if self._is_trial:
+                self._examine(x.requires_grad_(), y)
+            with self._user_code(x.requires_grad_(), y):
+                value, factor, count = self._reduce(x, y)
+                if count is SUM:  # counts add up to 1 in the global batch
+                    count = samples * scale / self.gradient_scale
+                slope = self._differentiate(value, x, factor * scale)
+            # rows as of other losses, for metrics that add some of them up
+            divisor = samples if count is None else count
+            mean = value.detach() * (factor / divisor) if divisor else x.new_zeros(())
+            losses = mean.to(x.dtype).repeat(samples * positions)
+            gradient, rows = (to_array(tensor, self._device) for tensor in (slope, losses))
+        correct = _correct(outputs, targets) if classes else None
+        weight = None if count is None else count * positions
+        return LossResult(gradient, samples, rows, positions, correct, weight=weight)
+
+    def _differentiate(self, value: Any, x: Any, factor: float) -> Any:
+        """Return the gradient of `factor * value`, and pass on those of the parameters."""
+        if not factor or not value.requires_grad:
+            return torch.zeros_like(x)
+        parameters = self._layer.wanted() if self._layer else []
+        slope, *others = torch.autograd.grad(value, [x, *parameters], allow_unused=True)
+        if self._layer is not None:
+            pairs = zip(parameters, others, strict=True)
+            self._layer.gradients = [(p, g * factor) for p, g in pairs if g is not None]
+        return torch.zeros_like(x) if slope is None else slope * factor
+
+    def _reduce(self, x: Any, targets: Any) -> _Reduced:
+        """Call the function, and return its result in units of samples."""
+        reductions = TorchReductions() if self._intercepts and self.has_weights else None
+        with reductions or nullcontext():
+            result = self.function(x, targets)
+        if isinstance(result, tuple) and len(result) == 2:
+            value, count = self._check_pair(*result)
+            if self.has_weights:
+                return _Reduced(value, 1 / self._unit, count / self._unit)
+            return _Reduced(value, len(x) / count if count else 0.0)
+        value = self._check_value(result)
+        count = reductions.denominator_of(result) if reductions else None
+        if count is None:
+            return _Reduced(value, len(x))
+        if count == SUM:
+            return _Reduced(value, 1.0, SUM)
+        return _Reduced(value, count / self._unit, count / self._unit)
+
+    def _examine(self, x: Any, targets: Any) -> None:
+        """Choose the unit of counts, and test whether micro-batches add up to the batch."""
+
+        def term(outputs: Any, part: Any, *key: int) -> tuple[Any, float]:
+            self._attributes.restore((), self._stored)
+            with self._user_code(outputs, part, *key):
+                value, factor, count = self._reduce(outputs, part)
+            count = len(outputs) / len(x) if count is SUM else count
+            return value * factor if factor else 0.0, len(outputs) if count is None else count
+
+        with self._user_code(x, targets):
+            value, _, count = self._reduce(x, targets)
+            self._reject_other_parameters(value)
+        self._unit = count / len(x) if count and count is not SUM else 1.0
+        with torch.enable_grad():
+            first, second = (term(x, targets, key)[0] for key in (1, 2))
+            try:  # a random loss differs between any two calls
+                self.depends_on_split = bool(first == second) and depends_on_split(term, x, targets)
+            except MpidlError:
+                self.depends_on_split = True
+        # A loss may take other branches later, but needs no interception on this one.
+        self._intercepts = count is not None or self.depends_on_split
+
+    @contextmanager
+    def _user_code(self, x: Any, targets: Any, *variant: int) -> Iterator[None]:
+        """Run the loss with the random numbers of the micro-batch, and report its errors."""
+        key = (0, 0, 0) if self.runtime is None else self.runtime.key
         try:
-            with self._device.seeded(*key, STREAM), torch.enable_grad():
-                value = self._value(x, targets)
-                if self._rejects_parameters:
-                    self._reject_parameters(value)
-                return value, torch.autograd.grad(value, x, allow_unused=True)[0]
+            with self._device.seeded(*key, STREAM, *variant), torch.enable_grad():
+                yield
         except Exception as error:
             if not failures.is_user_error(error):
                 raise
@@ -117,42 +230,112 @@ class TorchLoss(Loss, PythonState):
                     f"make it take outputs of shape {tuple(x.shape)} and targets of shape "
                     f"{tuple(targets.shape)}; images have their channels second"
                 )
-            raise ConfigError(
-                f"the loss fails: {failures.describe_failure(error, self._function)}",
-                where=self.title,
-                setting="loss.name",
-                remedy=remedy,
-            ) from error
+            cause = failures.describe_failure(error, self.function)
+            raise self._rejected(f"the loss fails: {cause}", remedy) from error
 
-    def _reject_parameters(self, value: Any) -> None:
+    def _reject_other_parameters(self, value: Any) -> None:
         entries = self._attributes.entries.items()
         names = {id(e.value): display_name(path) for path, e in entries if e.kind == "value"}
-        trainable = [
+        others = [
             names.get(id(leaf), f"a Parameter of shape {tuple(leaf.shape)}")
             for leaf in _leaves(value)
-            if id(leaf) in names or isinstance(leaf, torch.nn.Parameter)
+            if id(leaf) not in self._stored
+            and (id(leaf) in names or isinstance(leaf, torch.nn.Parameter))
         ]
-        if trainable:
-            raise ConfigError(
-                f"the parameters of a loss cannot be trained, but it has {list_names(trainable)}",
-                where=self.title,
-                setting="loss.name",
-                remedy="call requires_grad_(False) on those that are fixed, such as the network "
-                "of a perceptual loss; train the others in a loop with mpidl.torch.use_all_ranks",
+        if others:
+            raise self._rejected(
+                f"only parameters of a loss module are trained, but it uses {list_names(others)}",
+                "make the loss a torch.nn.Module with these as its parameters, or call "
+                "requires_grad_(False) on them",
             )
 
-    def _value(self, x: Any, targets: Any) -> Any:
-        value = self._function(x, targets)
+    def _check_pair(self, total: Any, count: Any) -> tuple[Any, float]:
+        if getattr(count, "requires_grad", False):
+            raise self._rejected("the count of a pair (sum, count) must not require a gradient")
+        try:
+            count = to_number("count", count, self.title)
+        except ConfigError as error:
+            raise self._rejected(error.what) from None
+        if not 0 <= count < math.inf:
+            raise self._rejected(f"the count must be finite and not negative, but is {count}")
+        return self._check_value(total) if count else torch.zeros(()), count
+
+    def _check_value(self, value: Any) -> Any:
         if isinstance(value, torch.Tensor) and value.numel() == 1 and value.requires_grad:
             return value.reshape(())
         what = f"a tensor of shape {tuple(value.shape)}" if isinstance(value, torch.Tensor) else ""
         if what and value.numel() == 1:
             what = "a number that does not depend on the outputs"
-        raise ConfigError(
-            f"the loss returns {what or type(value).__name__}, not one number",
-            where=self.title,
-            remedy="let it return the mean over the samples: losses.mean()",
-        )
+        raise self._rejected(f"the loss returns {what or type(value).__name__}, not one number")
+
+    def _rejected(self, what: str, remedy: str = FORMS) -> ConfigError:
+        return ConfigError(what, where=self.title, setting="loss.name", remedy=remedy)
+
+
+class LossParameters(Layer):
+    """Keeps the parameters of a loss in the flat buffers, as a last layer that changes nothing.
+
+    Attributes:
+        gradients: The parameters with the gradients that the loss has just computed for them.
+    """
+
+    kind = LOSS
+    reports_gradients = True
+
+    def __init__(self, loss: TorchLoss) -> None:
+        super().__init__()
+        self.loss = loss
+        self.gradients: list[tuple[Any, Any]] = []
+        self._initial = {name: np.array(stored(p)) for name, p in loss.trained.items()}
+        self._train = False
+
+    def output_shape(self, shape: Shape) -> Shape:
+        return shape
+
+    def declare(self, shape: Shape) -> list[ParameterSpec]:
+        return [
+            ParameterSpec(name, values.shape, draw=partial(self._draw, name))
+            for name, values in self._initial.items()
+        ]
+
+    def _draw(self, name: str, seed: int) -> NDArray[Any]:
+        return self._initial[name]
+
+    def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
+        super().bind(ops, parameters, runtime)
+        self._device = device_of(ops)
+        with self._device.working():
+            self._binding = ParameterBinding(
+                self.loss.function, self.name, parameters, self._device
+            )
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        with self._device.working():
+            self._binding.before_forward()
+        self.gradients, self._train = [], train
+        return x, self._backward
+
+    def wanted(self) -> list[Any]:
+        """Return the parameters that the current pass needs gradients for."""
+        return [p for p in self.loss.function.parameters() if p.requires_grad and self._train]
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Track what the loss does to its parameters within the block."""
+        self._binding.begin_pass(train=self._train, absent=False)
+        try:
+            yield
+        finally:
+            self._binding.after_forward(train=self._train)
+
+    def _backward(self, dy: Array) -> Array:
+        gradients, self.gradients = self.gradients, []  # a rollout passes here for each frame
+        with self._device.working():
+            self._binding.before_backward(self.runtime.ready)
+            if gradients:
+                torch.autograd.backward(*zip(*gradients, strict=True))
+            self._binding.after_backward()
+        return dy
 
 
 def _leaves(value: Any) -> Iterator[Any]:

@@ -245,7 +245,8 @@ class DividedStep(TrainingStep):
         parts = division.sequence.size
         own = StepScalars(result.total / parts, float(result.correct) / parts)
         own.count = count if division.sequence.rank == 0 else 0
-        own.present = own.count if result.known_mask is None else result.present / parts
+        is_plain = result.known_mask is None and result.weight is None
+        own.present = own.count if is_plain else result.present / parts
         return own
 
     def _backward(self, flight: _Flight | None, action: Action) -> None:

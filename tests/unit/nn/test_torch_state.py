@@ -356,7 +356,7 @@ class Weighted(nn.Module):
         return (outputs - targets).square().mean() / self.calls + self.log_variance
 
 
-def test_a_loss_keeps_its_state_and_must_not_have_trainable_parameters():
+def test_a_loss_keeps_its_state_and_rejects_parameters_outside_a_module():
     def compute(loss):
         return loss(BATCHES[0], BATCHES[1], 5).total
 
@@ -365,5 +365,5 @@ def test_a_loss_keeps_its_state_and_must_not_have_trainable_parameters():
     assert compute(first) == compute(second) != compute(second)
     first.import_state(second.export_state().data)
     assert compute(first) == compute(second)
-    with raises(ConfigError, "log_variance", setting="loss.name"):
-        TorchLoss(NumpyOps(), Weighted(trainable=True), "loss").try_on(compute)
+    with raises(ConfigError, "Parameter", setting="loss.name"):
+        TorchLoss(NumpyOps(), Weighted(trainable=True).forward, "loss").try_on(compute)

@@ -1,0 +1,88 @@
+"""Prepares a loss of the user's own for a run: its parameters, its trial, and its warning."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from msgspec.structs import asdict
+
+from mpidl.backend import Ops
+from mpidl.config import Config, LossConfig
+from mpidl.data.prepare.validate import check_values
+from mpidl.data.schema.field import Arrays
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
+from mpidl.nn import Layer, Loss, Model
+from mpidl.nn.frozen import LOSS, OF_LOSS
+from mpidl.nn.losses.own import OwnLoss
+from mpidl.nn.verify.compare import MAX_ELEMENTS, MAX_SAMPLES
+from mpidl.own.code import is_code
+from mpidl.task import Task
+
+SPLIT_WARNING = (
+    "the loss is not a mean over samples, but it is computed for each micro-batch "
+    "(train.micro_batches = {count}, on {ranks} rank(s)) and averaged, so training differs from "
+    "one pass over the batch. Return a pair (sum, count), which is normalized over the global "
+    "batch{unless}. A loss of several such terms, or one that compares samples, needs a "
+    "training_step; or train on one rank with train.micro_batches = 1"
+)
+
+
+def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
+    """Construct a loss that may have parameters, and return the layers that hold these."""
+    if not (is_code(config.name) and isinstance(config.chosen, OwnLoss)):
+        return []
+    loss: Any = config.chosen(ops, **asdict(config.options))
+    return list(loss.layers())
+
+
+def check_parameters(config: Config, layers: list[Layer]) -> None:
+    """Reject the settings with which the parameters of a loss cannot be trained."""
+    conflicts = {"privacy": config.privacy.is_on, "parallel": config.parallel.divides_model}
+    for section in (name for name, is_set in conflicts.items() if is_set and layers):
+        raise ConfigError(
+            f"the parameters of a loss cannot be trained with [{section}]",
+            where=config.loss.name,
+            setting=section,
+            remedy=f"remove [{section}], or call requires_grad_(False) on these parameters",
+        )
+
+
+def loss_of_model(model: Model) -> Loss | None:
+    """Return the loss whose parameters the model holds, if it holds any."""
+    last: Any = model.layers[-1]
+    return last.loss if last.kind == LOSS else None
+
+
+def load_parameters(model: Model, values: Mapping[str, Any]) -> None:
+    """Give the loss of a model those values of a checkpoint that have its names and shapes."""
+    for name, slot in model.parameters.slots.items():
+        if name.startswith(OF_LOSS) and name in values and values[name].shape == slot.spec.shape:
+            model.parameters.value(name)[...] = model.ops.to_device(values[name])
+
+
+def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, ...]) -> Arrays:
+    """Read samples from all over a dataset, which may be sorted. Collective if the reader is.
+
+    Args:
+        shape: The shape of the model's output for a sample.
+    """
+    elements = math.prod(shape) + sum(math.prod(field.shape) for field in task.spec.features)
+    count = min(len(reader), max(2, min(MAX_SAMPLES, MAX_ELEMENTS // elements)))
+    rows = np.linspace(0, len(reader) - 1, count).astype(np.int64).tolist()
+    pieces = [(row, row + 1) for row in rows]
+    arrays = reader.read(pieces)
+    check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
+    return arrays
+
+
+def describe_split(loss: Loss, micro_batches: int, ranks: int) -> str:
+    """Return the warning for a loss whose micro-batches do not add up to the batch, or ""."""
+    if not loss.depends_on_split or micro_batches * ranks == 1:
+        return ""
+    unless = "" if loss.has_weights else " without [privacy], task.distill and parallel.sequence"
+    return SPLIT_WARNING.format(count=micro_batches, ranks=ranks, unless=unless)

@@ -1,0 +1,81 @@
+"""Custom losses are normalized over the global batch, or get a warning; their parameters learn."""
+
+import numpy as np
+import pytest
+
+import mpidl
+from mpidl import checkpoint as ckpt
+from mpidl.errors import ConfigError
+from mpidl.models.weights import save_weights
+from tests.raising import raises
+from tests.unit.train.modules.runs import train
+
+torch = pytest.importorskip("torch")
+from tests.unit.train.modules import losses, plain  # noqa: E402  (needs PyTorch)
+
+EXACT = ("weighted", "ignoring", "selected", "weighted_values", "summed", "sum_per_sample", "pair")
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    texts = []
+    monkeypatch.setattr("mpidl.train.assemble.notice", lambda text, kind: texts.append(text))
+    return texts
+
+
+@pytest.mark.quick("ignoring", "Balanced")
+@pytest.mark.parametrize("name", [*EXACT, "Balanced", "balanced"])
+def test_a_run_equals_pytorch_on_whole_batches(tmp_path, context, warnings, name):
+    path = plain.assert_equals_pytorch(tmp_path, context, name)
+    assert not warnings
+    run = mpidl.load(path)
+    y = plain.CLASSES if name in plain.OF_CLASSES else plain.VALUES
+    saved = ckpt.read_checkpoint(path).meta.metrics["loss"]
+    assert run.evaluate(plain.X, y)["loss"] == pytest.approx(saved, rel=1e-5)
+    assert run.module.state_dict().keys() == losses.net().state_dict().keys()
+
+
+@pytest.mark.quick("masked")
+@pytest.mark.parametrize("name", ["masked", "contrastive", "two_terms", "noisy"])
+def test_other_losses_than_means_get_a_warning(tmp_path, context, warnings, name):
+    sections = plain.settings(tmp_path, context, name)
+    for count in (1, 4):
+        sections["train"] |= {"max_steps": 1, "micro_batches": count}
+        train(tmp_path / f"run{count}", context, **sections)
+        named = [text for text in warnings if "micro_batches" in text and "(sum, count)" in text]
+        assert len(named) == (count > 1 and name != "noisy")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("frozen", [[], ["dense1"]])
+def test_the_loss_of_a_built_in_model_resumes_and_stays_out_of_exports(tmp_path, context, frozen):
+    from safetensors.numpy import load_file
+
+    sections = plain.settings(tmp_path, context, "Balanced")
+    sections["model"] = {"name": "mlp", "hidden": [5], "frozen": frozen}
+    whole = plain.parameters_of(train(tmp_path / "whole", context, **sections))
+    first = sections | {"train": sections["train"] | {"max_steps": 2}}
+    train(tmp_path / "run", context, **first)
+    path = train(tmp_path / "run", context, resume=True, **sections)
+    np.testing.assert_equal(plain.parameters_of(path), whole)
+    assert whole["loss1.log_variance"][1] != 0
+    save_weights(mpidl.load(path).predictor.model, tmp_path / "model.safetensors")
+    assert not any("loss" in name for name in load_file(tmp_path / "model.safetensors"))
+    sections["model"]["weights"], sections["optim"]["lr"] = str(path), 1e-9
+    again = plain.parameters_of(train(tmp_path / "again", context, **sections))
+    np.testing.assert_allclose(again["loss1.log_variance"], whole["loss1.log_variance"], atol=1e-6)
+    with raises(ConfigError, setting="privacy"):
+        train(tmp_path / "private", context, **sections, privacy={"epsilon": 8.0, "clip": 1.0})
+
+
+@pytest.mark.full
+def test_fit_takes_functions_and_loss_objects(tmp_path):
+    def fit(loss, name):
+        settings = {"epochs": 1, "test": None, "verbose": False, "output": tmp_path / name}
+        return mpidl.fit(plain.X, plain.CLASSES, model="mlp", loss=loss, **settings)
+
+    of_torch = torch.nn.CrossEntropyLoss(losses.WEIGHTS, label_smoothing=0.1)
+    first, second = fit(losses.weighted, "function"), fit(of_torch, "object")
+    np.testing.assert_array_equal(first.predict_proba(plain.X), second.predict_proba(plain.X))
+    with raises(ConfigError, "loss.py:criterion"):
+        fit(losses.balanced, "other")
