@@ -10,6 +10,7 @@ from tests.unit.train.modules.runs import train
 pytest.importorskip("torch")
 from tests.unit.train.modules import plain
 
+pytestmark = pytest.mark.mpi
 SYNC = {"allreduce": {"overlap": "layers", "bucket_mib": 5e-5}} | {
     f"zero{stage}": {"strategy": "zero", "stage": stage, "bucket_mib": 5e-5} for stage in (1, 2, 3)
 }
