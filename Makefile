@@ -101,7 +101,7 @@ bench-gpu: ## all-reduces, products, steps and kernels on GPUs, beside PyTorch (
 setup-torch: setup ## install PyTorch, for models that are its modules
 	@scripts/setup.sh torch
 
-setup-peers: setup ## install PyTorch and transformers, for comparison only
+setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning and the trackers for tests
 	@scripts/setup.sh peers
 
 kernel-report: setup ## registers and shared memory of the CUDA kernels, into kernels/README.md

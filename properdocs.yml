@@ -46,6 +46,8 @@ nav:
       - Formats: reference/formats.md
       - Tasks, metrics, models, losses: reference/models.md
       - Strategies: reference/strategies.md
+      - Callbacks and trackers: reference/callbacks.md
+      - LightningModules: reference/lightning.md
       - Compatibility: reference/compatibility.md
   - Why it works:
       - The flat buffer: why/flat-buffer.md

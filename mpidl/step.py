@@ -14,6 +14,7 @@ from typing import Any, Literal
 __all__ = ["StepContext", "current", "gather", "over_dataset"]
 
 Gatherer = Callable[[Any], Any]
+EPOCH_MEAN = "\0"  # prefix of a training term that is reported only as its mean over each epoch
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,8 @@ class StepContext:
         epoch_steps: Number of steps in an epoch.
         total_steps: Number of steps in all epochs; `train.max_steps` does not change it.
         epochs: Number of epochs in the run.
+        rank: The rank that runs the call, for output; results should not depend on it.
+        ranks: Number of ranks of the run.
     """
 
     step: int = 0
@@ -43,6 +46,8 @@ class StepContext:
     epoch_steps: int = 0
     total_steps: int = 0
     epochs: int = 0
+    rank: int = 0
+    ranks: int = 1
 
 
 @dataclass(frozen=True)

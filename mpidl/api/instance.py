@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import secrets
 import shutil
 from collections.abc import Iterable, Mapping
@@ -111,15 +110,15 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
 def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     """Return the same as `_rebuild_model`, after comparing the terms of `training_step`."""
     from mpidl.models.weights import instance
+    from mpidl.nn.torch.step.layer import TRAINING, call_step
 
     with _open_training(config, collates=True) as reader:
         batch = BatchSource(config, reader).batch(0, min(len(reader), PROBE_SAMPLES))
     model = build_step_model(config.model, NumpyOps())
 
     def call(module: Any, _: Batch) -> Any:
-        takes_index = "batch_idx" in inspect.signature(module.training_step).parameters
         try:
-            return _flatten(module.training_step(deepcopy(batch), *[0] * takes_index))
+            return _flatten(call_step(module, TRAINING, deepcopy(batch)))
         except Exception as error:
             raise user_code_error("training_step fails", error, "model.name") from error
 

@@ -22,6 +22,7 @@ from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.own.code import is_code
 from mpidl.own.signature import parameters_of
 from mpidl.paths import expand_settings
@@ -170,7 +171,7 @@ def _takes_batches(module: Any, given: Mapping[str, Any]) -> bool:
     """Return whether a module will be trained by its own `training_step`."""
     task = given.get("task") or AUTO
     name = task.get("name", AUTO) if isinstance(task, Mapping) else task
-    return hasattr(module, "training_step") and name in (AUTO, CUSTOM)
+    return defines(module, "training_step") and name in (AUTO, CUSTOM)
 
 
 def _meant(name: str, known: Sequence[str]) -> str:

@@ -25,6 +25,7 @@ from mpidl.nn.layer import Runtime
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.optim import RunState
 from mpidl.options import Rate
+from mpidl.step import EPOCH_MEAN
 from mpidl.task import Evaluation, Task
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
@@ -94,6 +95,11 @@ class EpochAverage:
         total_correct = self.seen.metrics.get("accuracy", 0.0) * before + correct
         self.seen = self._average(total_loss / samples, total_correct / samples, samples)
 
+    def epoch_means(self) -> dict[str, float]:
+        """Return the terms that are reported once per epoch."""
+        terms = {name: sums for name, sums in self._terms.items() if name.startswith(EPOCH_MEAN)}
+        return step_metrics(self.task, 0.0, terms) if terms else {}
+
     def state(self) -> RunState:
         """The average so far."""
         state = RunState()
@@ -124,7 +130,10 @@ class EpochAverage:
 
 def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> dict[str, float]:
     """The metrics of a training batch, besides the loss."""
-    means = {name: total / count for name, (total, count) in sorted((terms or {}).items())}
+    means = {
+        name.removeprefix(EPOCH_MEAN): total / count
+        for name, (total, count) in sorted((terms or {}).items())
+    }
     return {"accuracy": accuracy} if task.counts_correct else means
 
 

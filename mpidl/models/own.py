@@ -23,6 +23,7 @@ from mpidl.models.arguments import FieldArguments
 from mpidl.models.base import Samples, Shape, Split
 from mpidl.nn import Layer
 from mpidl.nn.frozen import TORCH
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.own.code import Code, explain
 from mpidl.own.signature import OwnOptions, make_options, parameters_of
 
@@ -164,11 +165,11 @@ class OwnModel:
         A function that needs the shape of a sample cannot make such a module.
         """
         if inspect.isclass(self.function):
-            return hasattr(self.function, method)
+            return defines(self.function, method)
         make, _ = self._without_data(options)
         if self._positional() or self._missing(options):
             return False
-        return hasattr(_make_disposable(make), method)
+        return defines(_make_disposable(make), method)
 
     def step_layer(self, options: Mapping[str, Any]) -> Layer:
         """Return the layer of a module with `training_step`.
@@ -189,7 +190,7 @@ class OwnModel:
 
         def make_module() -> Any:
             module = make()
-            if not (isinstance(module, torch.nn.Module) and hasattr(module, "training_step")):
+            if not (isinstance(module, torch.nn.Module) and defines(module, "training_step")):
                 what = f"must be a module with training_step, but is a {type(module).__name__}"
                 raise self._error(what, "task.name", "define the method, or remove task.name")
             return module

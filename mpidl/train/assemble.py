@@ -206,7 +206,7 @@ def _build_custom(
     step = kind(
         inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
     )
-    step.position = describe_run(config, steps)
+    step.position = describe_run(config, steps, step.context)
     source = BatchSource(config, pieces.data.train)
     step.probe = SplitProbe(step.layer, source, config.train, step.position).run
     return step, open_step_evaluator(config, pieces.data, inputs, steps, say)

@@ -22,6 +22,7 @@ from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
 from mpidl.former import provide_former_names
 from mpidl.optim import RunState
+from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
@@ -360,6 +361,7 @@ class Trainer:
         if sums.count:
             first = (step - 1) % self._steps == 0
             self._average.add(loss * count, sums.correct, int(count), first=first, terms=terms)
+        terms = {name: terms[name] for name in terms if not name.startswith(EPOCH_MEAN)}
         record = StepRecord(
             step=step,
             epoch=(step - 1) // self._steps,
@@ -372,6 +374,9 @@ class Trainer:
         )
         for observer in self.observers:
             observer.step_finished(record)
+        if step % self._steps == 0 and (means := self._average.epoch_means()):
+            for observer in self.observers:
+                observer.metrics_added(step, record.epoch, means)
         if step >= self._first + PROOF:
             self.saver.proven()
 

@@ -18,6 +18,8 @@ from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.models.weights.safetensors import load_module_tensors
 from mpidl.nn import Model
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.lightning.adapter import attach_trainer
+from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.state_dict import find_aliases, tensor_to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
 from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
@@ -35,6 +37,8 @@ CONSTRUCT = (
 def as_reference(module: Any) -> Iterator[Any]:
     """Yield the module in a sandbox and in evaluation mode, with float32 in place of 16 bits."""
     with sandbox(module) as reference:
+        if is_lightning(reference):
+            attach_trainer(reference)
         if any(p.dtype in (torch.float16, torch.bfloat16) for p in reference.parameters()):
             reference.float()
         yield reference.eval()

@@ -130,11 +130,13 @@ class _Maker:
     def _arguments(self, module: Any, parts: dict[str, Any]) -> str:
         """A call of its class with what it keeps of the arguments."""
         given = []
+        hyperparameters = vars(module).get("_hparams_initial")  # of a LightningModule
+        kept = vars(module) | (hyperparameters if isinstance(hyperparameters, dict) else {})
         for name, argument in parameters_of(_class_of(module)).items():
             if name in parts:
                 given.append(f"{name}={self._expression(parts[name])}")
-            elif is_plain(vars(module).get(name, self)):
-                given.append(f"{name}={vars(module)[name]!r}")
+            elif is_plain(kept.get(name, self)):
+                given.append(f"{name}={kept[name]!r}")
             elif argument.default is inspect.Parameter.empty:
                 raise Unwritable(f"it does not keep the argument {name!r} of its class")
         return f"{_class_of(module).__name__}({', '.join(given)})"

@@ -30,6 +30,7 @@ from mpidl.nn.torch.arguments import FLOAT, Arguments
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding, device_of
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.sharded.binding import ShardedBinding
@@ -135,7 +136,7 @@ class TorchModule(Layer, PythonState):
         A built-in task replaces the module's `training_step`, and with it its optimizers.
         """
         module = self.module
-        return hasattr(module, "configure_optimizers") and not hasattr(module, "training_step")
+        return defines(module, "configure_optimizers") and not defines(module, "training_step")
 
     def configure_optimizers(self) -> Any:
         """Return what the module's method of this name returns."""

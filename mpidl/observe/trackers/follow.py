@@ -33,7 +33,7 @@ from mpidl.observe.trackers.clients import CLIENTS, MetricPoint, Outcome, Tracke
 TRACKER_FOLDER = "trackers"
 POLL_SECONDS, RETRY_SECONDS = 2.0, 30.0
 BATCH_RECORDS = 100
-_PREFIXES = {"step": "train", "evaluation": "validation", "test": "test", "callback": "callback"}
+_PREFIXES = {"step": "train", "evaluation": "validation", "test": "test", "callback": "train"}
 _OMITTED = ("step", "seconds", "sent_bytes")  # the last two start at 0 in each job
 
 

@@ -250,7 +250,7 @@ class Observer:
         """After an evaluation on the validation set."""
 
     def metrics_added(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
-        """After a callback on this rank has logged metrics that are not part of an evaluation."""
+        """After a callback or a LightningModule has logged metrics outside a step's record."""
 
     def saved(self, record: SavedRecord) -> None:
         """After a checkpoint was written; on all ranks together."""

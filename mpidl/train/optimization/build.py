@@ -10,6 +10,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, OptimConfig
 from mpidl.errors import ConfigError
 from mpidl.nn import Model
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.optim import Optimizer
 from mpidl.options import Place
 from mpidl.sync import AnyStrategy
@@ -38,7 +39,7 @@ def build_run_optimizer(
             _check_settings(config, strategy)
             return GradientRecorder(strategy)
         modules = [getattr(layer, "module", None) for layer in model.layers]
-        if any(hasattr(module, "configure_optimizers") for module in modules):
+        if any(defines(module, "configure_optimizers") for module in modules):
             say("note: task.name is set, so training_step and configure_optimizers are not used")
         optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
         if config.optim.groups:
@@ -58,7 +59,8 @@ def build_rates_and_ema(
 
     say("note: the optimizer and the learning rate come from the module's configure_optimizers")
     engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
-    layer, position = _find_configuring_layer(engine.model), describe_run(config, steps)
+    layer = _find_configuring_layer(engine.model)
+    position = describe_run(config, steps, engine.context)
     engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator, say)
     return engine.rates, ema
 

@@ -11,7 +11,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.optim import Optimizer, RunState
 from mpidl.own.python_state import list_names
-from mpidl.step import StepContext, activate
+from mpidl.step import EPOCH_MEAN, StepContext, activate
 from mpidl.sync import AnyStrategy
 from mpidl.task import Evaluation
 from mpidl.train.evaluator import Evaluator
@@ -108,16 +108,18 @@ class ModuleOptimizers:
         """Return the learning rate of the first optimizer for the next step."""
         return self.bound.learning_rate(0)
 
-    def finish_step(self, step: int, updated: set[int], terms: Mapping[str, float]) -> None:
+    def finish_step(
+        self, step: int, updated: set[int], terms: Mapping[str, tuple[float, float]]
+    ) -> None:
         """Step the schedulers that are due. Collective.
 
         Args:
             step: The step that has just been taken, from 0.
             updated: Its phases that were not skipped.
-            terms: Its loss and other terms.
+            terms: The sum and the count of its loss and its other terms.
         """
-        self._metrics["train"].update(terms)
         epoch, index = divmod(step, self._steps)
+        self._record(terms, is_first=index == 0)
         due = []
         for config in self.bound.schedulers:
             waits = bool(config.monitor) and self._evaluator is not None
@@ -128,6 +130,22 @@ class ModuleOptimizers:
                 is_due &= not waits
             due += [config] if is_due else []
         self._advance(due, step)
+
+    def _record(self, terms: Mapping[str, tuple[float, float]], *, is_first: bool) -> None:
+        """Keep the latest value of each term, or its mean over the epoch so far."""
+        latest, counts = self._metrics["train"], self._metrics.setdefault("counts", {})
+        if is_first:
+            counts.clear()
+        for key, (total, count) in terms.items():
+            name = key.removeprefix(EPOCH_MEAN)
+            if name == key:
+                latest[name] = total / count
+                continue
+            before = counts.get(name, 0.0)
+            counts[name] = before + count
+            latest[name] = (latest.get(name, 0.0) * before + total) / counts[name]
+            if (short := name.removesuffix("_epoch")) != name and f"{short}_step" in terms:
+                latest[short] = latest[name]
 
     def observe(self, found: Evaluation, step: int) -> None:
         """Step the schedulers that monitor a metric, after the evaluation that ends an epoch."""
@@ -180,7 +198,9 @@ class ModuleOptimizers:
 def _with_prefixes(metrics: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
     """Return each metric as NAME and as val_NAME or train_NAME; validation takes precedence."""
     prefixed = {
-        f"{split}_{name}": value for split in metrics for name, value in metrics[split].items()
+        f"{split}_{name}": value
+        for split in ("val", "train")
+        for name, value in metrics[split].items()
     }
     return {**prefixed, **metrics["train"], **metrics["val"]}
 

@@ -64,8 +64,7 @@ class PhasedStep(TrainingStep):
             if self.optimizer.gradients:  # none after an overflow in float16
                 self._update_phase(batches, step, sums.mean_loss)
         self.terms, loss = terms, sum(losses.values())
-        means = {name: total / count for name, (total, count) in terms.items()}
-        self.rates.finish_step(step, set(losses), means | {"loss": loss})
+        self.rates.finish_step(step, set(losses), terms | {"loss": (loss, 1.0)})
         if len(losses) == len(bound.optimizers) and not self._has_checked_monitors:
             self._has_checked_monitors = True
             self.rates.check_monitors(step + 1)

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +18,9 @@ from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Shape
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding
+from mpidl.nn.torch.lightning.adapter import Lookup, call_lightning
+from mpidl.nn.torch.lightning.classes import defines, is_lightning
+from mpidl.nn.torch.lightning.support import check_lightning, check_one_optimizer
 from mpidl.nn.torch.module import ModulePass, TorchModule
 from mpidl.nn.torch.norm import batch_norms
 from mpidl.nn.torch.optimizers.forms import read_optimizers
@@ -42,11 +46,26 @@ class StepPass(ModulePass):
         return f" on the {describe_samples(samples)}" if len(samples) else ""
 
 
+def call_step(module: Any, method: str, batch: Any, lookup: Lookup | None = None) -> Any:
+    """Call a step method of a module that `TorchModule` has constructed, also a LightningModule.
+
+    Args:
+        lookup: Returns a method of the module by its name, for example compiled.
+    """
+    lookup = lookup or partial(getattr, module)
+    if is_lightning(module):
+        return call_lightning(module, method, batch, lookup)
+    is_missing = method == VALIDATION and not hasattr(module, method)
+    return lookup(TRAINING if is_missing else method)(batch)
+
+
 class _UntriedBlueprint(ModuleBlueprint):
     """Describes a module without running it: only the user's dataset can make its batches."""
 
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
         module = self.module
+        if is_lightning(module):
+            check_lightning(module, self.title)
         lazy = [name for name, tensor in named_tensors(module).items() if is_lazy(tensor)]
         if lazy:
             remedy = "give the layer its sizes, or call it on an example input in __init__"
@@ -57,8 +76,14 @@ class _UntriedBlueprint(ModuleBlueprint):
         observers = [part for part in module.modules() if part.__module__.startswith("torch.ao.")]
         resized = {id(tensor) for part in observers for tensor in part.buffers()}
         buffers = dict(module.named_buffers())
+        harmless = [name for name in buffers if id(buffers[name]) in statistics]
+        # Reading a MetricCollection of torchmetrics toggles this flag.
+        flag = "_state_is_copy"
+        harmless += [
+            f"{path}.{flag}" for path, part in module.named_modules() if flag in vars(part)
+        ]
         effects = Effects(
-            harmless=frozenset(name for name in buffers if id(buffers[name]) in statistics),
+            harmless=frozenset(harmless),
             resized=frozenset(name for name in buffers if id(buffers[name]) in resized),
         )
         call = TrialInput(shape, self.arguments, "float32")
@@ -117,7 +142,7 @@ class StepModule(TorchModule):
     @property
     def has_optimizers(self) -> bool:
         """Whether the module defines `configure_optimizers`."""
-        return hasattr(self.module, "configure_optimizers")
+        return defines(self.module, "configure_optimizers")
 
     def method(self, name: str) -> Any:
         """Return a method of the module, compiled if `model.compile` is set."""
@@ -128,8 +153,14 @@ class StepModule(TorchModule):
 
     def invoke(self, method: str, batch: Any) -> Any:
         """Call the user's code. Adapters of other conventions override this method."""
-        is_missing = method == VALIDATION and not hasattr(self.module, method)
-        return self.method(TRAINING if is_missing else method)(batch)
+        return call_step(self.module, method, batch, self.method)
+
+    def configure_optimizers(self) -> Any:
+        """Return what the module's method of this name returns."""
+        result = super().configure_optimizers()
+        if is_lightning(self.module):
+            check_one_optimizer(len(read_optimizers(result)[0]), self.title)
+        return result
 
     def seeding(self, context: step.StepContext) -> Seeding:
         """Return the block that seeds the global generators for a micro-batch."""

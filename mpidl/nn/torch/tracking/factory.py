@@ -12,6 +12,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.sharded.construction import construction_pager
 from mpidl.nn.torch.tracking.attributes import Attributes
 from mpidl.nn.torch.tracking.walk import Path, Walk, is_buffer, is_mutable
@@ -67,6 +68,10 @@ class ModuleFactory:
         """Return a new module. Half-precision parameters become float32 master weights."""
         with PROCESSORS.seeded(seed, exact=True):
             module = deepcopy(self._make()) if self.copies else self._make()
+            if is_lightning(module):
+                from mpidl.nn.torch.lightning.adapter import attach_trainer
+
+                attach_trainer(module)
             separate(module, [path for path in self.shared if is_buffer(path)])
             self._convert(module)
             self.is_lazy = has_lazy_tensors(module)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.evaluate import EvaluationPlan
 from mpidl.assembly.inputs import Inputs
+from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.storage.mixture import Mixture
@@ -20,10 +21,11 @@ from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.step.custom.evaluator import StepEvaluator
 
 
-def describe_run(config: Config, epoch_steps: int) -> StepContext:
+def describe_run(config: Config, epoch_steps: int, context: Context) -> StepContext:
     """Return the part of `step.current()` that is the same throughout a run."""
     epochs = config.train.epochs
-    return StepContext(epoch_steps=epoch_steps, total_steps=epochs * epoch_steps, epochs=epochs)
+    position = StepContext(epoch_steps=epoch_steps, total_steps=epochs * epoch_steps, epochs=epochs)
+    return replace(position, rank=context.rank, ranks=context.size)
 
 
 def select_fields(config: DataConfig, reader: Reader | Mixture, where: str) -> None:
@@ -58,7 +60,7 @@ def open_step_evaluator(
     for name in sorted({*needed.values()} - {"loss"}):
         direction = "larger" if inputs.task.is_larger_better(name) else "smaller"
         say(f"note: a {direction} {name!r} counts as better (see task.maximize)")
-    position, train = describe_run(config, epoch_steps), config.train
+    position, train = describe_run(config, epoch_steps, data.context), config.train
     evaluators: list[Evaluator] = []
     for split, where in config.data.held_out.items():
         reader = data.open_held_out(split)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mpidl.config import Config, DataConfig, TaskConfig
 from mpidl.errors import ConfigError
 from mpidl.nn import Model
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.task import AUTO
 
 _IN_STEP = "do it in training_step or in the dataset"
@@ -58,7 +59,7 @@ def check_standard(config: Config, model: Model) -> None:
             raise ConfigError(
                 what, setting=f"data.{key}", remedy="remove it, or define that method"
             )
-    if config.task.name == AUTO and hasattr(getattr(model.layers[0], "module", 0), "training_step"):
+    if config.task.name == AUTO and defines(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
             "a function that returns a module with training_step cannot take sizes from the data",
             where=config.model.name,
