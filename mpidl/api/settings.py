@@ -238,8 +238,7 @@ def choose_settings(
         for block in suggest(facts, "", model).blocks
         if block.name not in LEFT_OUT
     }
-    if _has_optimizers(given):
-        found["optim"] = {}
+    found["optim"] = {} if _has_optimizers(given) else found["optim"]
     for name, section in given.items():
         found[name] = _merge(name, found.get(name, {}), section)
     if "warmup_epochs" in found["optim"] and "warmup_epochs" not in given.get("optim", {}):

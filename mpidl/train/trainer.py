@@ -274,6 +274,7 @@ class Trainer:
             step = self.at.step
             lr = parts.rate.at(step)
             taken = parts.step.take(batches, lr, step=step, flags=self._flags())
+            lr = parts.step.used_rate(lr)
             self.at.step += 1
             if parts.ema is not None:
                 parts.ema.update(self.at.step)

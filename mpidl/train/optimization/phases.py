@@ -60,7 +60,8 @@ class PhasedStep(TrainingStep):
                 continue
             losses[phase] = sums.mean_loss
             if self.may_skip:
-                terms |= {f"loss_{phase}": (sums.mean_loss, 1.0), f"lr_{phase}": (rate, 1.0)}
+                terms[f"phase{phase}_loss"] = sums.mean_loss, 1.0
+                terms[f"phase{phase}_lr"] = rate, 1.0
             if self.optimizer.gradients:  # none after an overflow in float16
                 self._update_phase(batches, step, sums.mean_loss)
         self.terms, loss = terms, sum(losses.values())
@@ -69,6 +70,11 @@ class PhasedStep(TrainingStep):
             self._has_checked_monitors = True
             self.rates.check_monitors(step + 1)
         return replace(result, loss=loss * result.count, present=0.0) if self.may_skip else result
+
+    def used_rate(self, lr: float) -> float:
+        """Return the learning rate of the last step's first phase that was not skipped."""
+        rates = (self.terms.get(f"phase{phase}_lr") for phase in range(self.phase + 1))
+        return next((term[0] for term in rates if term), lr)
 
     def _replay(self, batches: Iterator[StepBatch]) -> Iterator[StepBatch]:
         """Yield the next batch any number of times."""

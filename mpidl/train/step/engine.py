@@ -298,6 +298,10 @@ class TrainingStep:
         sums = self.run(batches, lr, step=step, flags=flags)
         return lambda: sums
 
+    def used_rate(self, lr: float) -> float:
+        """Return the learning rate to log for the last step, which was given `lr`."""
+        return lr
+
     @property
     def waits_in_passes(self) -> bool:
         """Whether ranks wait for each other in the middle of a pass."""

@@ -10,7 +10,10 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E
 
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.errors import ConfigError  # noqa: E402
+from mpidl.inference.divided import DividedPredictor  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
+from mpidl.parallel.ranks import divide_ranks  # noqa: E402
+from mpidl.parallel.section import ParallelConfig  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization.models import Net  # noqa: E402
 from tests.ranks.optimization.runs import (  # noqa: E402
@@ -108,3 +111,16 @@ def test_group_without_parameters_is_rejected(context, shared_path, patterns):
     groups = [{"params": pattern, "lr": 0.1} for pattern in patterns]
     with raises(ConfigError, setting="optim.groups"):
         Job(context, shared_path, optim={"groups": groups}).train()
+
+
+@pytest.mark.full
+def test_model_parallel_prediction_uses_the_average(context, shared_path):
+    last = Job(
+        context, shared_path, model={"name": "mlp", "hidden": [6, 5]}, optim={"ema": 0.9}
+    ).train(steps=3)
+    division = divide_ranks(ParallelConfig(pipeline=2).over(context.size), context)
+    part = DividedPredictor(last, context, "numpy", division).model.parameters
+    whole = Predictor(last, context.alone()).model.parameters
+    assert part.slots
+    for name in part.slots:
+        np.testing.assert_array_equal(part.value(name), whole.value(name))

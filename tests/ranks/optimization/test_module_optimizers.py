@@ -73,7 +73,7 @@ def test_alternating_phases_equal_pytorch(context, shared_path):
         batch = {"x": x, "label": y}
         loss = take_step(critic["optimizer"], net, lambda b=batch: net.training_step(b), 0.2)
         if step % 2:
-            assert record.metrics["lr_1"] == generator["optimizer"].param_groups[0]["lr"]
+            assert record.metrics["phase1_lr"] == generator["optimizer"].param_groups[0]["lr"]
             with activate(StepContext(step=step, phase=1)):
                 compute = lambda b=batch: net.training_step(b)["loss"]  # noqa: E731
                 loss = loss + take_step(generator["optimizer"], net, compute, 0.2)
@@ -94,6 +94,7 @@ def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
         compute = lambda x=x, y=y: mse_loss(net(2 * x.double()), y.double())  # noqa: E731
         take_step(optimizers[step >= 6], net, compute)
     assert_close(job.weights(last), net, 1e-9)
+    assert [record.lr for record in job.history.steps] == [0.01] * 6 + [1] * 6
     assert job.result.quality.loss == pytest.approx(
         mse_loss(net(2 * X.double()), Y.double()).item()
     )
