@@ -9,7 +9,7 @@ from mpidl.api.earlier import Earlier
 from mpidl.api.inputs.datasets import LazyData
 from mpidl.api.settings import WHERE, Tree, build, choose_settings
 from mpidl.assembly.custom.build import is_custom
-from mpidl.assembly.datasets import DatasetObject, open_reader, open_split
+from mpidl.assembly.datasets import DatasetObject, check_supported, open_reader, open_split
 from mpidl.comm.context import Context
 from mpidl.config import Config, TrainConfig
 from mpidl.data.custom.names import names_dataset, offer_objects
@@ -17,7 +17,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError
 from mpidl.own.code import is_code
 from mpidl.task.custom import CUSTOM
-from mpidl.train.feed.custom_data import Say, check_supported, compare_ranks, describe_training
+from mpidl.train.feed.custom_data import Say, compare_ranks, describe_training
 
 
 def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:

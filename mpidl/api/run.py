@@ -116,7 +116,9 @@ class Run:
 
     @property
     def module(self) -> Any:
-        """The trained PyTorch module, in evaluation mode. It takes normalized inputs.
+        """Return the trained PyTorch module in evaluation mode, with the EMA weights if any.
+
+        Unless it has a custom step, it takes normalized inputs.
 
         Raises:
             ConfigError: The model is not a PyTorch module.
@@ -137,19 +139,24 @@ class Run:
         """The classes in the order of `predict_proba`; None: the model learned none."""
         return self._load().classes
 
-    def predict(self, x: Any) -> NDArray[Any]:
+    def predict(self, x: Any) -> Any:
         """The prediction for each sample: a class as it was given to `fit`, or numbers.
 
         Args:
-            x: Samples as of `fit`: an array, a list, a DataFrame; or a file or folder with samples.
+            x: Samples as of `fit`: an array, a list, a DataFrame; a file or folder with samples;
+                a map-style dataset, or "data.py:NAME".
 
         Returns:
-            (n,) classes or numbers, or (n, ...) for labels of that shape.
+            (n,) classes or numbers, or (n, ...) for labels of that shape. With a custom step, the
+            outputs of `predict_step`: an array (n, ...), or a list of n arrays if their size
+            varies, or a dict of these.
 
         Raises:
             DataError: They do not fit the model.
         """
         with python_errors(single_rank=True):
+            if self._load().predictor.is_custom:
+                return self._load().predict_custom(x, self._objects)
             found = self._load().predict(x)
             name = next(name for name in found if name != "probability")
             classes = self.classes
@@ -168,6 +175,7 @@ class Run:
             DataError: The samples do not fit the model.
         """
         with python_errors(single_rank=True):
+            self._load().predictor.reject_custom("take class probabilities from")
             found = self._load().predict(x)
             if "probability" not in found:
                 raise ConfigError(
@@ -188,7 +196,7 @@ class Run:
             DataError: They do not fit the model.
         """
         with python_errors(single_rank=True):
-            return self._load().evaluate(Pair(x, y))
+            return self._load().evaluate(Pair(x, y), self._objects)
 
     # --- going on ---
     def fit(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +12,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.api.inputs.arrays import FEATURES, Features, read_features
+from mpidl.api.inputs.datasets import open_object
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.assembly.evaluate import pass_size
 from mpidl.comm.context import Context
+from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import DataError
+from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.raw import RawSamples
 from mpidl.inference.inputs.samples import SampleSource, as_trained, open_samples
@@ -65,8 +70,31 @@ class Trained:
         pieces = [self.predictor.predict(arrays) for arrays in self._batches(samples)]
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
-    def evaluate(self, pair: Pair) -> dict[str, float]:
-        """Loss and metrics for samples and their labels."""
+    def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
+        """Return the outputs of a custom step by name, or its only unnamed output.
+
+        Args:
+            objects: What `fit` was given in this process, see `offer_objects`.
+        """
+        from mpidl.inference.custom.data import open_batches
+        from mpidl.inference.custom.outputs import VALUE
+        from mpidl.inference.custom.predictions import StepPredictions
+
+        choice = _choose(Pair(x, None))
+        with (
+            _collate_of(objects),
+            open_batches(self.predictor, choice, self._context, scored=False) as source,
+        ):
+            outputs = StepPredictions(self.predictor, source).compute(0, len(source))
+        return outputs[VALUE] if outputs.keys() == {VALUE} else outputs
+
+    def evaluate(self, pair: Pair, objects: Mapping[str, Any] | None = None) -> dict[str, float]:
+        """Return loss and metrics for samples and their labels; see `predict_custom`."""
+        if self.predictor.is_custom:
+            from mpidl.inference.custom.data import evaluate_custom
+
+            with _collate_of(objects or {}):
+                return evaluate_custom(self.predictor, _choose(pair), self._context).record()
         predictor, samples = self.predictor, self._open(pair, scored=True)
         task, ops = predictor.task, predictor.ops
         loss = task.loss_of_evaluation(predictor.build_loss(ops))
@@ -79,8 +107,9 @@ class Trained:
 
     def _batches(self, samples: SampleSource) -> Iterator[Arrays]:
         size = pass_size(self.predictor.model, self.predictor.through)
-        for low in range(0, len(samples), size):
-            yield samples.read(low, min(low + size, len(samples)))
+        with closing(samples):
+            for low in range(0, len(samples), size):
+                yield samples.read(low, min(low + size, len(samples)))
 
     def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
         """Samples as the model takes them.
@@ -91,6 +120,9 @@ class Trained:
         predictor, context = self.predictor, self._context
         # An earlier call may have adapted the model to files of another grid size.
         predictor.follow({field.name: field.shape for field in self.spec.features})
+        if names_dataset(pair.x) or (pair.y is None and _is_torch_dataset(pair.x)):
+            config, choice = predictor.config, _choose(pair)
+            return DatasetSamples(config, predictor.task, choice, context, scored=scored)
         if isinstance(pair.x, str | Path):
             paths, options = [Path(pair.x)], {"label": pair.y} if isinstance(pair.y, str) else {}
             follow_samples(predictor, paths, context, options)
@@ -150,6 +182,25 @@ class Trained:
         if features.columns:  # which are compared by their names
             return {field.name: given[field.name] for field in wanted}
         return {field.name: _shaped(given[field.name], field) for field in wanted}
+
+
+def _is_torch_dataset(x: Any) -> bool:
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and isinstance(x, data.Dataset)
+
+
+def _choose(pair: Pair) -> DataChoice:
+    """Return the dataset for an argument of `predict` or `evaluate`."""
+    if isinstance(pair.x, str | Path | int):
+        return DataChoice(str(pair.x))
+    dataset = open_object(pair.x, pair.y, "test")
+    if not len(dataset):
+        raise DataError("has no samples", where="x", remedy="give some")
+    return DataChoice(dataset.name, dataset=dataset)
+
+
+def _collate_of(objects: Mapping[str, Any]) -> AbstractContextManager[None]:
+    return offer_objects({key: value for key, value in objects.items() if key == "data.collate"})
 
 
 def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:

@@ -41,6 +41,28 @@ class DatasetObject:
     fields: dict[str, Field] | None = None
 
 
+def check_supported(config: Config) -> None:
+    """Reject the settings that need to know the files of a dataset.
+
+    Raises:
+        ConfigError: One of them is set.
+    """
+    security, splits = config.security, config.data.custom_splits
+    conflicts = {
+        "stage.folder": config.stage.folder and "train" in splits,
+        "security.enforce_policy": security.enforce_policy,
+        "security.require_signatures": security.require_signatures,
+        "security.require_sealed": security.require_sealed,
+    }
+    for name in (name for name in splits.values() if not is_length(name)):
+        for setting in (setting for setting, is_set in conflicts.items() if is_set):
+            raise ConfigError(
+                f"{setting} cannot be applied to {name}, which opens its files itself",
+                setting=setting,
+                remedy=f"store the dataset with 'mpidl shard', or remove {setting}",
+            )
+
+
 def open_collate(config: Config) -> Collate | None:
     """Return the function of `data.collate` with its arguments, or None if it is not set.
 

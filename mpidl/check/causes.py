@@ -16,6 +16,11 @@ _CAUSES = {
         "the loss is not a mean over samples, but it is computed per micro-batch and averaged",
         f"make the loss return the mean of per-sample terms, {_ONE_PASS}",
     ),
+    "term": (
+        "training_step does not return a mean over samples: {} on the whole batch",
+        "return (sum, count) for a mean over tokens, atoms or weights, a list for a sum of such "
+        "terms, and use step.gather where samples interact",
+    ),
     "state": (
         "the module has state{} that advances in every forward pass, so once per micro-batch and "
         "from that micro-batch's samples only",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +12,14 @@ from numpy.typing import NDArray
 
 from mpidl.check.causes import Cause
 from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
-from mpidl.check.evaluation import FirstSamples
+from mpidl.check.evaluation import FirstSamples, shorten
 from mpidl.check.findings import CheckResult, Difference
-from mpidl.check.steps import StepCapture, split_flat
+from mpidl.check.steps import StepCapture, Tensors, split_flat
 from mpidl.check.trials import Trial, Trials
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.inference.predict import Predictor
+from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 
 SAMPLES = 8  # on which the outputs of the reloaded model are compared
@@ -52,17 +55,10 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
     """Load the last checkpoint as `mpidl predict` does, and compare the two models. Collective."""
     trainer, context = trial.trainer, trials.context
     parts, step = trainer.parts, trainer.at.step
-    parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
     is_split = parts.step.division is not None
-    arrays: Arrays = {}
-    outputs = None
-    if not is_split:
-        with context.fail_together("reading samples"):
-            reader = readers_of(parts.data.train)[0]
-            samples = FirstSamples(reader, parts.task, SAMPLES)
-            arrays = samples.read(0, len(samples))
-        with context.fail_together("predicting with the trained model"):
-            outputs = _predict(parts, arrays)
+    with parts.ema.applied() if parts.ema else nullcontext():
+        parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
+        probe = None if is_split else _probe(trial)
 
     def compare() -> Difference | None:
         path = Path(trainer.saver.files.saved or trainer.output)
@@ -72,20 +68,55 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
         every = split_flat(model, flat, model.parameters.slots)  # also those that were frozen
         loaded = {name: values for name, values in every.items() if name in parameters}
         difference = compare_tensors(step, "parameter", loaded, parameters)
-        if difference is not None or outputs is None:
+        if difference is not None or probe is None:
             return difference
-        model.runtime.key = parts.model.runtime.key  # for modules that are random in evaluation
         tf32 = "float16" if trainer.config.backend.tf32 else "float32"
         precision = trainer.config.train.precision  # predictions are computed in float32
         tolerance = 4 * max(ROUNDING[name].tolerance for name in (precision, tf32))
-        reloaded = predictor.outputs(arrays)
-        return compare_tensors(step, "output", {"": reloaded}, {"": outputs}, tolerance)
+        outputs, repeat = probe
+        return compare_tensors(step, "output", repeat(predictor), outputs, tolerance)
 
     difference: Difference | None = trials.on_root(compare, "reloading", Difference | None)
     if difference is not None:
         cause = Cause.of("reloaded")
         return CheckResult("failed", difference.describe(), difference, cause.text, cause.remedy)
-    return CheckResult("passed", "same parameters" if is_split else "same parameters and outputs")
+    return CheckResult("passed", f"same parameters{' and outputs' if probe and probe[0] else ''}")
+
+
+def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
+    """Return outputs of the trained model, and a function that computes them again. Collective."""
+    parts, context = trial.trainer.parts, trial.trainer.context
+    if isinstance(parts.task, CustomTask):
+        return _probe_step(trial)
+    with context.fail_together("reading samples"):
+        samples = FirstSamples(readers_of(parts.data.train)[0], parts.task, SAMPLES)
+        arrays = samples.read(0, len(samples))
+    with context.fail_together("predicting with the trained model"):
+        outputs = _predict(parts, arrays)
+
+    def repeat(predictor: Predictor) -> Tensors:
+        predictor.model.runtime.key = parts.model.runtime.key  # a module may be random
+        return {"": predictor.outputs(arrays)}
+
+    return {"": outputs}, repeat
+
+
+def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
+    """Take the terms of an evaluation of the first held-out samples as the outputs."""
+    from mpidl.assembly.custom.evaluate import evaluate_steps
+
+    trainer = trial.trainer
+    if trainer.parts.evaluator is None:
+        return {}, lambda predictor: {}
+    evaluator = shorten(trainer.parts.evaluator, trainer.config.train.global_batch)
+    plan = evaluator.plan_at(trainer.at.step)
+
+    def evaluate(model: Any, context: Any) -> Tensors:
+        result = evaluate_steps(model, trainer.parts.task, evaluator.source, context, plan)
+        return {name: np.array([value]) for name, value in result.record().items()}
+
+    outputs = evaluate(trainer.parts.model, trainer.context)
+    return outputs, lambda predictor: evaluate(predictor.model, trainer.context.alone())
 
 
 def _predict(parts: Parts, arrays: Arrays) -> NDArray[Any]:

@@ -127,11 +127,25 @@ def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Dif
             "buffer": (step.buffers, repeated.buffers),
             "gradient": (step.gradients, repeated.gradients),
             "update": (step.parameters, repeated.parameters),
+            "average": (step.averages, repeated.averages),
             "loss": (_loss(step), _loss(repeated)),
         }
         for quantity, pair in quantities.items():
             if difference := compare_tensors(number, quantity, *pair):
                 return difference
+    return None
+
+
+def compare_averages(run: Sequence[TakenStep], decay: float) -> Difference | None:
+    """Compare the EMA of a run with the average of its parameters, computed in float64."""
+    averages: Tensors = {}
+    for number, step in enumerate(run, 1):
+        for name in step.averages:
+            values = step.parameters[name].astype(np.float64)
+            averages[name] = decay * averages.get(name, values) + (1 - decay) * values
+        tolerance = ROUNDING["float32"].tolerance
+        if difference := compare_tensors(number, "average", step.averages, averages, tolerance):
+            return difference
     return None
 
 
@@ -185,6 +199,11 @@ def _overflowed(step: TakenStep) -> bool:
 def _deviations(
     actual: Tensors, expected: Tensors, tolerance: float
 ) -> Iterator[tuple[str, _Deviation]]:
+    shared = {name for name, values in expected.items() if values is actual.get(name)}
+    actual, expected = (
+        {name: values for name, values in tensors.items() if name not in shared}
+        for tensors in (actual, expected)
+    )
     floats = {name: values for name, values in expected.items() if values.dtype.kind == "f"}
     sizes = {name: _finite_norm(values) for name, values in expected.items()}
     elements = sum(values.size for values in floats.values())

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cached_property, partial
+from collections.abc import Callable, Sequence
+from functools import cached_property
 from itertools import combinations
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
 from mpidl.check.causes import Cause, Experiment, Randomness, list_experiments
-from mpidl.check.compare import ROUNDING, Comparison, Rounding, compare_with_reference
+from mpidl.check.compare import (
+    ROUNDING,
+    Comparison,
+    Reference,
+    Rounding,
+    compare_averages,
+    compare_with_reference,
+)
 from mpidl.check.facts import JobFacts
 from mpidl.check.findings import CheckResult
 from mpidl.check.one_rank import OneRank, open_on_one_rank
+from mpidl.check.steps import TakenStep
 from mpidl.check.trials import Settings, Trials, is_asynchronous, with_settings
 from mpidl.errors import MpidlError
 from mpidl.own.code import is_code
 
 if TYPE_CHECKING:
-    from mpidl.check.pytorch.reference import PlainPyTorch
+    from mpidl.check.pytorch.custom import PlainSteps
 
 CONCLUSIVE = 0.05  # larger rounding errors of the gradients could hide a fault
 ASYNCHRONOUS = CheckResult(
@@ -55,13 +63,24 @@ class Equivalence:
         if not facts.is_plain or config.privacy.is_on:
             reason = "rollouts, distillation and differential privacy have no PyTorch reference"
             return CheckResult("not checked", reason)
-        if facts.loss not in LOSSES and not hasattr(config.loss.chosen, "function"):
+        if not (facts.is_custom or facts.loss in LOSSES or hasattr(config.loss.chosen, "function")):
             return CheckResult("not checked", f"the loss {facts.loss} has no PyTorch reference")
-        finding = self._judge(self._compare_with_pytorch)
-        if finding.status != "passed" or config.optim.name in OPTIMIZERS:
+        if facts.is_custom and self._has_same_split({}):
+            finding = self._judge(self._compare_with_replay)
+        else:
+            finding = self._whole_batches
+        if finding.status != "passed" or facts.has_optimizers or config.optim.name in OPTIMIZERS:
             return finding
         reason = f"loss and gradients agree, but {config.optim.name} has no PyTorch reference"
         return CheckResult("not checked", reason)
+
+    def check_whole_batches(self) -> CheckResult:
+        """Compare a custom step with plain PyTorch that takes each global batch in one pass."""
+        return ASYNCHRONOUS if is_asynchronous(self._config) else self._whole_batches
+
+    @cached_property
+    def _whole_batches(self) -> CheckResult:
+        return self._judge(self._compare_with_pytorch)
 
     def check_ranks(self) -> CheckResult:
         """Compare the job on all ranks with the job on one rank."""
@@ -81,21 +100,33 @@ class Equivalence:
         steps = self._trials.record(settings, constant=constant)
 
         def compare() -> Comparison:
+            if self._facts.is_custom:
+                return self._compare(steps, self._pytorch.on_whole_batches())
             if (origins := self._facts.origins) is None:
-                return compare_with_reference(steps, self._pytorch, self._rounding)
+                return self._compare(steps, self._pytorch)
             converted = [to_module_layout(step, origins) for step in steps]
             reference = SelectedBuffers(self._pytorch, list(converted[0].buffers))
-            return compare_with_reference(converted, reference, self._rounding)
+            return self._compare(converted, reference)
 
         comparison = self._trials.on_root(compare, "training in plain PyTorch", Comparison)
         return comparison, "random numbers disabled" if constant else ""
 
+    def _compare_with_replay(self, settings: Settings) -> tuple[Comparison, str]:
+        if "train.micro_batches" in settings:  # the reference has those of the unchanged job
+            return self._compare_with_pytorch(settings)
+        steps = self._trials.record(settings)
+        comparison = self._trials.on_root(
+            lambda: self._compare(steps, self._pytorch), "training in plain PyTorch", Comparison
+        )
+        return comparison, "same micro-batches and random numbers"
+
+    def _compare(self, steps: Sequence[TakenStep], reference: Reference) -> Comparison:
+        comparison = compare_with_reference(steps, reference, self._rounding)
+        difference = comparison.difference or compare_averages(steps, self._config.optim.ema)
+        return replace(comparison, difference=difference)
+
     def _compare_with_one_rank(self, settings: Settings) -> tuple[Comparison, str]:
-        train, context = self._config.train, self._trials.context
-        micro_batches = settings.get("train.micro_batches", train.micro_batches)
-        # Random numbers are drawn per micro-batch, so they repeat only with the same micro-batches.
-        same_split = micro_batches % self._facts.data_ranks == 0 and train.shares == "even"
-        same_split &= self._config.parallel.sequence == 1
+        context, same_split = self._trials.context, self._has_same_split(settings)
         randomness = self._randomness
         if not same_split:
             _require_replaceable(
@@ -116,6 +147,13 @@ class Equivalence:
         if not (randomness.replaceable or randomness.others):
             return comparison, ""
         return comparison, f"random numbers {'disabled' if disabled else 'replayed'}"
+
+    def _has_same_split(self, settings: Settings) -> bool:
+        """Return whether one rank has the job's micro-batches, and so its random numbers."""
+        train = self._config.train
+        micro_batches = settings.get("train.micro_batches", train.micro_batches)
+        is_even = micro_batches % self._facts.data_ranks == 0 and train.shares == "even"
+        return bool(is_even and self._config.parallel.sequence == 1)
 
     def _judge(self, compare: Compare) -> CheckResult:
         try:
@@ -175,7 +213,11 @@ class Equivalence:
         tolerance = max(self._rounding.tolerance, 1e-4)
         try:
             cause: Cause | None = self._trials.on_root(
-                lambda: find_split_dependence(self._pytorch, tolerance),
+                lambda: (
+                    self._pytorch.find_split_dependence(tolerance)
+                    if self._facts.is_custom
+                    else find_split_dependence(self._pytorch, tolerance)
+                ),
                 "looking for the cause of a difference",
                 Cause | None,
             )
@@ -191,22 +233,28 @@ class Equivalence:
             return Randomness(others=("dropout layers",) if self._facts.has_dropout else ())
         from mpidl.check.pytorch.probes import find_randomness
 
-        find = partial(find_randomness, with_loss=self._facts.is_plain)
+        def find() -> Randomness:
+            if self._facts.is_custom:
+                return cast("PlainSteps", self._pytorch).find_randomness()
+            return find_randomness(self._pytorch, with_loss=self._facts.is_plain)
+
         activity = "running the module on a whole batch"
-        randomness = self._trials.on_root(lambda: find(self._pytorch), activity, Randomness)
+        randomness = self._trials.on_root(find, activity, Randomness)
         if randomness.replaceable and not self._facts.is_module:
             return Randomness(others=("the dropout layers that model.kernels has made",))
         return randomness
 
     @cached_property
-    def _pytorch(self) -> PlainPyTorch:
+    def _pytorch(self) -> Any:
         """The PyTorch reference, on rank 0. No experiment changes what it computes."""
+        from mpidl.check.pytorch.custom import PlainSteps
         from mpidl.check.pytorch.reference import PlainPyTorch
 
         unconverted = {} if self._facts.is_module else {"model.kernels": "pytorch"}
         config = with_settings(self._config, unconverted)
         with open_on_one_rank(config, self._trials.context) as parts:
-            return PlainPyTorch(config, parts, self._trials.steps)
+            kind = PlainSteps if self._facts.is_custom else PlainPyTorch
+            return kind(config, parts, self._trials.steps)
 
     @property
     def _rounding(self) -> Rounding:

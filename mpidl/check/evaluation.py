@@ -27,6 +27,16 @@ class FirstSamples(CheckedReader):
         return min(super().__len__(), self._limit)
 
 
+def shorten(evaluator: Any, limit: int) -> Any:
+    """Return a copy of an evaluator that takes at most `limit` samples."""
+    shortened = copy.copy(evaluator)
+    if hasattr(evaluator, "source"):
+        shortened.source = evaluator.source.first(limit)
+    else:
+        shortened.reader = FirstSamples(evaluator.reader, evaluator.inputs.task, limit)
+    return shortened
+
+
 def check_evaluation(trial: Trial) -> CheckResult:
     """Evaluate the first samples of each held-out dataset. Collective."""
     validation = trial.trainer.parts.evaluator
@@ -38,10 +48,10 @@ def check_evaluation(trial: Trial) -> CheckResult:
     phases.enter("evaluate")
     results = []
     for evaluator in filter(None, (validation, validation.final_test)):
-        shortened: Any = copy.copy(evaluator)
-        shortened.reader = FirstSamples(evaluator.reader, evaluator.inputs.task, limit)
-        results.append(shortened.run())
-        if not math.isfinite(results[-1].loss):
+        shortened = shorten(evaluator, limit)
+        results.append(shortened.run(trial.trainer.at.step))
+        # A custom step rejects terms that are not finite itself, and need not return a loss.
+        if not (hasattr(evaluator, "source") or math.isfinite(results[-1].loss)):
             return CheckResult(
                 "failed",
                 f"the loss on {evaluator.reader.folder} is {results[-1].loss}",

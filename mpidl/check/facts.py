@@ -10,7 +10,9 @@ from mpidl.check.steps import find_module_layer
 from mpidl.check.trials import Trials
 from mpidl.nn import Dropout
 from mpidl.task import AUTO
+from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
+from mpidl.train.optimization.phases import PhasedStep
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.convert.weights import WeightOrigin
@@ -27,7 +29,9 @@ class JobFacts:
         has_dropout: The model has built-in dropout layers.
         data_ranks: Number of ranks that split a batch.
         loss: `loss.name`, with "auto" resolved.
-        is_plain: A step is `loss(model(x), y)`.
+        is_plain: A step is `loss(model(x), y)`, or a custom step.
+        is_custom: The module defines the step.
+        has_optimizers: The module defines `configure_optimizers`.
     """
 
     is_module: bool
@@ -37,6 +41,8 @@ class JobFacts:
     data_ranks: int
     loss: str
     is_plain: bool
+    is_custom: bool
+    has_optimizers: bool
 
     @classmethod
     def of(cls, parts: Parts, trials: Trials) -> JobFacts:
@@ -57,8 +63,10 @@ class JobFacts:
             has_batch_norm=has_batch_norm,
             has_dropout=has_dropout,
             data_ranks=parts.feed.sampler.size,
-            loss=parts.task.losses[0] if loss == AUTO else loss,
+            loss=next(iter(parts.task.losses), "") if loss == AUTO else loss,
             is_plain=parts.teacher is None and parts.task.through_steps(model) is model,
+            is_custom=isinstance(parts.task, CustomTask),
+            has_optimizers=isinstance(parts.step, PhasedStep),
         )
 
     @property

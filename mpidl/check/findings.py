@@ -19,7 +19,7 @@ class Difference(msgspec.Struct, frozen=True):
 
     Attributes:
         step: Training step, from 1.
-        quantity: "buffer", "gradient", "update", "parameter", "loss" or "output".
+        quantity: "buffer", "gradient", "update", "parameter", "average" (EMA), "loss" or "output".
         tensor: Name of the parameter or buffer; empty for the loss and the output.
         error: L2 norm of the difference, relative to the larger of the two norms.
     """
@@ -32,7 +32,9 @@ class Difference(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         """Return the difference as a phrase."""
         subject = (
-            f"{self.quantity} of" if self.quantity in ("gradient", "update") else self.quantity
+            f"{self.quantity} of"
+            if self.quantity in ("gradient", "update", "average")
+            else self.quantity
         )
         subject = f"{subject} {self.tensor}".strip()
         return f"step {self.step}: {subject} differs by {self.error:.1e} (relative)"

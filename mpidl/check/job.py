@@ -72,6 +72,8 @@ def _repeat_job(trials: Trials, facts: JobFacts) -> list[CheckRow]:
     rows = []
     if facts.is_pytorch:
         rows.append(CheckRow("pytorch", "equal to plain PyTorch", equivalence.check_pytorch()))
+    if facts.is_custom:
+        rows.append(CheckRow("batch", "equal on whole batches", equivalence.check_whole_batches()))
     ranks = trials.context.size if trials.context.size > 1 else "N"
     rows.append(CheckRow("ranks", f"equal on 1 and {ranks} ranks", equivalence.check_ranks()))
     return [*rows, CheckRow("resume", "equal after stop and resume", resume)]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,9 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.nn import Model
 from mpidl.nn.specs import Slot
+from mpidl.optim import EMA
 from mpidl.train.assemble import Parts
+from mpidl.train.optimization.phases import PhasedStep
 from mpidl.train.state.saver import Saver
 
 Tensors = dict[str, NDArray[Any]]
@@ -26,12 +28,14 @@ class StepInput:
     Attributes:
         momentum: The optimizer's momentum (or beta1), which a schedule may change.
         loss_scale: Loss scale of float16 training.
+        group_rates: With `configure_optimizers`, the learning rates of each optimizer's groups.
     """
 
     parameters: Tensors
     lr: float
     momentum: float | None
     loss_scale: float
+    group_rates: Sequence[Sequence[Any]] = ()
 
 
 @dataclass(frozen=True)
@@ -39,9 +43,10 @@ class TakenStep:
     """A finished training step.
 
     Attributes:
-        gradients: Gradients of the global batch, after clipping.
+        gradients: Gradients of the global batch, after clipping; see `add_phase`.
         parameters: Trained parameters after the update.
         buffers: State that is not trained, after the step.
+        averages: The EMA of the parameters after the step; empty if the job has none.
     """
 
     input: StepInput
@@ -49,6 +54,15 @@ class TakenStep:
     gradients: Tensors
     parameters: Tensors
     buffers: Tensors
+    averages: Tensors = field(default_factory=dict)
+
+
+def add_phase(gradients: Tensors, phase: int, used: Tensors) -> None:
+    """Add the gradients that an optimizer uses to those of the earlier phases of its step."""
+    for name, values in used.items():
+        if name in gradients:
+            gradients[f"{name} before phase {phase}"] = gradients[name]
+        gradients[name] = values
 
 
 def find_module_layer(model: Model) -> Any:
@@ -56,12 +70,16 @@ def find_module_layer(model: Model) -> Any:
     return next((layer for layer in model.layers if layer.kind == "torch"), None)
 
 
+def module_name(model: Model, name: str) -> str:
+    """Return the name that a PyTorch module has for a tensor of the flat buffers."""
+    layer = find_module_layer(model)
+    return name.removeprefix(f"{layer.name}.") if layer else name
+
+
 def split_flat(model: Model, flat: NDArray[Any], slots: Mapping[str, Slot]) -> Tensors:
     """Return views of a flat buffer by name; a PyTorch module's tensors have its own names."""
-    layer = find_module_layer(model)
-    prefix = f"{layer.name}." if layer else ""
     return {
-        name.removeprefix(prefix): flat[slot.start : slot.stop].reshape(slot.spec.shape)
+        module_name(model, name): flat[slot.start : slot.stop].reshape(slot.spec.shape)
         for name, slot in slots.items()
     }
 
@@ -78,6 +96,24 @@ class StepCapture:
         self._parts = parts
         self._clip_norm = clip_norm
         self._saver = saver
+        self._used: Tensors | None = None
+        if isinstance(parts.step, PhasedStep):
+            self._used, parts.step.on_gradients = {}, self._note_phase
+
+    def _note_phase(self, phase: int, gradients: Mapping[str, Array]) -> None:
+        assert self._used is not None
+        model, used = self._parts.model, {}
+        for name, slot in model.parameters.slots.items():
+            if name in gradients:
+                values = np.array(model.ops.to_host(gradients[name]))
+                used[module_name(model, name)] = values.reshape(slot.spec.shape)
+        add_phase(self._used, phase, used)
+
+    def group_rates(self) -> list[list[Any]]:
+        """Return the current learning rates of the module's own optimizers."""
+        engine = self._parts.step
+        optimizers = engine.rates.bound.optimizers if isinstance(engine, PhasedStep) else ()
+        return [[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]
 
     def parameters(self) -> Tensors:
         """Return the trained parameters."""
@@ -98,12 +134,25 @@ class StepCapture:
 
     def finish(self, start: StepInput, loss: float) -> TakenStep:
         """Return the step that has just been taken."""
+        strategy, parameters = self._parts.strategy, self.parameters()
+        average = self._parts.step.optimizer.state.get(EMA)
+        averages = (
+            {} if average is None else self._split(self._gather(strategy.gather_full(average)))
+        )
+        return TakenStep(
+            start, loss, self._gradients(parameters), parameters, self.buffers(), averages
+        )
+
+    def _gradients(self, parameters: Tensors) -> Tensors:
+        if self._used is not None:
+            used, self._used = self._used, {}
+            return {name: np.zeros_like(values) for name, values in parameters.items()} | used
         strategy = self._parts.strategy
         gradients = self._gather(strategy.gather_full(strategy.shard.gradients))
         # A GPU applies the clipping factor inside the optimizer kernel, not to the buffer.
         if self._clip_norm and self._clip_norm < (norm := l2_norm(gradients)) < math.inf:
             gradients *= self._clip_norm / norm
-        return TakenStep(start, loss, self._split(gradients), self.parameters(), self.buffers())
+        return self._split(gradients)
 
     def _split(self, flat: NDArray[Any]) -> Tensors:
         model = self._parts.model

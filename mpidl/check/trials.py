@@ -62,13 +62,15 @@ class _Recorder(Observer):
     def epoch_started(self) -> None:
         self._parameters = self._capture.parameters()
         self._loss_scale = self._trainer.parts.step.scaler.scale
+        self._rates = self._capture.group_rates()
 
     def step_finished(self, record: StepRecord) -> None:
         engine = self._trainer.parts.step
         momentum = getattr(engine.optimizer.options, engine.optimizer.momentum_option, None)
-        start = StepInput(self._parameters, record.lr, momentum, self._loss_scale)
+        start = StepInput(self._parameters, record.lr, momentum, self._loss_scale, self._rates)
         step = self._capture.finish(start, record.loss)
         self._parameters, self._loss_scale = step.parameters, engine.scaler.scale
+        self._rates = self._capture.group_rates()
         if self._trainer.context.is_root:
             self.steps.append(step)
 
@@ -106,7 +108,7 @@ class Trials:
             "fault": {},
             "train.trace": None,
         }
-        if not any(map(is_remote, (*config.data.folders, *config.data.held_out.values()))):
+        if not any(map(is_remote, config.data.stored)):
             settings["stage"] = {}
         if not config.security.require_signatures:
             settings["data.verify"] = False

@@ -66,6 +66,14 @@ Recipients = Annotated[
     ),
 ]
 Plaintext = Annotated[bool, Flag(text="write unencrypted results even if an input is encrypted")]
+DatasetArguments = Annotated[
+    tuple[str, ...],
+    Flag(
+        "--arg",
+        metavar="KEY=VALUE",
+        text=f"a keyword argument of a dataset data.py:NAME, as in split=test; {SEVERAL}",
+    ),
+]
 ModelRanks = Annotated[
     str,
     Flag(
@@ -112,6 +120,24 @@ Missing = Annotated[
         "their column or channel instead (default: refuse)"
     ),
 ]
+
+
+def read_arguments(texts: Iterable[str]) -> dict[str, Any]:
+    """Return the values of --arg by their keys.
+
+    Raises:
+        ConfigError: A text is not KEY=VALUE.
+    """
+    from mpidl.config.load import read_value
+
+    arguments = {}
+    for text in texts:
+        key, separator, value = text.partition("=")
+        if not (key and separator):
+            what = f"--arg expects KEY=VALUE, got {text!r}"
+            raise ConfigError(what, option="--arg", remedy="write --arg split=test")
+        arguments[key] = read_value(value)
+    return arguments
 
 
 class ModelOptions(Protocol):

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 from mpidl.cli.arguments import (
     BackendName,
     Checkpoint,
+    DatasetArguments,
     ModelRanks,
     Plaintext,
     ReadingOptions,
     Recipients,
     open_together,
+    read_arguments,
 )
 from mpidl.cli.command import Command, Duty, JsonObject
 from mpidl.comm.context import Context, init
@@ -24,6 +26,7 @@ from mpidl.errors import ConfigError
 
 if TYPE_CHECKING:
     from mpidl.data.storage.reader import Reader
+    from mpidl.inference.inputs.datasets import DataChoice
     from mpidl.inference.inputs.samples import SampleSource
     from mpidl.inference.predict import Predictor
     from mpidl.task import Evaluation
@@ -33,8 +36,8 @@ class EvaluateCommand(Command, frozen=True):
     """Options of `mpidl evaluate`.
 
     Attributes:
-        data: A data set, or a raw file or folder (default: the run's test set, else its
-            validation set).
+        data: A stored dataset, a raw file or folder, or a custom dataset data.py:NAME (default:
+            the run's test set, else its validation set).
         plot: Write the confusion matrix there as a picture (needs matplotlib).
     """
 
@@ -43,6 +46,7 @@ class EvaluateCommand(Command, frozen=True):
     checkpoint: Checkpoint
     data: str | None = None
     plot: Path | None = None
+    arguments: DatasetArguments = ()
     reading: ReadingOptions = ReadingOptions()
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
@@ -64,26 +68,26 @@ def _evaluate(
 ) -> dict[str, Any]:
     """Evaluate; `ranks` divide the data."""
     from mpidl.assembly.evaluate import evaluate
-    from mpidl.inference.inputs.grid import follow_samples
+    from mpidl.inference.inputs.datasets import DataChoice
 
     task = args.audit
     task.add_file("model.loaded", predictor.path)
-    folder = args.data or predictor.config.data.test or predictor.config.data.validation
     with context.fail_together("choosing the data"):
-        if folder is None:
-            raise ConfigError(
-                "the run has no test data and no validation data",
-                file=args.checkpoint,
-                remedy="name a data set with --data",
-            )
-    options = args.reading.for_source()
-    follow_samples(predictor, [Path(folder)], context, options)
-    data = _open(args, folder, predictor, context)
+        choice = DataChoice.typed(args.data or "", read_arguments(args.arguments))
+        if not args.data:
+            choice = DataChoice.held_out(predictor.config.data, str(args.checkpoint))
+    folder = choice.name
+    if predictor.is_custom:
+        from mpidl.inference.custom.data import evaluate_custom
+
+        result = evaluate_custom(predictor, choice, context)
+    else:
+        data = _open(args, choice, predictor, context)
+        loss = predictor.build_loss(predictor.ops)
+        inputs = predictor.own_inputs
+        result = evaluate(predictor.model, loss, inputs, data, ranks, predictor.through)
+        data.close()
     task.add_data(folder)
-    loss = predictor.build_loss(predictor.ops)
-    inputs = predictor.own_inputs
-    result = evaluate(predictor.model, loss, inputs, data, ranks, predictor.through)
-    data.close()
     task.add("evaluate.result", **result.record())
     if args.plot:
         context.on_root(partial(_draw, result, predictor, folder, args.plot), "drawing")
@@ -93,7 +97,7 @@ def _evaluate(
 
 
 def _open(
-    args: EvaluateCommand, folder: str, predictor: Predictor, context: Context
+    args: EvaluateCommand, choice: DataChoice, predictor: Predictor, context: Context
 ) -> Reader | SampleSource:
     """The samples to evaluate, with their targets. Collective.
 
@@ -101,10 +105,15 @@ def _open(
         DataError: They do not fit the model.
     """
     from mpidl.data.admission import open_signed
+    from mpidl.inference.inputs.datasets import DatasetSamples
+    from mpidl.inference.inputs.grid import follow_samples
     from mpidl.inference.inputs.samples import is_dataset, open_samples
 
-    inputs, path = predictor.own_inputs, Path(folder)
-    if args.data is not None and path.exists() and not is_dataset([path]):
+    folder, path, options = choice.name, Path(choice.name), args.reading.for_source()
+    if not choice.is_custom:
+        follow_samples(predictor, [path], context, options)
+    inputs = predictor.own_inputs
+    if choice.is_custom or (args.data is not None and path.exists() and not is_dataset([path])):
         with context.fail_together("checking the data"):
             if inputs.rows is not None:
                 raise ConfigError(
@@ -112,7 +121,8 @@ def _open(
                     file=folder,
                     remedy="make one with 'mpidl shard'",
                 )
-        options = args.reading.for_source()
+        if choice.is_custom:
+            return DatasetSamples(predictor.config, predictor.task, choice, context, scored=True)
         return open_samples([path], predictor.task, context, scored=True, options=options)
     reader = open_signed(folder, context, driver="posix")
     with context.fail_together("checking the data"):

@@ -1,6 +1,7 @@
 """Write a commented configuration for a data set, with the reason for each choice.
 
 DATA is a folder made by 'mpidl shard' or 'mpidl index', or one with the parts of --split.
+With --model it may also be a custom dataset, data.py:NAME, or a number of samples.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from msgspec import Meta
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.startup import launcher
+from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError, notice
 from mpidl.files import check_folder, refuse_existing, write_file
 from mpidl.options import OneOf
@@ -38,6 +40,7 @@ class InitCommand(Command, frozen=True):
         feature: A feature field; may be given several times (default: all).
         label: A label field; may be given several times (default: all).
         overwrite: Replace an existing file.
+        model: A module with training_step, job.py:NAME (default: a suitable built-in model).
     """
 
     DUTY = Duty(data=("data", "validation", "test"))
@@ -51,6 +54,7 @@ class InitCommand(Command, frozen=True):
     label: Annotated[tuple[str, ...], Flag(metavar="NAME")] = ()
     overwrite: bool = False
     validation: Annotated[Path | None, Flag(metavar="DATA")] = None
+    model: Annotated[str, Flag(metavar="FILE.py:NAME")] = ""
 
     def run(self) -> JsonObject:
         """Suggest; needs no MPI launcher."""
@@ -59,6 +63,8 @@ class InitCommand(Command, frozen=True):
         if launcher.rank():
             return {}  # one file for all
         _check_arguments(self)
+        if self.model:
+            return _write_custom(self)
         facts = _collect_facts(self)
         suggestion = suggest(facts, run_name(self.data[0], self.out))
         notes: list[str] = []
@@ -95,6 +101,61 @@ def _check_arguments(args: InitCommand) -> None:
             remedy="rename it",
         )
     refuse_existing(args.out, overwrite=args.overwrite)
+    for name in map(str, filter(None, (*args.data, args.validation, args.test))):
+        if is_custom_dataset(name) and not args.model:
+            raise ConfigError(
+                f"a built-in model is chosen from stored samples, but {name} is a custom dataset",
+                option="--model",
+                remedy="name your module with --model job.py:NAME, or store the samples with "
+                "'mpidl shard'",
+            )
+
+
+def _write_custom(args: InitCommand) -> JsonObject:
+    """Write the configuration of a module with `training_step`."""
+    from mpidl.assembly.custom.build import build_step_model, is_custom, step_layer
+    from mpidl.backend.numpy_ops import NumpyOps
+    from mpidl.config import build_config
+    from mpidl.config.suggest import write_toml
+    from mpidl.config.suggest.custom import suggest_custom
+
+    data, ranks = _name_data(args), args.ranks or 2
+    config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
+    if args.task not in (AUTO, "custom") or args.feature or args.label or not is_custom(config):
+        raise ConfigError(
+            f"--model takes a module with training_step, and no --task, --feature or --label; got "
+            f"{args.model}",
+            option="--model",
+            remedy="for another model, run 'mpidl init' without --model, and edit [model]",
+        )
+    name = run_name(Path(args.model.rpartition(":")[2].lower()), args.out)
+    model = build_step_model(config.model, NumpyOps())
+    has_optimizers = step_layer(model).has_optimizers
+    blocks = suggest_custom(data, args.model, name, ranks, has_optimizers=has_optimizers)
+    command = f"mpirun -n {ranks} mpidl train {shlex.quote(str(args.out))}"
+    text = write_toml(blocks, (f"Train: {command}", "See docs/how-to/custom-training.md."))
+    write_file(args.out, text.encode())
+    if not args.json:
+        print(f"{args.out}: the custom step of {args.model}. Train it with\n  {command}")
+    about = {"task": "custom", "model": args.model, "parameters": model.parameters.count}
+    files = {"out": str(args.out), "settings": tomllib.loads(text), "notes": []}
+    return about | files | {"ranks": ranks, "command": command}
+
+
+def _name_data(args: InitCommand) -> dict[str, Any]:
+    """Return the settings of [data] for stored or custom datasets."""
+    from mpidl.config.suggest import collect
+    from mpidl.data.schema.manifest import load_manifest
+
+    parts = [collect.find_splits(folder) for folder in args.data]
+    splits = parts[0][1] if len(parts) == 1 else collect.HeldOut()
+    held_out = collect.choose_held_out(splits, args.validation, args.test).by_split()
+    train = [str(folder) for folder, _ in parts]
+    for name in (*train, *map(str, held_out.values())):
+        if not is_custom_dataset(name):
+            load_manifest(name)
+    names = {split: str(folder) for split, folder in held_out.items()}
+    return {"train": train if len(train) > 1 else train[0], **names}
 
 
 def _collect_facts(args: InitCommand) -> Facts:

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
+from mpidl.assembly.custom.build import is_custom
 from mpidl.assembly.inputs import choose_task
 from mpidl.config import Config, build_config
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.errors import ConfigError
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan
@@ -35,6 +37,14 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
     Raises:
         MpidlError: Data and model do not fit, or there are no data.
     """
+    if is_custom(config) or "train" in config.data.custom_splits:
+        raise ConfigError(
+            "--split needs a built-in task and a stored dataset, but the run has a custom step or "
+            "dataset",
+            option="--split",
+            remedy="plan its data parallelism with --gradient-mb and --compute-ms; for a module "
+            'that is too large for a rank, set sync.strategy = "zero"',
+        )
     task = choose_task(load_manifest(config.data.folders[0]), config)
     loss = task.losses[0] if config.loss.name == "auto" else config.loss.name
     blueprint = Blueprint(

@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 from mpidl.cli.arguments import (
     BackendName,
     Checkpoint,
+    DatasetArguments,
     ModelRanks,
     Plaintext,
     ReadingOptions,
     Recipients,
     opened_model,
+    read_arguments,
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
@@ -43,10 +45,12 @@ class PredictCommand(Command, frozen=True):
     """Options of `mpidl predict`.
 
     Attributes:
-        data: A sharded data set, or raw files as for 'mpidl shard'.
+        data: A sharded data set, raw files as for 'mpidl shard', a custom dataset
+            (data.py:NAME), or for a custom step without data the number of samples.
         out: File to write, .h5 for predictions of any size; with --watch the folder of the results
             (default: the watched one).
-        output: What is written, in place of what the task predicts.
+        output: What is written, in place of what the task predicts; for a custom step, the names
+            of the outputs to keep.
         metrics: Compare with the targets, as 'mpidl evaluate' does.
         ids: Position of the sample number, key and class name columns (default: last; first for
             models that mpidl 0.2.0 trained).
@@ -76,6 +80,7 @@ class PredictCommand(Command, frozen=True):
     pattern: str = "*"
     settle: Annotated[NotNegativeNumber, Flag(metavar="SECONDS")] = 2.0
     suffix: Annotated[str, OneOf(SUFFIXES)] = SUFFIXES[0]
+    arguments: DatasetArguments = ()
     reading: ReadingOptions = ReadingOptions()
     parallel: ModelRanks = ""
     backend: BackendName = "auto"
@@ -106,8 +111,17 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
         args.seal_for,
         args.ids,
         args.join,
+        read_arguments(args.arguments),
     )
-    job = PredictionJob(predictor, settings, context)
+    kind = PredictionJob
+    if predictor.is_custom:
+        from mpidl.inference.custom.job import CustomPredictionJob
+
+        kind = CustomPredictionJob
+        if args.watch is not None:
+            with context.fail_together("opening the folder"):
+                predictor.reject_custom("pass raw files to")
+    job = kind(predictor, settings, context)
     for path in args.data:
         task.add_data(path)
     if args.watch is not None:
@@ -124,6 +138,7 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
 
 def _check(args: PredictCommand) -> None:
     """Refuse a command line that contradicts itself."""
+    read_arguments(args.arguments)
     if args.join and args.ids:
         raise ConfigError(
             "the rows of a table tell samples apart: there are no numbers to place",

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from mpidl.cli.arguments import BackendName, Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import init
+from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing
 from mpidl.options import Positive, Share
@@ -66,6 +67,7 @@ class QuantizeCommand(Command, frozen=True):
         source = Predictor(self.checkpoint, context, backend="numpy")
         self.audit.add_file("model.loaded", before.path)
         with context.fail_together("choosing the data"):
+            source.reject_custom("quantize")
             folder = _choose_data(self, source)
         found = [
             score(before, folder, context)
@@ -105,6 +107,9 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
             "the run has no test data and no validation data",
             "name a data set with --data",
         )
+    elif is_custom_dataset(folder):
+        what = f"quantization needs stored samples, but {folder} is a custom dataset"
+        remedy = "store it with 'mpidl shard', and name the result with --data"
     if what or folder is None:
         raise ConfigError(what, file=where, remedy=remedy)
     return folder

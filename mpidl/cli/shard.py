@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 
-from mpidl.cli.arguments import Missing, Plaintext, ReadingOptions, Recipients, whole
+from mpidl.cli.arguments import (
+    Missing,
+    Plaintext,
+    ReadingOptions,
+    Recipients,
+    read_arguments,
+    whole,
+)
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.data.formats import describe_formats
@@ -137,15 +144,11 @@ def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -
 
 
 def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
-    from mpidl.config.load import read_value
     from mpidl.data.formats.python_dataset import open_python_dataset
     from mpidl.data.reading.plan import OPEN, ReadingPlan
 
     with given["context"].fail_together("reading the options"):
-        pairs = [text.partition("=") for text in args.arguments]
-        if not all(equals for _, equals, _ in pairs):
-            what = f"--arg expects KEY=VALUE, got {' '.join(args.arguments)}"
-            raise ConfigError(what, option="--arg", remedy="as in --arg split=train")
+        arguments = read_arguments(args.arguments)
         if len(args.source) > 1 or args.reading.format or args.reading.formats:
             what = "a Python dataset takes no further files and no options of file formats"
             raise ConfigError(what, remedy="pass paths to its constructor with --arg KEY=VALUE")
@@ -153,7 +156,6 @@ def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
     options = {key: given[key] for key in keys if key in given}
     if args.reading.real_labels:
         options["plan"] = given.get("plan", OPEN).with_words(ReadingPlan(labels="number"))
-    arguments = {key: read_value(value) for key, _, value in pairs}
     return open_python_dataset(str(args.source[0]), arguments, **options)
 
 

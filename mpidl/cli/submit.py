@@ -40,6 +40,7 @@ class SubmitCommand(Command, frozen=True):
         after: Start after this job has ended.
         cluster: A cluster.toml, in place of that of MPIDL_CLUSTER.
         dry_run: Check everything, and print the script only.
+        read_data: Construct custom datasets on this node, and read two samples of each.
     """
 
     DUTY = NOTHING
@@ -59,6 +60,7 @@ class SubmitCommand(Command, frozen=True):
     simulate: Faults = None
     cluster: Annotated[Path | None, Flag(metavar="FILE")] = None
     dry_run: bool = False
+    read_data: bool = True
 
     def run(self) -> JsonObject:
         """Submit; needs no MPI."""
@@ -125,6 +127,7 @@ def _read_wish(args: SubmitCommand) -> JobOptions:
         args.after,
         args.simulate,
         args.passed or (),
+        args.read_data,
     )
 
 

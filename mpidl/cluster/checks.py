@@ -7,7 +7,12 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from mpidl.assembly.build import build_for_data
+from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.custom.settings import check_settings, check_standard
+from mpidl.assembly.datasets import check_supported, open_collate, open_reader, open_split
 from mpidl.assembly.inputs import choose_task
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cluster.schedulers import JobRequest
@@ -25,12 +30,18 @@ MIB = 1 << 20
 
 
 def check_run(
-    config: Config, ranks: int, note: Callable[[str], None], *, on_gpus: bool = False
+    config: Config,
+    ranks: int,
+    note: Callable[[str], None],
+    *,
+    on_gpus: bool = False,
+    reads_data: bool = True,
 ) -> int:
     """Check data sets, model and strategy for a number of ranks, as the run will.
 
     Args:
         on_gpus: The ranks will have GPUs, which compute in every precision.
+        reads_data: Construct custom datasets, and read two samples of each.
 
     Returns:
         Bytes of a checkpoint.
@@ -38,20 +49,45 @@ def check_run(
     Raises:
         MpidlError: The run would end at once; the message is the one that it would end with.
     """
-    folders = config.data.folders
-    manifest = pool(folders, [_check_data(place) for place in folders])
-    task = choose_task(manifest, config, note)
+    has_step, data = is_custom(config), config.data
     precision = "float32" if on_gpus else config.train.precision
-    model = build_for_data(config.model, task, NumpyOps(), precision)
+    check_supported(config)
+    if reads_data:
+        for split in data.custom_splits:
+            _check_custom(config, split, has_step=has_step)
+    manifests = {place: _check_data(place) for place in data.stored}
+    if has_step:
+        check_settings(config)
+        model = build_step_model(config.model, NumpyOps(), precision)
+        if reads_data:
+            open_collate(config)
+    elif "train" in data.custom_splits:
+        note(f"the model is not checked: its sizes follow from reading all of {data.folders[0]}")
+        return 0
+    else:
+        manifest = pool(data.folders, [manifests[place] for place in data.folders])
+        task = choose_task(manifest, config, note)
+        model = build_for_data(config.model, task, NumpyOps(), precision)
+        check_standard(config, model)
+        for place in manifests.keys() & data.held_out.values():
+            shapes = {name: field.shape for name, field in manifests[place].fields.items()}
+            regrid(task, shapes).check(manifests[place], place)
     config.sync.chosen.check(
         config.sync.options,
         config.run_info(ranks=ranks, needs_collective=model.needs_collective, host_memory=True),
     )
-    for place in config.data.held_out.values():
-        held_out = _check_data(place)
-        shapes = {name: field.shape for name, field in held_out.fields.items()}
-        regrid(task, shapes).check(held_out, place)
     return FLOAT * model.parameters.count * (1 + config.optim.buffer_count)
+
+
+def _check_custom(config: Config, split: str, *, has_step: bool) -> None:
+    """Construct a custom dataset, and read and collate its first and last sample."""
+    config = replace(config, data=replace(config.data, workers=0))
+    try:
+        dataset = open_reader(config, open_split(config, split), collates=has_step).dataset
+        (dataset.batch if has_step else dataset.read)([0, len(dataset) - 1])
+    except DataError as error:
+        remedy = f"{error.remedy}; if only compute nodes can read it, add --no-read-data"
+        raise error.replace(remedy=remedy) from error
 
 
 def _check_data(place: str) -> Manifest:

@@ -37,6 +37,7 @@ class JobOptions:
         after: A job that must have ended before.
         simulate: Faults that are to happen, as of `mpidl train --simulate`; None: none.
         arguments: Arguments of a Python script, whose path `config` then is.
+        reads_data: Check custom datasets by constructing them and reading two samples.
     """
 
     config: str
@@ -53,6 +54,7 @@ class JobOptions:
     after: str = ""
     simulate: str | None = None
     arguments: Sequence[str] = ()
+    reads_data: bool = True
 
 
 @dataclass(frozen=True)

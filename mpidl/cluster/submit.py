@@ -72,7 +72,10 @@ def plan_job(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJo
     check_fault(configs, launcher)
     check_mpirun(launcher, profile.cluster.setup, note)
     on_gpus = request.gpus > 0
-    largest = max(check_run(config, request.training, note, on_gpus=on_gpus) for config in configs)
+    largest = max(
+        check_run(config, request.training, note, on_gpus=on_gpus, reads_data=wish.reads_data)
+        for config in configs
+    )
     check_space(configs[0], largest, len(configs))
     faults = []
     if wish.simulate is not None:

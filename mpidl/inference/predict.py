@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data, build_loss, refuse_other_parameters
+from mpidl.assembly.custom.build import build_step_model
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.backend import Ops
@@ -24,6 +25,7 @@ from mpidl.comm.context import Context, init
 from mpidl.data.admission import Admission
 from mpidl.data.reading.plan import OPEN
 from mpidl.data.schema.field import Arrays
+from mpidl.errors import ConfigError
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
 from mpidl.models.own import as_stored
@@ -32,6 +34,7 @@ from mpidl.optim import RunState
 from mpidl.own.code import is_code
 from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
+from mpidl.task.custom import CUSTOM
 
 
 class Predictor:
@@ -83,7 +86,7 @@ class Predictor:
             self.task: Task = self.config.task.create(self.spec)
             self.scoring_ops = self.ops
             with as_stored(saved.meta.parameters):
-                self.model: Model = build_for_data(self.config.model, self.task, self.ops)
+                self.model: Model = self._build_model()
             self.inputs = self.own_inputs = Inputs(self.task, self.model)
             self.through: Forward = self.task.through_samples(self.model)
             quantized.load(saved, self.model)
@@ -93,6 +96,31 @@ class Predictor:
     def build_loss(self, ops: Ops) -> Loss:
         """Return the loss of the run, with the state that it had in the checkpoint."""
         return build_loss(self.config.loss, self.task, ops, self._saved_state)
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the model is a module with a custom step, see `mpidl.inference.custom`."""
+        return self.spec.task == CUSTOM
+
+    def _build_model(self) -> Model:
+        config = self.config
+        if self.is_custom:
+            return build_step_model(config.model, self.ops, config.train.precision)
+        return build_for_data(config.model, self.task, self.ops)
+
+    def reject_custom(self, action: str) -> None:
+        """Reject an action that needs fixed input and output arrays, if the step is custom.
+
+        Raises:
+            ConfigError: The model has a custom step.
+        """
+        if self.is_custom:
+            raise ConfigError(
+                f"cannot {action} a module with training_step: its inputs have no fixed form",
+                file=self.path,
+                remedy="use 'mpidl predict', or take the module with mpidl.load(RUN).module, or "
+                "its weights with 'mpidl export RUN weights.safetensors'",
+            )
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         """Take samples with fields of another size, if the model is the same for them.
@@ -147,6 +175,7 @@ class Predictor:
         Returns:
             (n, *shape).
         """
+        self.reject_custom("pass arrays to")
         found = self.ops.to_host(self.through.forward(self.inputs.features(arrays))[0])
         if out is None:
             return np.array(found, self.task.dtype)  # the next pass reuses the memory

@@ -11,7 +11,7 @@ from mpidl.report.charts import Line, Mark, draw_lines
 from mpidl.report.facts import RunFacts, is_plain_number
 from mpidl.report.runs import Record
 from mpidl.report.speed import training_speeds
-from mpidl.task import format_metric, is_larger_better, is_share
+from mpidl.task import format_metric, is_share
 
 STYLES = "abcdefgh"
 FAR = 100.0  # times the least value in the middle of all lines: what is above is left out
@@ -21,12 +21,13 @@ DASHES = ("", "7 3", "2 3", "9 3 2 3")
 
 
 def draw(facts: RunFacts) -> Iterator[str]:
-    """Loss, metric, learning rate and speed."""
-    for name in dict.fromkeys(("loss", facts.metric)):
+    """Draw the loss, the metric, the terms of a custom step, the learning rate and the speed."""
+    for name in dict.fromkeys(("loss", facts.metric, *facts.terms)):
         steps, tests = facts.of_kind("step", name), facts.of_kind("evaluation", name)
         lines = [
             _line("training batches", steps, name, "a"),
             _line(f"{facts.split} data", tests, name, "b", marked=True),
+            _line("callback", facts.of_kind("callback", name), name, "c", marked=True),
         ]
         yield draw_lines(
             lines,
@@ -59,7 +60,7 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
     value = facts.best[name] * (100 if is_share(name) else 1)
     word = f"best: {format_metric(facts.metric, facts.best[facts.metric])}"
     word = word if name == facts.metric else "best"
-    return Mark(facts.best["step"], value, word, below=not is_larger_better(name))
+    return Mark(facts.best["step"], value, word, below=not facts.is_larger_better(name))
 
 
 def compare(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:

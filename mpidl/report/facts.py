@@ -18,7 +18,8 @@ from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
 from mpidl.observe.metrics import History, Repeat, read_history
-from mpidl.report.runs import Record, choose_best, read_run_settings
+from mpidl.report.runs import OTHERS, Record, choose_best, read_run_settings
+from mpidl.task import is_larger_better
 
 # What a rank does, in the order of a step, then what comes between steps
 PARTS: Mapping[str, str] = {
@@ -120,6 +121,29 @@ class RunFacts:
     def split(self) -> str:
         """Return the split that is evaluated after each epoch: "validation" or "test"."""
         return "validation" if self.settings.get("data.validation") else "test"
+
+    @property
+    def is_custom(self) -> bool:
+        """Return whether the run has a custom step, as far as its checkpoint shows."""
+        return self.meta is not None and self.meta.inputs.get("task") == "custom"
+
+    @property
+    def has_module_optimizers(self) -> bool:
+        """Return whether `configure_optimizers` takes the place of `[optim]`."""
+        return self.meta is not None and "rate.torch" in self.meta.shared
+
+    @property
+    def terms(self) -> list[str]:
+        """Return the names of the terms of a custom step, and of the metrics of callbacks."""
+        kinds = ("step", "evaluation", "callback") if self.is_custom else ("callback",)
+        records = (record for record in self.records if record["kind"] in kinds)
+        names = {name for record in records for name in record}
+        return sorted(names - OTHERS - {"lr", "split", "stalled"})
+
+    def is_larger_better(self, metric: str) -> bool:
+        """Return whether a metric grows as the model improves."""
+        larger = self.settings.get("task.maximize")
+        return metric in larger if isinstance(larger, list) else is_larger_better(metric)
 
     @property
     def final_test(self) -> Record | None:

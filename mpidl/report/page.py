@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import mpidl
+from mpidl.data.custom.names import is_custom_dataset
 from mpidl.report import BASE, curves, timing
 from mpidl.report.advice import advise
 from mpidl.report.advice.rule import Advice
@@ -22,7 +23,7 @@ from mpidl.report.facts import RunFacts
 from mpidl.report.runs import differences, total_seconds
 from mpidl.report.speed import newest_speed
 from mpidl.storage import write_output
-from mpidl.task import format_metric, is_larger_better
+from mpidl.task import format_metric
 
 FILE = "report.html"
 STYLE = Path(__file__).with_name("style.css")
@@ -187,7 +188,10 @@ def _data(facts: RunFacts) -> str:
                     "classes": f"{one.classes:,}" if one.classes else "",
                 }
             )
-    return columns(rows)
+    names = (
+        (key, facts.settings.get(key)) for key in ("data.train", "data.validation", "data.test")
+    )
+    return columns(rows) + table({k: v for k, v in names if is_custom_dataset(str(v))})
 
 
 def _environment(facts: RunFacts) -> str:
@@ -223,7 +227,7 @@ def _place(facts: RunFacts) -> tuple[bool, str, float]:
     if facts.best is None:
         return True, "", 0.0
     value = float(facts.best[facts.metric])
-    return False, facts.metric, -value if is_larger_better(facts.metric) else value
+    return False, facts.metric, -value if facts.is_larger_better(facts.metric) else value
 
 
 def _short_names(runs: Sequence[RunFacts]) -> list[str]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from mpidl.config.moved import WRITER
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import MpidlError
 from mpidl.fault import flight
@@ -161,6 +162,7 @@ def _total_samples(settings: Mapping[str, Any]) -> int:
     """What a run will have seen at its end; 0 where its data are not here."""
     epochs, samples = settings.get("train.epochs"), settings.get("data.epoch_samples")
     steps, batch = settings.get("train.max_steps"), settings.get("train.global_batch")
+    samples = samples or settings.get(f"{WRITER}.samples")
     if samples is None:
         folders = settings.get("data.train")
         with suppress(MpidlError, OSError):

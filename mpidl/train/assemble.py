@@ -18,6 +18,7 @@ from mpidl.assembly.build import (
     try_loss,
 )
 from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.custom.settings import check_settings, check_standard
 from mpidl.assembly.custom_loss import (
     check_parameters,
     describe_split,
@@ -65,7 +66,6 @@ from mpidl.train.optimization.build import build_rates_and_ema, build_run_optimi
 from mpidl.train.optimization.ema import WeightAverage
 from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
 from mpidl.train.optimization.phases import PhasedStep
-from mpidl.train.step.custom.settings import check_settings, check_standard
 from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.divided import DividedStep, check_divisible
 from mpidl.train.step.engine import StepOptions, TrainingStep
@@ -335,7 +335,7 @@ def _build_standard_model(
 def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> tuple[Task, Model]:
     check_settings(config)
     model = build_step_model(config.model, ops, config.train.precision)
-    from mpidl.train.step.custom.assemble import select_fields
+    from mpidl.assembly.custom.batches import select_fields
 
     select_fields(config.data, reader, ", ".join(config.data.folders))
     return config.task.create(SPEC), model

@@ -75,7 +75,8 @@ def _by_position(samples: Any, name: str) -> Any:
     return samples.to_numpy() if hasattr(samples, "iloc") else samples
 
 
-def _open_object(x: Any, y: Any, split: str) -> CustomDataset:
+def open_object(x: Any, y: Any, split: str) -> CustomDataset:
+    """Return a map-style dataset, a dict of columns, or (x, y) as a dataset."""
     if isinstance(y, str) and is_frame(x):
         x, y = x.drop(columns=y), x[y]
     samples = _by_position(x, split) if y is None else _Pairs({"x": x, "y": y}, split)
@@ -103,7 +104,7 @@ def place_lazily(request: GivenData) -> LazyData:
     if isinstance(x, str | Path | int | np.integer):
         _add_named(data, x, request, shares)
     else:
-        _add_splits(data, _open_object(x, request.y, "train"), shares)
+        _add_splits(data, open_object(x, request.y, "train"), shares)
     for split, argument in (("validation", request.validation), ("test", request.test)):
         if split in shares or is_default_split(argument) or is_disabled_split(argument):
             continue
@@ -113,7 +114,7 @@ def place_lazily(request: GivenData) -> LazyData:
             pair = (
                 argument if isinstance(argument, tuple) and len(argument) == 2 else (argument, None)
             )
-            data.add(split, _open_object(*pair, split))
+            data.add(split, open_object(*pair, split))
     return data
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -9,19 +10,48 @@ from typing import Any
 import numpy as np
 
 from mpidl.assembly.datasets import open_collate
-from mpidl.config import Config
+from mpidl.config import Config, DataConfig
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.custom.dataset import SampleIndices
 from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.prepare.validate import check_values
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
 
 
 def field_collator(config: Config, reader: Reader | Mixture) -> FieldCollator:
     """Return the collation of a stored dataset that `data.ragged` and `data.collate` describe."""
     name = str(reader.folder) if isinstance(reader, Reader) else "data.train"
     return FieldCollator(reader.manifest.fields, name, config.data.ragged, open_collate(config))
+
+
+def select_fields(
+    config: DataConfig, reader: Reader | Mixture, where: str, *, needs_label: bool = True
+) -> None:
+    """Read only the fields of `data.feature` and `data.label`, for each that is set.
+
+    Args:
+        needs_label: If false, skip the labels that the dataset lacks.
+
+    Raises:
+        DataError: The dataset lacks one of them.
+    """
+    if isinstance(reader, CustomReader):
+        if (config.feature or config.label) and not config.stored:
+            key = "data.feature" if config.feature else "data.label"
+            what = f"{key} selects stored fields, but {where} is a custom dataset"
+            raise ConfigError(what, setting=key, remedy="remove it")
+        return
+    names = []
+    for role, wanted in (("feature", config.feature), ("label", config.label)):
+        for name in [wanted] if isinstance(wanted, str) else wanted or ():
+            if needs_label or role == "feature" or name in reader.fields:
+                names.append(reader.manifest.field_with_role(role, name, where))
+        if wanted is None:
+            names += [name for name, field in reader.fields.items() if field.role == role]
+    if config.feature or config.label:
+        reader.select(names)
 
 
 class BatchSource:
@@ -36,6 +66,7 @@ class BatchSource:
 
     def __init__(self, config: Config, reader: Reader | Mixture) -> None:
         self.reader = reader
+        self._length = len(reader)
         self._collator = (
             None if isinstance(reader, CustomReader) else field_collator(config, reader)
         )
@@ -43,7 +74,13 @@ class BatchSource:
         self._stream: Iterator[list[Any]] = iter(())
 
     def __len__(self) -> int:
-        return len(self.reader)
+        return self._length
+
+    def first(self, limit: int) -> BatchSource:
+        """Return a source of at most the first `limit` samples."""
+        shortened = copy.copy(self)
+        shortened._length = min(self._length, limit)
+        return shortened
 
     def prefetch(self, ranges: Sequence[range]) -> None:
         """Announce the next calls of `batch`, so that workers can read ahead."""

@@ -22,7 +22,7 @@ def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> Ta
         }
 
     start = replace(step.input, parameters=convert(step.input.parameters))
-    tensors = map(convert, (step.gradients, step.parameters, step.buffers))
+    tensors = map(convert, (step.gradients, step.parameters, step.buffers, step.averages))
     return TakenStep(start, step.loss, *tensors)
 
 

@@ -12,7 +12,7 @@ import torch
 from msgspec.structs import asdict
 from torch.nn import functional
 
-from mpidl.config import LossConfig, OptimConfig
+from mpidl.config import LossConfig
 from mpidl.nn import Loss
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.losses.own import OwnLoss
@@ -29,12 +29,9 @@ ELEMENTWISE = {
 LOSSES = ("cross_entropy", "relative_l2", *ELEMENTWISE)
 
 
-def make_optimizer(config: OptimConfig, parameters: list[Any]) -> Any:
-    """Return the `torch.optim` optimizer of a job, or None if PyTorch has no such optimizer."""
-    options: Any = config.options
-    if config.name not in OPTIMIZERS:
-        return None
-    if config.name == "sgd":
+def make_optimizer(name: str, options: Any, parameters: list[Any]) -> Any:
+    """Return the `torch.optim` optimizer for one of `OPTIMIZERS` and its options."""
+    if name == "sgd":
         nesterov = options.nesterov and options.momentum > 0
         return torch.optim.SGD(
             parameters,
@@ -42,19 +39,9 @@ def make_optimizer(config: OptimConfig, parameters: list[Any]) -> Any:
             weight_decay=options.weight_decay,
             nesterov=nesterov,
         )
-    kind = torch.optim.Adam if config.name == "adam" else torch.optim.AdamW
+    kind = torch.optim.Adam if name == "adam" else torch.optim.AdamW
     betas = options.beta1, options.beta2
     return kind(parameters, betas=betas, eps=options.eps, weight_decay=options.weight_decay)
-
-
-def set_schedule(optimizer: Any, lr: float, momentum: float | None) -> None:
-    """Set the learning rate and the momentum of the next step."""
-    for group in optimizer.param_groups:
-        group["lr"] = lr
-        if "betas" in group:
-            group["betas"] = momentum, group["betas"][1]
-        else:
-            group["momentum"] = momentum
 
 
 def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | None:

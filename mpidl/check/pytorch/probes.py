@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
-import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from mpidl.check.causes import Cause, Randomness
 from mpidl.check.compare import compare_tensors
-from mpidl.check.pytorch.randomness import ConstantRandomness
+from mpidl.check.pytorch.randomness import ConstantRandomness, watch_randomness
 from mpidl.check.pytorch.reference import PlainPyTorch
 from mpidl.check.pytorch.tensors import copy_buffers, copy_to_host
 
@@ -20,26 +18,18 @@ def find_randomness(reference: PlainPyTorch, *, with_loss: bool) -> Randomness:
     """Find out which random numbers the module and the loss draw in the first steps."""
     module = reference.new_module()
     criterion = reference.new_criterion() if with_loss else None
-    before = _generator_states()
-    with ConstantRandomness() as mode:
+    with watch_randomness() as watch:
         for inputs, targets in reference.batches:
             outputs = reference.forward(module, inputs)
             if criterion is not None:
                 criterion(outputs, targets)
-    others = [name for name, state in _generator_states().items() if state != before[name]]
-    operations = [f"torch.{name}" for name in sorted(mode.unsupported)]
-    return Randomness(bool(mode.replaced), (*operations, *others))
-
-
-def _generator_states() -> dict[str, Any]:
-    state: Any = np.random.get_state()  # noqa: NPY002 (the generator that user code may use)
-    return {"numpy.random": (state[1].tobytes(), *state[2:]), "random": random.getstate()}
+    return watch.result
 
 
 def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | None:
     """Find out why parts of a batch give another result than the whole; batch norm is left out."""
     inputs, targets = reference.batches[0]
-    modules = [_without_batch_statistics(reference.new_module()) for _ in range(3)]
+    modules = [without_batch_statistics(reference.new_module()) for _ in range(3)]
     criterion, half = reference.new_criterion(), len(inputs) // 2
     parts = (slice(0, half), slice(half, None))
 
@@ -68,7 +58,8 @@ def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | 
     return None
 
 
-def _without_batch_statistics(module: Any) -> Any:
+def without_batch_statistics(module: Any) -> Any:
+    """Put the batch norms of a module into evaluation mode, and return the module."""
     for layer in module.modules():
         if isinstance(layer, _BatchNorm):
             layer.eval()

@@ -5,11 +5,17 @@ A run draws its random numbers per micro-batch, which one pass over the whole ba
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from mpidl.check.causes import Randomness
+from mpidl.data.custom.seeding import is_reading
 
 DROPOUT_ARGUMENTS = ("dropout_p", "dropout")  # of fused attention and recurrent kernels
 # Bernoulli masks keep everything. Normal draws are not 0, so that their scale has a gradient.
@@ -19,15 +25,19 @@ CONSTANTS = {"bernoulli": 1, "rand": 0.5, "randn": 0.5, "exponential": 1.0}
 class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
     """A block in which dropout drops nothing and noise is a constant.
 
+    Datasets keep their random numbers, which are seeded for each sample.
+
     Attributes:
         replaced: Names of the random operations that were made constant.
         unsupported: Names of the random operations that were not.
+        result: Set at the end of `watch_randomness`.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.replaced: set[str] = set()
         self.unsupported: set[str] = set()
+        self.result = Randomness()
 
     def __torch_dispatch__(
         self,
@@ -37,7 +47,7 @@ class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         kwargs = kwargs or {}
-        if torch.Tag.nondeterministic_seeded not in getattr(func, "tags", ()):
+        if torch.Tag.nondeterministic_seeded not in getattr(func, "tags", ()) or is_reading():
             return func(*args, **kwargs)
         name = func.overloadpacket.__name__.removesuffix("_").removesuffix("_like")
         declared = [argument.name for argument in func._schema.arguments]
@@ -62,6 +72,22 @@ class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
             self.replaced.add(name)
             given[rate] = 0.0
         return func(**given)
+
+
+@contextmanager
+def watch_randomness() -> Iterator[ConstantRandomness]:
+    """Run a block with constant random numbers, and note what it has drawn in the `result`."""
+    before = _generator_states()
+    with ConstantRandomness() as mode:
+        yield mode
+    others = [name for name, state in _generator_states().items() if state != before[name]]
+    operations = [f"torch.{name}" for name in sorted(mode.unsupported)]
+    mode.result = Randomness(bool(mode.replaced), (*operations, *others))
+
+
+def _generator_states() -> dict[str, Any]:
+    state: Any = np.random.get_state()  # noqa: NPY002 (the generator that user code may use)
+    return {"numpy.random": (state[1].tobytes(), *state[2:]), "random": random.getstate()}
 
 
 def _choose_constant(name: str, given: Mapping[str, Any], result: Any) -> Any:

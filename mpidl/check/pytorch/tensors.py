@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+
+SHARED_SIZE = 1 << 12  # elements from which equal copies of a frozen parameter share their memory
+_frozen: weakref.WeakValueDictionary[str, NDArray[Any]] = weakref.WeakValueDictionary()
 
 
 def copy_to_host(tensor: Any) -> NDArray[Any]:
@@ -24,9 +28,20 @@ def copy_from_host(array: NDArray[Any], tensor: Any) -> None:
 
 
 def copy_buffers(module: Any) -> dict[str, NDArray[Any]]:
-    """Return copies of a module's buffers and frozen parameters."""
-    frozen = [pair for pair in module.named_parameters() if not pair[1].requires_grad]
-    return {name: copy_to_host(tensor) for name, tensor in (*module.named_buffers(), *frozen)}
+    """Return copies of a module's buffers and frozen parameters, which must not be changed."""
+    copies = {name: copy_to_host(tensor) for name, tensor in module.named_buffers()}
+    for name, parameter in module.named_parameters():
+        if not parameter.requires_grad:
+            values = copies[name] = copy_to_host(parameter)
+            if (known := _frozen.get(name)) is not None and _is_same(known, values):
+                copies[name] = known
+            elif values.size >= SHARED_SIZE:
+                _frozen[name] = values
+    return copies
+
+
+def _is_same(first: NDArray[Any], second: NDArray[Any]) -> bool:
+    return first.dtype == second.dtype and np.array_equal(first, second)
 
 
 def widen(tensor: Any) -> Any:

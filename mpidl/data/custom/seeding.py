@@ -19,6 +19,7 @@ READ, COLLATE, CONSTRUCT = range(3)
 _MASK = 2**64 - 1
 _NUMPY: Any = np.random  # its type stubs omit the functions that exchange the bit generator
 _unused: list[Any] = []  # bit generators, which are slow to construct
+_in_use: list[Any] = []
 
 
 def mix_seed(state: int, value: int) -> int:
@@ -51,6 +52,7 @@ def private_generators() -> Iterator[Reseed]:
     python, numpy = random.getstate(), _NUMPY.get_bit_generator()
     private = _unused.pop() if _unused else np.random.MT19937(0)
     _NUMPY.set_bit_generator(private)
+    _in_use.append(private)
 
     def reseed(seed: int) -> None:
         for generator in generators:
@@ -65,7 +67,12 @@ def private_generators() -> Iterator[Reseed]:
             generator.set_state(state)
         random.setstate(python)
         _NUMPY.set_bit_generator(numpy)
-        _unused.append(private)
+        _unused.append(_in_use.pop())
+
+
+def is_reading() -> bool:
+    """Return whether a block of `private_generators` is running."""
+    return bool(_in_use)
 
 
 @contextmanager

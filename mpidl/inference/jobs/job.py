@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from mpidl.comm.signals import StopRequest
 from mpidl.data.formats import choose_importers, open_tables
 from mpidl.errors import ConfigError
 from mpidl.files import partial_path, refuse_existing
+from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.samples import (
     SampleSource,
@@ -52,6 +54,7 @@ class PredictionSettings:
         seal_for: Recipients of the results; by default those of the encrypted inputs.
         ids: Where tables have number, key and class name of samples, see `output.IDS`.
         join: Write the rows of the table again, with the predictions as further columns.
+        arguments: Keyword arguments of a custom dataset.
     """
 
     outputs: Sequence[str] = ()
@@ -61,6 +64,7 @@ class PredictionSettings:
     seal_for: Sequence[str] = ()
     ids: str = ""
     join: bool = False
+    arguments: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -89,11 +93,15 @@ class PredictionJob:
         self.settings = settings
         self.context = context
         with context.fail_together("choosing what is written"):
-            outputs = choose_outputs(settings.outputs, predictor)
-            loss = None
-            if settings.metrics:
-                loss = predictor.build_loss(predictor.scoring_ops)
-            self._prediction = Prediction(predictor, outputs, loss, context)
+            self._prepare()
+
+    def _prepare(self) -> None:
+        predictor, settings, context = self.predictor, self.settings, self.context
+        outputs = choose_outputs(settings.outputs, predictor)
+        loss = None
+        if settings.metrics:
+            loss = predictor.build_loss(predictor.scoring_ops)
+        self._prediction = Prediction(predictor, outputs, loss, context)
 
     def run(
         self,
@@ -107,7 +115,7 @@ class PredictionJob:
         """Predict. Collective.
 
         Args:
-            paths: A data set, or raw files.
+            paths: A stored dataset, raw files, or the name of a custom dataset.
             out: The file to write; its suffix is one of `output.SUFFIXES`.
             stop: Says whether a signal has arrived.
             restart: Leave what an interrupted run has written.
@@ -117,37 +125,51 @@ class PredictionJob:
             DataError: Samples cannot be read, or the file cannot be written.
             ConfigError: There is such a file, or it cannot be.
         """
-        context, settings = self.context, self.settings
-        context.on_root(lambda: self._check(paths, out), f"checking {out}")
-        follow_samples(self.predictor, paths, context, settings.source)
-        samples = open_samples(
-            paths,
-            self.predictor.task,
-            context,
-            scored=settings.metrics,
-            options=settings.source,
-        )
-        try:
-            return self._run(paths, samples, out, stop, restart=restart, begin=begin)
-        finally:
-            samples.close()
+        self.context.on_root(lambda: self._check(paths, out), f"checking {out}")
+        return self._predict(paths, out, stop, restart=restart, begin=begin)
 
-    def _run(
+    def _choose(self, paths: Sequence[Path]) -> DataChoice:
+        choice = DataChoice.typed(str(paths[0]), self.settings.arguments)
+        if len(paths) > 1 and (choice.is_custom or self.predictor.is_custom):
+            what = f"expected one dataset, got {len(paths)}"
+            raise ConfigError(what, where="mpidl predict", remedy="predict each by itself")
+        return choice
+
+    def _predict(
+        self, paths: Sequence[Path], out: Path, stop: StopRequest, *, restart: bool, begin: Begin
+    ) -> PredictionOutcome:
+        predictor, context, settings = self.predictor, self.context, self.settings
+        with context.fail_together("choosing the data"):
+            choice = self._choose(paths)
+        samples: SampleSource
+        task, scored, digest = predictor.task, settings.metrics, ""
+        if choice.is_custom:
+            samples = DatasetSamples(predictor.config, task, choice, context, scored=scored)
+            digest = samples.reader.digest
+        else:
+            follow_samples(predictor, paths, context, settings.source)
+            options = settings.source
+            samples = open_samples(paths, predictor.task, context, scored=scored, options=options)
+        with closing(samples):
+            with context.fail_together("preparing the prediction"):
+                digest = digest or identify_samples(paths, settings.source)
+                layout = layout_of(self._prediction, samples, digest)
+                if not settings.join:  # which writes some rows at a time
+                    check_size(out, layout.samples * layout.row_bytes)
+            return self._write(paths, samples, layout, out, stop, restart=restart, begin=begin)
+
+    def _write(
         self,
         paths: Sequence[Path],
         samples: SampleSource,
+        layout: PredictionLayout,
         out: Path,
         stop: StopRequest,
         *,
         restart: bool,
         begin: Begin,
     ) -> PredictionOutcome:
-        seal_for = choose_protection(self.settings.seal_for, self.context)
-        with self.context.fail_together("preparing the prediction"):
-            data = identify_samples(paths, self.settings.source)
-            layout = replace(layout_of(self._prediction, samples, data), seal_for=seal_for)
-            if not self.settings.join:  # which writes some rows at a time
-                check_size(out, layout.samples * layout.row_bytes)
+        layout = replace(layout, seal_for=choose_protection(self.settings.seal_for, self.context))
         file = hdf5_beside(out)
         result = predict_chunks(
             self._prediction,
@@ -187,7 +209,7 @@ class PredictionJob:
         if out.suffix != TABLE:
             what = f"writes a table as text, not a file {out.suffix}"
             raise ConfigError(what, option="--join", remedy=f"name a file {TABLE} with --out")
-        if is_dataset(paths):
+        if is_dataset(paths) or self._choose(paths).is_custom:
             raise ConfigError(
                 "a data set no longer has the rows of its table",
                 option="--join",
@@ -201,14 +223,15 @@ class PredictionJob:
         """Count the predicted classes, and turn the file into a table where one is wanted."""
         if file != out and not layout.seal_for:  # until there is a table the prediction goes on
             file = file.replace(partial_path(file))
-        per_class = count_labels(file, self.predictor.spec.target.classes or 0)
+        classes = self.predictor.spec.target.classes
+        per_class = count_labels(file, classes) if classes else None
         if self.settings.join:
             self._join(paths, out, file, layout)
         elif file != out:
             export_predictions(
                 file,
                 out,
-                list(layout.columns),
+                layout.names,
                 overwrite=self.settings.overwrite,
                 class_names=layout.notes.class_names,
                 seal_for=layout.seal_for,

@@ -11,8 +11,9 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +25,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
+from mpidl.inference.inputs.datasets import DatasetSamples
 from mpidl.inference.inputs.samples import SampleSource
 from mpidl.inference.jobs.shares import ChunkCounter, join_neighbors
 from mpidl.inference.outputs import Columns, Output, Passed, compute
@@ -230,7 +232,7 @@ def _read_ahead(
     """
     waiting: deque[range] = deque()
 
-    def read_next() -> tuple[range, Future[Arrays]] | None:
+    def read_next() -> tuple[range, Callable[[], Arrays]] | None:
         if not waiting:
             waiting.extend(join_neighbors(take(), store.pending))
         if not waiting:
@@ -238,12 +240,14 @@ def _read_ahead(
         numbers = waiting.popleft()
         first, last = (int(store.pending[number]) for number in (numbers[0], numbers[-1]))
         low, high = store.layout.rows(first)[0], store.layout.rows(last)[1]
-        return numbers, pool.submit(samples.read, low, high)
+        if isinstance(samples, DatasetSamples):  # it seeds the generators that the model uses too
+            return numbers, partial(samples.read, low, high)
+        return numbers, pool.submit(samples.read, low, high).result
 
     ahead = read_next()
     while ahead is not None:
-        numbers, future = ahead
-        arrays = future.result()
+        numbers, wait = ahead
+        arrays = wait()
         ahead = read_next()
         yield numbers, arrays
 

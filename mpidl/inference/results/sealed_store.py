@@ -9,7 +9,6 @@ the sealed file.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +18,9 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
-from mpidl.files import sync, writing
-from mpidl.inference.results.output import ABOUT, publish_result
-from mpidl.inference.results.store import DONE, SUMS, PredictionFile, PredictionLayout, allocate
+from mpidl.files import writing
+from mpidl.inference.results.output import ABOUT
+from mpidl.inference.results.store import SUMS, PredictionFile, PredictionLayout
 from mpidl.storage import ROOM, ChunkCipher, choose_protection
 
 SEALS, HEADER = "seals", "sealed header"
@@ -55,7 +54,7 @@ class SealedStore(PredictionFile):
 
     def _shapes(self) -> dict[str, tuple[tuple[int, ...], str]]:
         shapes = super()._shapes()
-        parts = len(shapes) - 1
+        parts = len(self._published_shapes()) - 1
         shapes[SEALS] = (self.layout.chunks, parts, ChunkCipher.SEAL_BYTES), "u1"
         shapes[HEADER] = (ROOM,), "u1"
         return shapes
@@ -94,7 +93,17 @@ class SealedStore(PredictionFile):
         if not held.nbytes:
             return held
         seal = file[SEALS][chunk, self._part(name)].tobytes()
-        plain = self._cipher.decrypt(held.tobytes(), seal, f"{chunk} {name}")
+        plain = self._decode(name, chunk, seal + held.tobytes())
+        return np.frombuffer(plain, held.dtype).reshape(held.shape)
+
+    def _encode(self, name: str, chunk: int, data: bytes) -> bytes:
+        encrypted, seal = self._cipher.encrypt(data, f"{chunk} {name}")
+        return bytes(seal) + bytes(encrypted)
+
+    def _decode(self, name: str, chunk: int, data: bytes) -> bytes:
+        seal, encrypted = data[: ChunkCipher.SEAL_BYTES], data[ChunkCipher.SEAL_BYTES :]
+        is_whole = len(seal) == ChunkCipher.SEAL_BYTES
+        plain = self._cipher.decrypt(encrypted, seal, f"{chunk} {name}") if is_whole else None
         if plain is None:
             raise DataError(
                 f"chunk {chunk} of {name!r} is not authentic",
@@ -102,35 +111,7 @@ class SealedStore(PredictionFile):
                 column=name,
                 remedy="start again with --restart",
             )
-        return np.frombuffer(plain, held.dtype).reshape(held.shape)
+        return plain
 
-    def _publish(self, *, overwrite: bool) -> None:
-        """Write the sealed file, and remove the one that ranks have filled."""
-        temporary = self.final.with_name(f"{self.final.name}.sealed")
-        try:
-            with hdf5.open_file(self.path) as file:
-                seal = self._protection.create_key()
-                with hdf5.open_file(temporary, "w", seal=seal) as out:
-                    self._copy(file, out)
-            publish_result(temporary, self.final, self.path, overwrite=overwrite)
-        finally:
-            with suppress(OSError):
-                temporary.unlink(missing_ok=True)
-        self.path.unlink()
-        sync(self.final.parent)
-
-    def _copy(self, file: Any, out: Any) -> None:
-        """Write what the ranks have filled as a plain run has it."""
-        layout = self.layout
-        for name, (shape, dtype) in super()._shapes().items():
-            allocate(out, name, shape, np.dtype(dtype), zeros=False)
-        out[DONE][...] = 1
-        super()._note(out)
-        out.flush()
-        for chunk in range(layout.chunks):
-            low, high = layout.rows(chunk)
-            for name in layout.columns:
-                out[name][low:high] = self._get(file, name, chunk)
-            if layout.sums:
-                out[SUMS][chunk] = self._get(file, SUMS, chunk)
-            hdf5.check_written(out)
+    def _create_key(self) -> Any:
+        return self._protection.create_key()

@@ -3,16 +3,19 @@
 Rank 0 makes the file with all of its space: datasets are contiguous and lie where HDF5 says. Ranks
 then write rows at these offsets, with no HDF5 and no MPI between them, so that a killed rank leaves
 a file that can be opened. The dataset `done` has a byte for each chunk, which becomes 1 once the
-chunk is on disk. The file has its final name when all of them are.
+chunk is on disk. The file has its final name when all of them are. Variable-size outputs go to
+part files first (`PartFiles`); rank 0 then writes the complete file.
 """
 
 from __future__ import annotations
 
 import fcntl
 import json
+import math
 import os
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -24,12 +27,15 @@ from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError, UnreadableError, notice
-from mpidl.files import partial_path, reading, reserve, write_atomically, writing
+from mpidl.files import partial_path, reading, reserve, sync, write_atomically, writing
 from mpidl.inference.results.output import ABOUT, publish_result
+from mpidl.inference.results.parts import PartFiles
 from mpidl.storage import SealFor
 
 Columns = Mapping[str, NDArray[Any]]
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"
+PLACES = "part places"  # for each chunk and variable-size output: where its values are
+LENGTHS, OFFSETS = "_lengths", "_offsets"  # suffixes of the name of a variable-size output
 SYNC_SECONDS = 5.0  # a chunk counts as done after it was forced to disk: not more often
 
 
@@ -58,6 +64,7 @@ class PredictionLayout:
         about: What the predictions are of, compared before a run goes on.
         notes: For readers.
         seal_for: Recipients of the sealed file; none: it is not sealed.
+        ragged: Shape and dtype of a row of each variable-size output. `columns` has its lengths.
     """
 
     samples: int
@@ -67,6 +74,12 @@ class PredictionLayout:
     about: Mapping[str, Any]
     notes: Notes
     seal_for: SealFor = ()
+    ragged: Mapping[str, tuple[tuple[int, ...], str]] = field(default_factory=dict)
+
+    @property
+    def names(self) -> list[str]:
+        """Return the datasets with predictions in the complete file."""
+        return [*self.columns, *self.ragged, *(name + OFFSETS for name in self.ragged)]
 
     @property
     def chunks(self) -> int:
@@ -118,6 +131,7 @@ class PredictionFile:
         self.path = partial_path(final)
         self.layout = layout
         self._context = context
+        self._parts = PartFiles(self.path, context.rank)
         self._offsets: dict[str, int] = context.on_root(
             lambda: self._prepare(restart), f"preparing {final}", dict[str, int]
         )
@@ -144,6 +158,7 @@ class PredictionFile:
         if self.path.exists() and not restart:
             self._check_same()
         else:
+            self._parts.remove()
             with writing(self.path):
                 self._make()
         with writing(self.path), hdf5.open_file(self.path) as file:
@@ -164,7 +179,14 @@ class PredictionFile:
         return int(offset)
 
     def _shapes(self) -> dict[str, tuple[tuple[int, ...], str]]:
-        """Shape and dtype of all that ranks write."""
+        """Return the shape and dtype of each dataset that ranks write."""
+        shapes, layout = self._published_shapes(), self.layout
+        if layout.ragged:
+            shapes[PLACES] = (layout.chunks, len(layout.ragged), 3), "i8"
+        return shapes
+
+    def _published_shapes(self) -> dict[str, tuple[tuple[int, ...], str]]:
+        """Return the shape and dtype of each fixed-size dataset of the complete file."""
         layout = self.layout
         shapes = {
             name: ((layout.samples, *shape), d) for name, (shape, d) in layout.columns.items()
@@ -185,6 +207,10 @@ class PredictionFile:
             reserve(temporary, temporary.stat().st_size)
 
     def _note(self, file: Any) -> None:
+        """Write the metadata of the incomplete file."""
+        self._describe(file)
+
+    def _describe(self, file: Any) -> None:
         """Write what is known besides the predictions."""
         notes = self.layout.notes
         for key, value in notes.attributes.items():
@@ -246,7 +272,7 @@ class PredictionFile:
 
         Args:
             chunks: Their numbers, which follow each other.
-            columns: Arrays (samples of the chunks, ...).
+            columns: Arrays (samples of the chunks, ...); concatenated rows if they are ragged.
             sums: What each adds to the metrics, (chunks, sums).
         """
         low, high = self.layout.rows(int(chunks[0]))[0], self.layout.rows(int(chunks[-1]))[1]
@@ -258,6 +284,8 @@ class PredictionFile:
             if sums is not None:
                 offset = self._offsets[SUMS] + int(chunks[0]) * sums[0].nbytes
                 self._put(SUMS, chunks, sums, offset)
+            if self.layout.ragged:
+                self._put_ragged(chunks, columns)
             self._unsynced.extend(map(int, chunks))
             if time.monotonic() - self._synced > SYNC_SECONDS:
                 self._mark()
@@ -265,6 +293,25 @@ class PredictionFile:
     def _put(self, name: str, chunks: NDArray[np.int64], array: NDArray[Any], offset: int) -> None:
         """Write what chunks have of a dataset."""
         self._write(array, offset)
+
+    def _put_ragged(self, chunks: NDArray[np.int64], columns: Columns) -> None:
+        """Append the variable-size outputs of chunks to this rank's part file."""
+        size = self.layout.chunk
+        places = np.empty((len(chunks), len(self.layout.ragged), 3), np.int64)
+        for index, (name, (_, dtype)) in enumerate(self.layout.ragged.items()):
+            ends = np.cumsum(columns[name + LENGTHS])[size - 1 : -1 : size]
+            for row, values in enumerate(np.split(columns[name].astype(dtype, copy=False), ends)):
+                data = self._encode(name, int(chunks[row]), values.tobytes())
+                places[row, index] = self._parts.append(data)
+        self._write(places, self._offsets[PLACES] + int(chunks[0]) * places[0].nbytes)
+
+    def _encode(self, name: str, chunk: int, data: bytes) -> bytes:
+        """Return the values of a chunk as a part file stores them."""
+        return data
+
+    def _decode(self, name: str, chunk: int, data: bytes) -> bytes:
+        """Undo `_encode`."""
+        return data
 
     def _write(self, array: NDArray[Any], offset: int) -> None:
         memory = array.reshape(-1).view(np.uint8).data
@@ -274,6 +321,7 @@ class PredictionFile:
 
     def _mark(self) -> None:
         """Force chunks to disk, and then mark them as done."""
+        self._parts.sync()
         os.fdatasync(self._handle)
         for chunk in self._unsynced:
             os.pwrite(self._handle, b"\1", self._offsets[DONE] + chunk)
@@ -288,6 +336,7 @@ class PredictionFile:
                     self._mark()
             finally:
                 os.close(self._handle)
+                self._parts.close()
 
     def sums(self) -> NDArray[np.float64]:
         """The sums of all chunks together, in their order; on every rank. Collective."""
@@ -326,7 +375,67 @@ class PredictionFile:
             self._publish(overwrite=overwrite)
 
     def _publish(self, *, overwrite: bool) -> None:
-        publish_result(self.path, self.final, self.path, overwrite=overwrite)
+        """Rename the file, or rewrite it if it is encrypted or has variable-size outputs."""
+        layout = self.layout
+        if not (layout.seal_for or layout.ragged):
+            publish_result(self.path, self.final, self.path, overwrite=overwrite)
+            return
+        temporary = self.final.with_name(f"{self.final.name}.complete")
+        try:
+            seal = self._create_key()
+            with (
+                hdf5.open_file(self.path) as file,
+                hdf5.open_file(temporary, "w", seal=seal) as out,
+            ):
+                self._copy(file, out)
+                for index, name in enumerate(layout.ragged):
+                    self._copy_ragged(file, out, index, name)
+            publish_result(temporary, self.final, self.path, overwrite=overwrite)
+        finally:
+            with suppress(OSError):
+                temporary.unlink(missing_ok=True)
+        self.path.unlink()
+        self._parts.remove()
+        sync(self.final.parent)
+
+    def _create_key(self) -> Any:
+        """Return the key of the complete file, or None if it is not encrypted."""
+        return None
+
+    def _copy(self, file: Any, out: Any) -> None:
+        """Copy the fixed-size datasets that the ranks have filled."""
+        layout = self.layout
+        for name, (shape, dtype) in self._published_shapes().items():
+            allocate(out, name, shape, np.dtype(dtype), zeros=False)
+        out[DONE][...] = 1
+        self._describe(out)
+        out.flush()
+        for chunk in range(layout.chunks):
+            low, high = layout.rows(chunk)
+            for name in layout.columns:
+                out[name][low:high] = self._get(file, name, chunk)
+            if layout.sums:
+                out[SUMS][chunk] = self._get(file, SUMS, chunk)
+            hdf5.check_written(out)
+
+    def _copy_ragged(self, file: Any, out: Any, index: int, name: str) -> None:
+        """Write the values of a variable-size output in the order of the samples, and offsets."""
+        layout, (shape, dtype) = self.layout, self.layout.ragged[name]
+        chunks = range(layout.chunks)
+        total = sum(int(self._get(file, name + LENGTHS, chunk).sum()) for chunk in chunks)
+        allocate(out, name, (total, *shape), np.dtype(dtype), zeros=False)
+        allocate(out, name + OFFSETS, (layout.samples + 1,), np.dtype(np.int64), zeros=True)
+        start = 0
+        for chunk in chunks:
+            ends = start + np.cumsum(self._get(file, name + LENGTHS, chunk))
+            data = self._decode(name, chunk, self._parts.read(*file[PLACES][chunk, index].tolist()))
+            (low, high), rows = layout.rows(chunk), int(ends[-1]) - start
+            if len(data) != rows * math.prod(shape) * np.dtype(dtype).itemsize:
+                raise self._parts.damaged()
+            out[name][start : start + rows] = np.frombuffer(data, dtype).reshape(rows, *shape)
+            out[name + OFFSETS][low + 1 : high + 1] = ends
+            start += rows
+            hdf5.check_written(out)
 
 
 def _lock(handle: int, path: Path) -> None:

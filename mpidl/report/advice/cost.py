@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterator, Sequence
 
+from mpidl.data.custom.names import names_dataset
 from mpidl.report.advice.rule import Advice, Rule
 from mpidl.report.facts import STEP, Rank, RunFacts
 
@@ -53,6 +54,12 @@ def starves(facts: RunFacts) -> Advice | None:
 
 def _faster_reading(facts: RunFacts) -> Iterator[str]:
     """What would help with these data, the surest first; nothing where disks are not the reason."""
+    if names_dataset(facts.settings.get("data.train")):
+        workers = facts.settings.get("data.workers")
+        more = 2 * workers if type(workers) is int else 2
+        yield f"read in more processes (data.workers = {more})"
+        yield "store the dataset with 'mpidl shard'"
+        return
     sets = [one for name, one in facts.data.items() if name.startswith("data.train")]
     whole = sum(one.samples * one.sample_bytes for one in sets)
     stored = sum(shard.bytes for one in sets for shard in one.shards)
@@ -77,11 +84,13 @@ def exchanges(facts: RunFacts) -> Advice | None:
     share = _of_steps(facts, "reduce")
     if share < 0.25 or slow_rank(facts) is not None or len(facts.ranks) < 2:
         return None
-    batch = facts.settings.get("train.global_batch", 0)
+    batch, others = facts.settings.get("train.global_batch", 0), ""
+    if not facts.has_module_optimizers:
+        others = ', send fewer bytes (sync.compression = "int8"), or exchange less often '
+        others += '(sync.strategy = "local_sgd")'
     return Advice(
         f"the exchange of gradients takes {100 * share:.0f} % of a step",
-        f"give each step more samples (train.global_batch = {2 * int(batch)}), send fewer bytes "
-        '(sync.compression = "int8"), or exchange less often (sync.strategy = "local_sgd")',
+        f"give each step more samples (train.global_batch = {2 * int(batch)}){others}",
     )
 
 

@@ -21,7 +21,8 @@ LEAST_TESTED = 100  # samples of the test data, below which metrics say little
 
 def diverges(facts: RunFacts) -> Advice | None:
     """The training loss ends far above its best, or is no number any more."""
-    rate = f"lower {_rate(facts)}, or add optim.warmup_epochs"
+    warmup = "a warmup" if facts.has_module_optimizers else "optim.warmup_epochs"
+    rate = f"lower {_rate(facts)}, or add {warmup}"
     if "loss is not finite" in facts.reason:
         return Advice("the loss became infinite: steps are too long", rate)
     losses = smooth_losses(facts)
@@ -69,7 +70,7 @@ def predicts_one_class(facts: RunFacts) -> Advice | None:
 def learns_nothing(facts: RunFacts) -> Advice | None:
     """The training loss is at the end what it was at the beginning."""
     losses = smooth_losses(facts)
-    if len(losses) < 20 or min(losses) < losses[0] - 0.03 * abs(losses[0]):
+    if len(losses) < 20 or facts.is_custom or min(losses) < losses[0] - 0.03 * abs(losses[0]):
         return None
     return Advice(
         f"the training loss stays where it began, at {losses[0]:.3g}",
@@ -81,7 +82,7 @@ def learns_nothing(facts: RunFacts) -> Advice | None:
 def learns_slowly(facts: RunFacts) -> Advice | None:
     """After a quarter of the steps most is still to be learned, and at the end much is left."""
     losses = smooth_losses(facts)
-    if len(losses) < 20:
+    if len(losses) < 20 or facts.is_custom:  # the scale of a custom loss is unknown
         return None
     first, early, last = losses[0], losses[len(losses) // 4], losses[-1]
     if last < 0.7 * first or early - last < 0.4 * (first - last):
@@ -97,7 +98,12 @@ def learns_by_heart(facts: RunFacts) -> Advice | None:
     """The training data are learned, and of the test data no more is right than by guessing."""
     losses, classes = smooth_losses(facts), facts.classes
     tests = facts.of_kind("evaluation", "loss")
-    if len(losses) < FEW or not tests or tests[-1].get("samples", 0) < LEAST_TESTED:
+    if (
+        facts.is_custom
+        or len(losses) < FEW
+        or not tests
+        or tests[-1].get("samples", 0) < LEAST_TESTED
+    ):
         return None
     if losses[-1] > 0.93 * losses[0]:
         return None
@@ -144,12 +150,17 @@ def overfits(facts: RunFacts) -> Advice | None:
     return Advice(
         f"the {facts.split} loss is lowest after evaluation {best + 1} of {len(tests)}, and rises "
         "since",
-        "stop earlier (train.patience = 3), or add [augment], optim.weight_decay or data",
+        "stop earlier (train.patience = 3), or add "
+        + (
+            "regularization or data" if facts.is_custom else "[augment], optim.weight_decay or data"
+        ),
     )
 
 
 def smooth_losses(facts: RunFacts) -> list[float]:
     """Means of the training loss over up to `STRETCHES` stretches of equal length."""
+    if "loss_0" in facts.terms:  # the losses of several optimizers may oppose each other
+        return []
     values = [record["loss"] for record in facts.of_kind("step", "loss")]
     count = min(STRETCHES, len(values))
     edges = [number * len(values) // count for number in range(count + 1)] if count else []
@@ -157,6 +168,8 @@ def smooth_losses(facts: RunFacts) -> list[float]:
 
 
 def _rate(facts: RunFacts) -> str:
+    if facts.has_module_optimizers:
+        return "the learning rate in configure_optimizers"
     return f"optim.lr ({facts.settings.get('optim.lr')})"
 
 

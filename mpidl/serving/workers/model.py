@@ -50,6 +50,7 @@ class ServedModel:
     """
 
     def __init__(self, load: Load, predictor: Predictor) -> None:
+        predictor.reject_custom("serve")
         self.predictor = predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids

@@ -13,14 +13,14 @@ import msgspec
 import numpy as np
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.datasets import open_reader, open_split
+from mpidl.assembly.datasets import check_supported, open_reader, open_split
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.custom.names import find_object, is_length
+from mpidl.data.custom.names import find_object
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import DataError
 from mpidl.storage import choose_protection, read_bytes, write_output
 
 SCAN_FILE = "dataset-statistics.json"
@@ -69,28 +69,6 @@ def open_custom_readers(
             reader.close()
         raise
     return readers
-
-
-def check_supported(config: Config) -> None:
-    """Reject the settings that need to know the files of a dataset.
-
-    Raises:
-        ConfigError: One of them is set.
-    """
-    security, splits = config.security, config.data.custom_splits
-    conflicts = {
-        "stage.folder": config.stage.folder and "train" in splits,
-        "security.enforce_policy": security.enforce_policy,
-        "security.require_signatures": security.require_signatures,
-        "security.require_sealed": security.require_sealed,
-    }
-    for name in (name for name in splits.values() if not is_length(name)):
-        for setting in (setting for setting, is_set in conflicts.items() if is_set):
-            raise ConfigError(
-                f"{setting} cannot be applied to {name}, which opens its files itself",
-                setting=setting,
-                remedy=f"store the dataset with 'mpidl shard', or remove {setting}",
-            )
 
 
 def _open_source(config: Config, say: Say) -> CustomReader | None:

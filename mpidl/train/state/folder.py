@@ -23,12 +23,15 @@ from mpidl.own.copies import write_copies
 from mpidl.train.observers.metrics import METRICS
 
 
-def begin_run(config: Config, context: Context, prepare: Callable[[], None], best: str) -> None:
+def begin_run(
+    config: Config, context: Context, prepare: Callable[[], None], best: str, samples: int
+) -> None:
     """Write config.json: states in memory from before it belong to another course. Collective.
 
     Args:
         prepare: Called before, on rank 0.
         best: The metric that chooses the best checkpoint.
+        samples: Length of the training data, which `mpidl top` cannot ask a custom dataset for.
     """
     output = Path(config.train.output)
     former = NodeStore(output, context, config.checkpoint.local)
@@ -36,7 +39,9 @@ def begin_run(config: Config, context: Context, prepare: Callable[[], None], bes
     def begin() -> None:
         verify_lock(output / "config.json")  # loading weights or a checkpoint can take long
         prepare()
-        tree = config.to_tree() | {WRITER: {"version": mpidl.__version__, "best": best}}
+        about: dict[str, str | int] = {"version": mpidl.__version__, "best": best}
+        about |= {"samples": samples} if "train" in config.data.custom_splits else {}
+        tree = config.to_tree() | {WRITER: about}
         text = msgspec.json.format(msgspec.json.encode(tree), indent=2)
         write_file(output / "config.json", text + b"\n")
         _keep_code(config, output / "code")

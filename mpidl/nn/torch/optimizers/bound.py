@@ -22,7 +22,7 @@ from mpidl.nn.torch.tracking.walk import SAVED_BY_RUN
 
 # The loss of the global batch, and the flat gradient of each parameter that has a gradient
 Evaluated = tuple[float, Mapping[str, Array]]
-_SEED_KEY = -2  # in place of the index of a micro-batch, so that all ranks draw the same numbers
+SEED_KEY = -2  # in place of the index of a micro-batch, so that all ranks draw the same numbers
 
 
 def _is_builtin(optimizer: Any) -> bool:
@@ -71,7 +71,7 @@ class BoundOptimizers:
     @contextmanager
     def running(self, activity: str, step: int, phase: int = 0) -> Iterator[None]:
         """Run user code with the same random numbers on all ranks, and report its traceback."""
-        seeding = self._device.seeded(self._layer.runtime.seed, step, _SEED_KEY, phase)
+        seeding = self._device.seeded(self._layer.runtime.seed, step, SEED_KEY, phase)
         try:
             with self._device.working(), seeding:
                 yield

@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.batches import BatchSource, select_fields
 from mpidl.assembly.custom.evaluate import EvaluationPlan
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
-from mpidl.config import Config, DataConfig
-from mpidl.data.custom.reader import CustomReader
-from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError
+from mpidl.config import Config
 from mpidl.step import StepContext
 from mpidl.task import AUTO
 from mpidl.train.evaluator import Evaluator
@@ -26,28 +22,6 @@ def describe_run(config: Config, epoch_steps: int, context: Context) -> StepCont
     epochs = config.train.epochs
     position = StepContext(epoch_steps=epoch_steps, total_steps=epochs * epoch_steps, epochs=epochs)
     return replace(position, rank=context.rank, ranks=context.size)
-
-
-def select_fields(config: DataConfig, reader: Reader | Mixture, where: str) -> None:
-    """Read only the fields of `data.feature` and `data.label`, for each that is set.
-
-    Raises:
-        DataError: The dataset lacks one of them.
-    """
-    if isinstance(reader, CustomReader):
-        if (config.feature or config.label) and not config.stored:
-            key = "data.feature" if config.feature else "data.label"
-            what = f"{key} selects stored fields, but {where} is a custom dataset"
-            raise ConfigError(what, setting=key, remedy="remove it")
-        return
-    names = []
-    for role, wanted in (("feature", config.feature), ("label", config.label)):
-        for name in [wanted] if isinstance(wanted, str) else wanted or ():
-            names.append(reader.manifest.field_with_role(role, name, where))
-        if wanted is None:
-            names += [name for name, field in reader.fields.items() if field.role == role]
-    if config.feature or config.label:
-        reader.select(names)
 
 
 def open_step_evaluator(

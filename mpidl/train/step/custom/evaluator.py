@@ -40,10 +40,14 @@ class StepEvaluator(Evaluator):
         self.plan = plan
         self.needed = dict(needed)
 
-    def _evaluate(self, step: int, *, is_trial: bool = False) -> Evaluation:
-        position, inputs = self.plan.context, self.inputs
+    def plan_at(self, step: int) -> EvaluationPlan:
+        """Return the plan of the evaluation after `step` training steps."""
+        position = self.plan.context
         epoch = max(step - 1, 0) // position.epoch_steps
-        plan = replace(self.plan, context=replace(position, step=step, epoch=epoch))
+        return replace(self.plan, context=replace(position, step=step, epoch=epoch))
+
+    def _evaluate(self, step: int, *, is_trial: bool = False) -> Evaluation:
+        inputs, plan = self.inputs, self.plan_at(step)
         return evaluate_steps(
             inputs.model, inputs.task, self.source, self._ranks, plan, is_trial=is_trial
         )

@@ -1,0 +1,1 @@
+"""Prediction and evaluation with modules that have a custom step."""

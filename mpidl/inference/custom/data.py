@@ -1,0 +1,82 @@
+"""Opens the data of a trained custom step, and evaluates the step as its run did."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from mpidl.assembly.custom.batches import BatchSource, select_fields
+from mpidl.assembly.custom.evaluate import EvaluationPlan, evaluate_steps
+from mpidl.comm.context import Context
+from mpidl.data.admission import open_signed
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import DataError
+from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
+from mpidl.inference.inputs.samples import is_dataset
+from mpidl.inference.predict import Predictor
+from mpidl.step import StepContext
+from mpidl.task import Evaluation
+
+
+@contextmanager
+def open_batches(
+    predictor: Predictor, choice: DataChoice, context: Context, *, scored: bool
+) -> Iterator[BatchSource]:
+    """Open a custom or stored dataset, with the collation of the run. Collective.
+
+    Args:
+        scored: The fields of `data.label` must be present.
+
+    Raises:
+        MpidlError: The dataset cannot be opened, or the path is a raw file.
+    """
+    config, name = predictor.config, choice.name
+    reader: Reader
+    if choice.is_custom:
+        reader = open_custom_reader(config, choice, context, collates=True)
+    else:
+        with context.fail_together(f"opening {name}"):
+            if Path(name).exists() and not is_dataset([Path(name)]):
+                raise DataError(
+                    "a custom step takes a stored or custom dataset, but this is a raw file or "
+                    "folder",
+                    file=name,
+                    remedy="convert it with 'mpidl shard' as the training data was, or name a "
+                    "dataset class: data.py:NAME",
+                )
+        reader = open_signed(name, context, driver="posix")
+    with closing(reader):
+        with context.fail_together(f"opening {name}"):
+            if not choice.is_custom:
+                select_fields(config.data, reader, name, needs_label=scored)
+            if not len(reader):
+                raise DataError("has no samples", file=name, remedy="give other data")
+            source = BatchSource(config, reader)
+        yield source
+
+
+def position_of(predictor: Predictor) -> StepContext:
+    """Return what `step.current()` was in the evaluation of a checkpoint."""
+    meta, train = predictor.meta, predictor.config.train
+    epoch_steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
+    total = train.epochs * epoch_steps
+    return StepContext(
+        step=meta.step,
+        epoch=max(meta.epoch - (meta.epoch_step == 0), 0),
+        split="validation",
+        epoch_steps=epoch_steps,
+        total_steps=min(total, train.max_steps or total) or train.max_steps or 0,
+        epochs=train.epochs,
+    )
+
+
+def evaluate_custom(predictor: Predictor, choice: DataChoice, context: Context) -> Evaluation:
+    """Run `validation_step` with the batches and seeds of the run's validation. Collective."""
+    config, position = predictor.config, position_of(predictor)
+    if choice.split == "test" and len(config.data.held_out) == 2:
+        position = replace(position, split="test")
+    plan = EvaluationPlan(config.train.global_batch, config.train.micro_batches, position)
+    with open_batches(predictor, choice, context, scored=True) as source:
+        return evaluate_steps(predictor.model, predictor.task, source, context, plan)

@@ -1,0 +1,151 @@
+"""The predictions of a custom step for ranges of samples.
+
+Batches are cut at fixed samples and seeded from them, so the values do not depend on the ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import step_layer
+from mpidl.errors import ConfigError, nearest
+from mpidl.inference.custom.data import position_of
+from mpidl.inference.custom.outputs import DEFINE, Output, has_rows, output_error, run_prediction
+from mpidl.inference.predict import Predictor
+
+Kind = Literal["rows", "list", "concatenated", "padded"]
+PROBES = 8  # samples that are also run alone, to learn which axis belongs to the samples
+
+
+@dataclass(frozen=True)
+class OutputForm:
+    """How the values of an output belong to samples.
+
+    Attributes:
+        kind: "rows": one row per sample; "list": one tensor per sample; "concatenated": the rows
+            of all samples; "padded": one row per sample, as long as the batch needs.
+        shape: The shape of a row of one sample's values; for "rows", of all its values.
+        rows: For variable-size outputs, the mean number of rows of the probed samples.
+    """
+
+    kind: Kind
+    shape: tuple[int, ...]
+    dtype: str
+    rows: float = 1.0
+
+
+class StepPredictions:
+    """Computes outputs by sample. Runs a few samples first, to find the form of each output.
+
+    Args:
+        wanted: Names of the outputs to keep; empty for all.
+
+    Attributes:
+        forms: The form of each output that is kept.
+        batch: Samples per call: a micro-batch of the run, or 1 if only that separates the samples.
+
+    Raises:
+        MpidlError: The user's code fails, or an output cannot be assigned to samples.
+    """
+
+    def __init__(
+        self, predictor: Predictor, source: BatchSource, wanted: Sequence[str] = ()
+    ) -> None:
+        self._layer = step_layer(predictor.model)
+        self._position = replace(position_of(predictor), split="predict")
+        self._source = source
+        train, total = predictor.config.train, len(source)
+        self.batch = max(train.global_batch // train.micro_batches, 1)
+        count = min(max(self.batch, 2), total)
+        batched = self._run(range(count))
+        if not batched:
+            what = "the module returns no outputs"
+            raise ConfigError(what, where=self._layer.title, setting="model.name", remedy=DEFINE)
+        for name in wanted:
+            if name not in batched:
+                what = f"the module has no output {name!r}"
+                raise ConfigError(what, option="--output", remedy=nearest(name, list(batched)))
+        probes = np.unique(np.linspace(0, total - 1, PROBES).astype(int)).tolist()
+        singles = [self._run(range(index, index + 1)) for index in probes]
+        self.forms = {
+            name: self._find_form(name, batched[name], count, [self._get(s, name) for s in singles])
+            for name in wanted or batched
+        }
+        if self.inseparable:
+            self.batch = 1
+
+    @property
+    def inseparable(self) -> list[str]:
+        """Return the outputs whose samples cannot be told apart within a batch."""
+        return [name for name, form in self.forms.items() if form.kind not in ("rows", "list")]
+
+    def _run(self, samples: range) -> dict[str, Output]:
+        indices: Any = np.arange(samples.start, samples.stop)
+        context = replace(self._position, batch=samples.start // self.batch, samples=indices)
+        return run_prediction(self._layer, self._source.batch(samples.start, samples.stop), context)
+
+    def _get(self, outputs: dict[str, Output], name: str) -> Output:
+        if name not in outputs:
+            raise output_error(name, "is missing in some batches", self._layer.title)
+        return outputs[name]
+
+    def _find_form(self, name: str, batched: Output, count: int, singles: list[Any]) -> OutputForm:
+        kind: Kind
+        if isinstance(batched, list):
+            kind, values = "list", [*batched]
+        elif batched.ndim == 0 and count > 1:
+            raise output_error(name, "is one number for the whole batch", self._layer.title)
+        elif has_rows(batched := np.atleast_1d(batched), count, singles):
+            return OutputForm("rows", batched.shape[1:], batched.dtype.str)
+        elif len(batched) == count and all(single.shape[:1] == (1,) for single in singles):
+            kind, values = "padded", [single[0] for single in singles]
+        else:
+            kind, values = "concatenated", singles
+        values = [np.atleast_1d(value) for value in values]
+        rows = sum(map(len, values)) / len(values)
+        return OutputForm(kind, values[0].shape[1:], values[0].dtype.str, rows)
+
+    def compute(self, low: int, high: int) -> dict[str, Output]:
+        """Return the outputs of the samples [low, high); `low` is a multiple of `batch`."""
+        batches = [range(at, min(at + self.batch, high)) for at in range(low, high, self.batch)]
+        self._source.prefetch(batches)
+        parts: dict[str, list[NDArray[Any]]] = {name: [] for name in self.forms}
+        for samples in batches:
+            outputs = self._run(samples)
+            for name, arrays in parts.items():
+                arrays += self._separate(name, self._get(outputs, name), samples)
+        return {
+            name: np.concatenate(arrays) if self.forms[name].kind == "rows" else arrays
+            for name, arrays in parts.items()
+        }
+
+    def _separate(self, name: str, output: Any, samples: range) -> list[NDArray[Any]]:
+        """Return the rows of a batch as one array, or an array for each sample."""
+        form, count = self.forms[name], len(samples)
+        if isinstance(output, list) != (form.kind == "list"):
+            raise output_error(name, "is a list in some batches only", self._layer.title)
+        if form.kind == "rows":
+            if count == 1 and np.squeeze(output).shape == tuple(n for n in form.shape if n != 1):
+                output = output.reshape(1, *form.shape)
+            arrays, fits = [output], output.shape[:1] == (count,)
+        else:
+            pieces = [output] if form.kind == "concatenated" else output
+            arrays = [np.atleast_1d(piece) for piece in pieces]
+            fits = len(arrays) == count
+        if fits and all((a.shape[1:], a.dtype.str) == (form.shape, form.dtype) for a in arrays):
+            return arrays
+        actual = ", ".join(dict.fromkeys(f"{array.dtype} {array.shape}" for array in arrays))
+        raise output_error(
+            name,
+            f"must have values for each sample, with rows of {np.dtype(form.dtype)} {form.shape}, "
+            f"but is {actual} for the {count} sample(s) from {samples.start}",
+            self._layer.title,
+            "for outputs of variable size, let predict_step return a list with a tensor for each "
+            "sample; only the first axis of these may vary",
+        )

@@ -1,0 +1,138 @@
+"""Opens the custom datasets that a trained model is given."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.assembly.datasets import describe_for, open_reader, open_split
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.config.data import DataConfig
+from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
+from mpidl.data.custom.reader import CustomReader
+from mpidl.data.schema.field import Arrays
+from mpidl.errors import ConfigError, DataError, notice
+from mpidl.inference.inputs.ids import Columns, make_ids
+from mpidl.task import Task
+
+
+@dataclass(frozen=True)
+class DataChoice:
+    """The data of a prediction or an evaluation.
+
+    Attributes:
+        name: A path, "data.py:Name", or a number of samples.
+        arguments: Keyword arguments of the class or function that the user has named.
+        split: The setting of the run that `name` comes from; empty if the user has typed it. Only
+            a typed name gives consent to run its code.
+        dataset: An object of the calling program.
+    """
+
+    name: str
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+    split: str = ""
+    dataset: CustomDataset | None = None
+
+    @classmethod
+    def held_out(cls, data: DataConfig, where: str) -> DataChoice:
+        """Return the test set of a run, else its validation set.
+
+        Raises:
+            ConfigError: The run has neither, or it was an object of the program that trained.
+        """
+        name = data.test or data.validation
+        if name is None or is_object_name(name):
+            what = "the run has no test data and no validation data"
+            what = f"the held-out data of the run was the Python object {name}" if name else what
+            raise ConfigError(what, file=where, remedy="name a dataset with --data")
+        return cls(name, split=[*data.held_out][-1])
+
+    @classmethod
+    def typed(cls, name: str, arguments: Mapping[str, Any]) -> DataChoice:
+        """Return the data that the user has named on the command line.
+
+        Raises:
+            ConfigError: There are arguments, but no class or function.
+        """
+        if arguments and not names_dataset(name):
+            what = f"--arg needs a dataset class or function, but the data is {name!r}"
+            raise ConfigError(what, option="--arg", remedy="remove it, or name data.py:NAME")
+        return cls(name, arguments)
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the samples come from Python code instead of files."""
+        return self.dataset is not None or is_custom_dataset(self.name)
+
+
+def open_custom_reader(
+    config: Config, choice: DataChoice, context: Context, *, collates: bool
+) -> CustomReader:
+    """Construct a custom dataset on every rank. Collective.
+
+    Args:
+        config: The stored settings of the run.
+        collates: The run has a custom step.
+
+    Raises:
+        MpidlError: The dataset cannot be opened, is empty, or differs in length between ranks.
+    """
+    with context.fail_together(f"opening {choice.name}"):
+        if not choice.split:
+            stored = [key for key, name in config.data.splits.items() if name == choice.name]
+            if (
+                context.is_root
+                and not choice.arguments
+                and any(getattr(config.data, f"{key}_args") for key in stored)
+            ):
+                notice(f"{choice.name} gets none of the run's arguments; pass them with --arg")
+            code = {key: digest for key, digest in config.data.code.items() if key != "test"}
+            data = replace(config.data, test=choice.name, test_args=dict(choice.arguments))
+            config = replace(config, data=replace(data, code=code))
+        dataset = choice.dataset
+        if dataset is None:
+            dataset = open_split(config, choice.split or "test")
+        reader = open_reader(config, dataset, collates=collates)
+    if len(lengths := set(context.allgather_object(len(reader), int))) > 1:
+        reader.close()
+        raise DataError(
+            f"{choice.name} must have the same length on all ranks, but has {sorted(lengths)}",
+            remedy="give every rank the whole dataset, which mpidl partitions",
+            agreed=True,
+        )
+    return reader
+
+
+class DatasetSamples(CheckedReader):
+    """The `SampleSource` of a custom dataset for a built-in task. Collective to construct.
+
+    Args:
+        scored: The labels are needed too.
+    """
+
+    def __init__(
+        self, config: Config, task: Task, choice: DataChoice, context: Context, *, scored: bool
+    ) -> None:
+        self.reader = reader = open_custom_reader(config, choice, context, collates=False)
+        with context.fail_together(f"reading {choice.name}"):
+            describe_for(reader, task.spec)
+            task.check(reader.manifest, choice.name, needs_label=scored)
+            features = [feature.name for feature in task.spec.features]
+            reader.select(task.spec.field_names if scored else features)
+        super().__init__(reader, task.missing_in(reader.fields))
+        self.units: Mapping[str, str] = {}
+
+    def ids(self, low: int, arrays: Arrays) -> Columns:
+        """See `SampleSource`."""
+        return make_ids(low + np.arange(len(next(iter(arrays.values())))), arrays, "")
+
+    def close(self) -> None:
+        """See `SampleSource`."""
+        self.reader.close()
