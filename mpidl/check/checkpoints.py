@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.check.causes import Cause
 from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
-from mpidl.check.evaluation import FirstSamples, shorten
+from mpidl.check.evaluation import FirstSamples, limit_evaluator
 from mpidl.check.findings import CheckResult, Difference
 from mpidl.check.steps import StepCapture, Tensors, split_flat
 from mpidl.check.trials import Trial, Trials
@@ -108,7 +108,7 @@ def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
     trainer = trial.trainer
     if trainer.parts.evaluator is None:
         return {}, lambda predictor: {}
-    evaluator = shorten(trainer.parts.evaluator, trainer.config.train.global_batch)
+    evaluator = limit_evaluator(trainer.parts.evaluator, trainer.config.train.global_batch)
     plan = evaluator.plan_at(trainer.at.step)
 
     def evaluate(model: Any, context: Any) -> Tensors:

@@ -27,7 +27,7 @@ class FirstSamples(CheckedReader):
         return min(super().__len__(), self._limit)
 
 
-def shorten(evaluator: Any, limit: int) -> Any:
+def limit_evaluator(evaluator: Any, limit: int) -> Any:
     """Return a copy of an evaluator that takes at most `limit` samples."""
     shortened = copy.copy(evaluator)
     if hasattr(evaluator, "source"):
@@ -48,7 +48,7 @@ def check_evaluation(trial: Trial) -> CheckResult:
     phases.enter("evaluate")
     results = []
     for evaluator in filter(None, (validation, validation.final_test)):
-        shortened = shorten(evaluator, limit)
+        shortened = limit_evaluator(evaluator, limit)
         results.append(shortened.run(trial.trainer.at.step))
         # A custom step rejects terms that are not finite itself, and need not return a loss.
         if not (hasattr(evaluator, "source") or math.isfinite(results[-1].loss)):

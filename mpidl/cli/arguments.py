@@ -122,7 +122,7 @@ Missing = Annotated[
 ]
 
 
-def read_arguments(texts: Iterable[str]) -> dict[str, Any]:
+def read_dataset_arguments(texts: Iterable[str]) -> dict[str, Any]:
     """Return the values of --arg by their keys.
 
     Raises:

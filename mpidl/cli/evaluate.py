@@ -18,7 +18,7 @@ from mpidl.cli.arguments import (
     ReadingOptions,
     Recipients,
     open_together,
-    read_arguments,
+    read_dataset_arguments,
 )
 from mpidl.cli.command import Command, Duty, JsonObject
 from mpidl.comm.context import Context, init
@@ -73,7 +73,7 @@ def _evaluate(
     task = args.audit
     task.add_file("model.loaded", predictor.path)
     with context.fail_together("choosing the data"):
-        choice = DataChoice.typed(args.data or "", read_arguments(args.arguments))
+        choice = DataChoice.typed(args.data or "", read_dataset_arguments(args.arguments))
         if not args.data:
             choice = DataChoice.held_out(predictor.config.data, str(args.checkpoint))
     folder = choice.name

@@ -22,7 +22,7 @@ from mpidl.cli.arguments import (
     ReadingOptions,
     Recipients,
     opened_model,
-    read_arguments,
+    read_dataset_arguments,
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
@@ -111,7 +111,7 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
         args.seal_for,
         args.ids,
         args.join,
-        read_arguments(args.arguments),
+        read_dataset_arguments(args.arguments),
     )
     kind = PredictionJob
     if predictor.is_custom:
@@ -138,7 +138,7 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
 
 def _check(args: PredictCommand) -> None:
     """Refuse a command line that contradicts itself."""
-    read_arguments(args.arguments)
+    read_dataset_arguments(args.arguments)
     if args.join and args.ids:
         raise ConfigError(
             "the rows of a table tell samples apart: there are no numbers to place",

@@ -15,7 +15,7 @@ from mpidl.cli.arguments import (
     Plaintext,
     ReadingOptions,
     Recipients,
-    read_arguments,
+    read_dataset_arguments,
     whole,
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
@@ -148,7 +148,7 @@ def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
     from mpidl.data.reading.plan import OPEN, ReadingPlan
 
     with given["context"].fail_together("reading the options"):
-        arguments = read_arguments(args.arguments)
+        arguments = read_dataset_arguments(args.arguments)
         if len(args.source) > 1 or args.reading.format or args.reading.formats:
             what = "a Python dataset takes no further files and no options of file formats"
             raise ConfigError(what, remedy="pass paths to its constructor with --arg KEY=VALUE")

@@ -88,10 +88,11 @@ def choose_best(
     """The metric that the best checkpoint is chosen by, and the best evaluation by it."""
     evaluations = [record for record in records if record["kind"] == "evaluation"]
     numbered = [{"epoch": epoch, **record} for epoch, record in enumerate(evaluations, 1)]
+    # A custom step may return no loss, but a loss that is not finite disqualifies an evaluation.
     found = [
-        numbers
-        for record in numbered
-        if "samples" in (numbers := _numbers(record)) or "loss" in numbers
+        _numbers(r)
+        for r in numbered
+        if "loss" in _numbers(r) or ("loss" not in r and "samples" in r)
     ]
     if not found:
         return "loss", None

@@ -39,7 +39,7 @@ class PlainTraining(ABC):
     def __init__(self, config: Config, parts: Parts) -> None:
         self._config = config
         self._layer = layer = find_module_layer(parts.model)
-        self._position = describe_run(config, parts.steps)
+        self._position = describe_run(config, parts.steps, parts.step.context)
         self._groups = parts.step.optimizer.groups
         self._seeded = device_of(parts.model.ops).seeded
         layer.refresh()

@@ -61,13 +61,12 @@ def position_of(predictor: Predictor) -> StepContext:
     """Return what `step.current()` was in the evaluation of a checkpoint."""
     meta, train = predictor.meta, predictor.config.train
     epoch_steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
-    total = train.epochs * epoch_steps
     return StepContext(
         step=meta.step,
         epoch=max(meta.epoch - (meta.epoch_step == 0), 0),
         split="validation",
         epoch_steps=epoch_steps,
-        total_steps=min(total, train.max_steps or total) or train.max_steps or 0,
+        total_steps=train.epochs * epoch_steps,
         epochs=train.epochs,
     )
 

@@ -55,7 +55,6 @@ class Saver:
         self.context = context
         self.spec = parts.task.spec
         self.model = parts.model
-        self._samples = len(parts.data.train)
         self.arrays = RunArrays(
             parts.model, parts.step.optimizer, parts.strategy, context, parts.step.division
         )
@@ -129,7 +128,9 @@ class Saver:
             ConfigError: It has checkpoints of an earlier run.
         """
         prepare = partial(prepare_folder, self.output, overwrite)
-        begin_run(self.config, self.context, prepare, self.restorer.task.best, self._samples)
+        begin_run(
+            self.config, self.context, prepare, self.restorer.task.best, len(self._parts.data.train)
+        )
 
     # --- resuming ---
     def restore(self, file: Path | None = None) -> tuple[Position, RunState]:
@@ -146,7 +147,13 @@ class Saver:
         if origin is not None:
             self._current = (at.step, at.evaluated)
             complete = partial(self._complete_best, at)
-            begin_run(self.config, self.context, complete, self.restorer.task.best, self._samples)
+            begin_run(
+                self.config,
+                self.context,
+                complete,
+                self.restorer.task.best,
+                len(self._parts.data.train),
+            )
         return at, state
 
     def _complete_best(self, at: Position) -> None:
