@@ -85,7 +85,7 @@ class Trained:
             _collate_of(objects),
             open_batches(self.predictor, choice, self._context, scored=False) as source,
         ):
-            outputs = StepPredictions(self.predictor, source).compute(0, len(source))
+            outputs = StepPredictions(self.predictor, source, self._context).compute(0, len(source))
         return outputs[VALUE] if outputs.keys() == {VALUE} else outputs
 
     def evaluate(self, pair: Pair, objects: Mapping[str, Any] | None = None) -> dict[str, float]:

@@ -23,6 +23,7 @@ from mpidl.check.pytorch.training import Objective, PlainTraining
 from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
 from mpidl.nn.torch.step.batches import map_leaves, move_batch
+from mpidl.nn.torch.step.layer import TRAINING, call_step
 from mpidl.train.assemble import Parts
 
 MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, its samples
@@ -115,7 +116,7 @@ class PlainSteps(PlainTraining):
                         self._layer.seeding(context),
                         self.autocast(),
                     ):
-                        results.append(module.training_step(moved))
+                        results.append(call_step(module, TRAINING, moved))
                 except _Unknown as unknown:
                     parts.append(unknown.args)
             if not parts:
@@ -133,7 +134,9 @@ class PlainSteps(PlainTraining):
                 for phase in phases:
                     context = replace(self.position(number), phase=phase, samples=samples)
                     with step.activate(context), self.autocast():
-                        module.training_step(move_batch(batch, self._device.type, clone=True))
+                        call_step(
+                            module, TRAINING, move_batch(batch, self._device.type, clone=True)
+                        )
         randomness = watch.result
         others = (*randomness.others, *["the collate function"] * self._collates_randomly)
         return Randomness(randomness.replaceable, others)

@@ -57,7 +57,7 @@ def open_batches(
         yield source
 
 
-def position_of(predictor: Predictor) -> StepContext:
+def position_of(predictor: Predictor, context: Context) -> StepContext:
     """Return what `step.current()` was in the evaluation of a checkpoint."""
     meta, train = predictor.meta, predictor.config.train
     epoch_steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
@@ -68,12 +68,14 @@ def position_of(predictor: Predictor) -> StepContext:
         epoch_steps=epoch_steps,
         total_steps=train.epochs * epoch_steps,
         epochs=train.epochs,
+        rank=context.rank,
+        ranks=context.size,
     )
 
 
 def evaluate_custom(predictor: Predictor, choice: DataChoice, context: Context) -> Evaluation:
     """Run `validation_step` with the batches and seeds of the run's validation. Collective."""
-    config, position = predictor.config, position_of(predictor)
+    config, position = predictor.config, position_of(predictor, context)
     if choice.split == "test" and len(config.data.held_out) == 2:
         position = replace(position, split="test")
     plan = EvaluationPlan(config.train.global_batch, config.train.micro_batches, position)

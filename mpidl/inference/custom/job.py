@@ -98,7 +98,7 @@ class CustomPredictionJob(PredictionJob):
         evaluation = evaluate_custom(predictor, choice, context) if self.settings.metrics else None
         with open_batches(predictor, choice, context, scored=False) as source:
             with context.fail_together("preparing the prediction"):
-                steps = StepPredictions(predictor, source, self.settings.outputs)
+                steps = StepPredictions(predictor, source, context, self.settings.outputs)
                 layout = self._describe(steps, source)
                 _check_file(steps, layout, out)
             if steps.inseparable and context.is_root:

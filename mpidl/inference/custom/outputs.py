@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.step.layer import StepModule
 from mpidl.step import StepContext
 
@@ -30,7 +31,7 @@ def run_prediction(layer: StepModule, batch: Any, context: StepContext) -> dict[
     Raises:
         MpidlError: The user's code fails, or returns something that is not an array.
     """
-    has_step = hasattr(layer.module, PREDICT)
+    has_step = defines(layer.module, PREDICT)
     method = PREDICT if has_step else lambda moved: _call_forward(layer, moved)
     try:
         result = layer.run(method, batch, context).result

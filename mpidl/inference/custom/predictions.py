@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.build import step_layer
+from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, nearest
 from mpidl.inference.custom.data import position_of
 from mpidl.inference.custom.outputs import DEFINE, Output, has_rows, output_error, run_prediction
@@ -55,10 +56,14 @@ class StepPredictions:
     """
 
     def __init__(
-        self, predictor: Predictor, source: BatchSource, wanted: Sequence[str] = ()
+        self,
+        predictor: Predictor,
+        source: BatchSource,
+        context: Context,
+        wanted: Sequence[str] = (),
     ) -> None:
         self._layer = step_layer(predictor.model)
-        self._position = replace(position_of(predictor), split="predict")
+        self._position = replace(position_of(predictor, context), split="predict")
         self._source = source
         train, total = predictor.config.train, len(source)
         self.batch = max(train.global_batch // train.micro_batches, 1)

@@ -159,7 +159,7 @@ def overfits(facts: RunFacts) -> Advice | None:
 
 def smooth_losses(facts: RunFacts) -> list[float]:
     """Means of the training loss over up to `STRETCHES` stretches of equal length."""
-    if "loss_0" in facts.terms:  # the losses of several optimizers may oppose each other
+    if "phase0_loss" in facts.terms:  # the losses of several optimizers may oppose each other
         return []
     values = [record["loss"] for record in facts.of_kind("step", "loss")]
     count = min(STRETCHES, len(values))
