@@ -16,7 +16,6 @@ from mpidl.collectives.safety import checks, watchdog
 from mpidl.comm import context as ranks
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
-from mpidl.comm.protected import unencrypted_comm
 from mpidl.distributed.channel import Channel
 from mpidl.errors import CollectiveError
 
@@ -256,17 +255,10 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
 
 
 def group_of_members(members: Sequence[int], name: str) -> ProcessGroup:
-    """As `new_group`, but collective among its ranks only.
-
-    Raises:
-        SecurityError: These ranks encrypt their messages.
-    """
+    """As `new_group`, but collective among its ranks only."""
     everyone = world().group().comm
-    own = unencrypted_comm(
-        everyone, "a group made by its own ranks", 'set security.channel = "off"'
-    )
-    chosen = own.Get_group().Incl(members)
-    comm = own.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)
+    chosen = everyone.Get_group().Incl(members)
+    comm = everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)
     made = ProcessGroup(comm, members, name, threads=_started().threads_allowed)
     comm.Free()
     return made

@@ -7,6 +7,7 @@ are made of sealed messages; MPI's own would send what ranks hold in the clear.
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
@@ -52,6 +53,7 @@ class SecureComm(Protected):
         self._session = session
         self._members = members
         self._made = 0  # communicators made of this one
+        self._groups: Counter[str] = Counter()  # calls of `Create_group`, by their members
         self._rank, self._size = comm.Get_rank(), comm.Get_size()
         messages = Messages(comm, self._child(b"messages"), session, members)
         self._control = Messages(comm.Clone(), self._child(b"control"), session, members)
@@ -124,6 +126,15 @@ class SecureComm(Protected):
             self._made += 1
             return made
         return self._part(made, f"node {firsts[0]}")
+
+    def Create_group(self, group: MPITypes.Group, tag: int = 0) -> SecureComm:
+        """Return a communicator of some ranks. Collective among those ranks only."""
+        comm: Any = self._comm.Create_group(group, tag)
+        members = [self._members[place] for place in self._places(comm)]
+        label = f"group {members}"
+        self._groups[label] += 1  # `_made` would differ from that of the other ranks
+        name = self._child(f"{label} {self._groups[label]}".encode())
+        return SecureComm(comm, name, self._session, members)
 
     def _places(self, comm: MPITypes.Comm) -> list[int]:
         """The ranks here of the ranks of another communicator."""

@@ -56,8 +56,8 @@ def test_encrypted_ranks(terminal, commands):
     assert "encrypted" in output and epochs_done(output) == 2
 
 
-@checks(PAGE, commands="mpidl rewrap")
-def test_sealed_files(terminal, commands):
+@checks(PAGE, commands="mpidl rewrap", program="storage.Operation")
+def test_sealed_files(terminal, commands, program):
     folder = terminal.folder
     make_site(terminal, "person alice", "person bob", "service trainer")
     inputs.write_photos(folder / "scans", 2, size=8)
@@ -66,7 +66,8 @@ def test_sealed_files(terminal, commands):
         "run.toml", 'data.train = "scans-sealed"', 'model.name = "mlp"\ntrain.global_batch = 4'
     )
     assert "done after" in terminal.run(commands)
-    files = [*folder.glob("scans-sealed/*"), *folder.glob("scans-plain/*")]
+    terminal.python(program)
+    files = [*folder.glob("scans-sealed/*"), *folder.glob("scans-plain/*"), folder / "first.npz"]
     assert files and all(map(is_encrypted, files))
     keys = terminal.home / ".config/mpidl/keys"
     for name, status in (("bob", 0), ("trainer", 1)):

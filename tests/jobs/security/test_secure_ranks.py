@@ -67,7 +67,7 @@ def parameters(folder: Path) -> str:
 @pytest.mark.full
 def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str]) -> None:
     found = {}
-    for name, sets in {"plain": [], "secure": CHANNEL}.items():
+    for name, sets in {"plain": [], "secure": [*CHANNEL, "train.trace=steps 1-2"]}.items():
         output = run_folder / name
         words = [w for s in [*sets, f"train.output={output}"] for w in ("--set", s)]
         done = finish(
@@ -77,6 +77,14 @@ def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str
         assert ("messages encrypted" in done.err) == (name == "secure"), done.err
         found[name] = (done.result["accuracy"], parameters(output))
     assert found["plain"] == found["secure"]
+    assert any((run_folder / "secure").glob("*trace*"))
+
+
+@pytest.mark.full
+def test_shrinking_is_rejected_under_the_variable(run_folder: Path, keys: dict[str, str]) -> None:
+    command = ("mpidl", "train", str(run_folder / "run.toml"), "--set", "fault.mode=shrink")
+    ended = finish(start(2, *command, MPIDL_CHANNEL="all", **keys))
+    assert ended.status != 0 and "MPIDL_CHANNEL" in ended.err
 
 
 def test_a_run_without_a_certificate_does_not_begin(run_folder: Path) -> None:

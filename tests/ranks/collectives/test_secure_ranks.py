@@ -411,3 +411,14 @@ def test_a_rank_of_another_job_or_configuration_is_refused_on_all(
         with pytest.raises(SecurityError, match=r"not trusted|this site") as caught:
             channel.open(plain, binding)
         assert caught.value.agreed
+
+
+@pytest.mark.ranks(3)
+def test_group_created_by_its_members_alone(secure: Context) -> None:
+    if secure.rank:
+        comm = secure.comm.Create_group(secure.comm.Get_group().Incl([1, 2]))
+        assert is_protected(comm) and objects.allgather(comm, secure.rank, int) == [1, 2]
+        comm.Free()
+    everyone = secure.comm.Clone()  # all ranks must still derive the same name for it
+    assert objects.allgather(everyone, secure.rank, int) == [0, 1, 2]
+    everyone.Free()

@@ -101,7 +101,7 @@ def scanner(template, own_site, tmp_path, monkeypatch):
         (root / name).mkdir()
         monkeypatch.setenv(variable, str(root / name))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(root / "config"))
-    monkeypatch.setattr(tempfile, "tempdir", None)
+    monkeypatch.setattr(tempfile, "tempdir", str(root / "tmp"))
     monkeypatch.chdir(root)
     yield Scanner(root, template[1], monkeypatch)
     close_journals()

@@ -7,15 +7,17 @@ the trained `run`, and the same for a text in `book`, `book.toml` and `writer`.
 import os
 import runpy
 import shlex
+import sys
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.errors import ConfigError, SecurityError
+from mpidl.errors import MpidlError, SecurityError
 from tests.raising import raises
 
 
@@ -47,6 +49,14 @@ def _serve_files():
     assert main(["serve", "run", "--channel", "requests", *ports]) == 1
 
 
+def _submit():
+    profile = Path(os.environ["XDG_CONFIG_HOME"], "mpidl", "cluster.toml")
+    profile.parent.mkdir(parents=True, exist_ok=True)
+    profile.write_text('cluster.scheduler = "slurm"')
+    with mock.patch.dict(os.environ, PATH=str(Path(sys.executable).parent)):  # without SLURM
+        assert main(["submit", "run.toml", "--dry-run", *NEW.split()]) == 0
+
+
 NEW = "--set train.output=new"
 BEST = "run/checkpoints/best.h5"
 COMMANDS = {
@@ -55,7 +65,7 @@ COMMANDS = {
     "look": Use("look data/train --picture samples.png && look data/train --write plan.toml"),
     "init": Use("init data --out new.toml"),
     "check": Use("check run.toml --steps 2"),
-    "submit": Use(f"submit run.toml --dry-run {NEW}", False),
+    "submit": Use(_submit, False),
     "train": Use(f"train run.toml {NEW} && train run.toml --resume --set train.epochs=2"),
     "why": Use("why run", False),
     "runs": Use("runs run", False),
@@ -67,7 +77,7 @@ COMMANDS = {
     "generate": Use("generate writer --prompt a --max-tokens 2"),
     "serve": Use(_serve_files, False),
     "quantize": Use("quantize run --out small.h5 --mode weight_only"),
-    "export": Use("export run new.onnx && export run new.safetensors"),
+    "export": Use("export run new.onnx && export run new.safetensors", False),
     "seal": Use(f"seal {BEST} --for bob --out new", False),
     "unseal": Use("unseal run/checkpoints --check", False),
     "rewrap": Use("rewrap run/checkpoints --add portal --new-key", False),
@@ -154,7 +164,7 @@ def _custom_job():
     job = runpy.run_path("job.py")
     rows, callbacks = job["Rows"](), [job["Saver"]()]
     # A site's policy and signatures cannot be applied to a dataset that opens its own files
-    with raises(ConfigError) if "MPIDL_SECURITY" in os.environ else nullcontext():
+    with raises(MpidlError) if "MPIDL_SECURITY" in os.environ else nullcontext():
         mpidl.fit(rows, model="job.py:Net", callbacks=callbacks, test=None, **QUIET)
 
 
