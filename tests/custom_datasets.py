@@ -35,15 +35,21 @@ class Noisy:
 
 
 class Pool(torch.nn.Module):
-    def __init__(self, norm: bool = False):
+    def __init__(self):
         super().__init__()
         self.head = torch.nn.Linear(2, 1)
-        self.norm = torch.nn.BatchNorm1d(2) if norm else torch.nn.Identity()
+        self.norm = torch.nn.Identity()
 
     def training_step(self, batch):
         rows = self.head(self.norm(batch.values))[:, 0]
         sums = torch.zeros(len(batch.targets)).index_add(0, batch.owners, rows)
         return ((sums - batch.targets) ** 2).mean()
+
+
+class Normalized(Pool):
+    def __init__(self):
+        super().__init__()
+        self.norm = torch.nn.BatchNorm1d(2)
 
 
 class Images:
@@ -63,13 +69,21 @@ class Images:
         return x, torch.tensor([index % 3.0, 1.0]) if self.real else index % 3
 
 
+class Flaky(Images):
+    def __getitem__(self, index):
+        if index == 20:
+            raise OSError("bad block")
+        return super().__getitem__(index)
+
+
 class Convolution(torch.nn.Module):
     def __init__(self, outputs):
         super().__init__()
+        self.norm = torch.nn.BatchNorm2d(2)
         self.filter = torch.nn.Conv2d(2, outputs, (3, 4))
 
     def forward(self, x):
-        return self.filter(x).flatten(1)
+        return self.filter(self.norm(x)).flatten(1)
 
 
 class Mean(torch.nn.Module):

@@ -26,6 +26,8 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.own.code import is_code
 from mpidl.task import InputSpec
 
+MAX_SAMPLES = 3_000_000_000  # the sampler multiplies two lengths in int64
+
 
 @dataclass
 class DatasetObject:
@@ -108,6 +110,9 @@ def open_split(config: Config, split: str) -> CustomDataset:
     if not len(dataset):
         remedy = f"check the paths in {setting}_args, which are relative to the working directory"
         raise DataError(f"{dataset.name} has no samples", setting=setting, remedy=remedy)
+    if len(dataset) > MAX_SAMPLES:
+        what = f"{dataset.name} must have at most {MAX_SAMPLES:,} samples, but has {len(dataset):,}"
+        raise DataError(what, setting=setting, remedy="shorten it, and raise train.epochs")
     return dataset
 
 

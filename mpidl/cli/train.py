@@ -146,10 +146,14 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
 def _describe_run(trainer: Trainer) -> str:
     """The first line: model, data, ranks and device."""
     context, parts = trainer.context, trainer.parts
+    custom = "train" in trainer.config.data.custom_splits
+    origin = (
+        "in a custom dataset" if custom else f"in {len(parts.data.train.manifest.shards)} shard(s)"
+    )
     return (
         f"{trainer.config.model.name}: {parts.model.parameters.whole.count:,} parameters"
         f"{_describe_division(trainer)}; "
-        f"{len(parts.data.train):,} samples in {len(parts.data.train.manifest.shards)} shard(s); "
+        f"{len(parts.data.train):,} samples {origin}; "
         f"{context.size} rank(s) on {context.nodes} node(s), {context.threads} thread(s) each, "
         f"on {context.cores.used} of {context.cores.allotted} allotted core(s); "
         f"{parts.model.ops.describe()}{_describe_channel(context.channel)}{_describe_way(trainer)}"

@@ -36,6 +36,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
 from mpidl.data import Reader
 from mpidl.data.admission import Admission, readers_of
+from mpidl.data.order.custom import CustomLoader
 from mpidl.data.order.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.meaning import is_cut
@@ -419,10 +420,13 @@ def _build_feed(
         sampler = private.sampler(sampler) if private else sampler
         changed = augmented()
     loader = datasets.open_loader(sampler, data_ranks, train.micro_batches)
+    feed = Feed(loader, sampler, inputs, train.micro_batches, augmented=changed)
     if isinstance(inputs.task, CustomTask):
         with context.fail_together("setting up the batches"):
-            return CustomStepFeed(loader, inputs, config)
-    return Feed(loader, sampler, inputs, train.micro_batches, augmented=changed)
+            feed = CustomStepFeed(loader, inputs, config)
+    if isinstance(loader, CustomLoader) and data_ranks is context:
+        feed.ranks = context
+    return feed
 
 
 def _step_options(

@@ -30,6 +30,8 @@ INSIDE = {
     "mpidl.fault.recorder": "what this process itself has written",
     "mpidl.extras": "pyproject.toml of the clone that runs",
     "mpidl.data.prepare.apart": "what a child process of our own has written",
+    "mpidl.data.custom.transport": "what a child process of our own has written",
+    "mpidl.train.feed.custom_data": "a file of the same user's run, with types",
     "mpidl.observe.trackers.follow": "what its parent process has written",
     "mpidl.doctor.probe": "what a child process of our own has written",
     "mpidl.inference.results.output": "the version in metadata, which `store` has compared",

@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from mpidl.assembly.inputs import Inputs
+from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
 from mpidl.data.staging.garbage import COLLECTOR
@@ -23,7 +24,13 @@ class Feed:
         inputs: Turns samples into inputs and targets of the model.
         micro_batches: How many micro-batches all ranks together have in a step.
         augmented: Changes the samples of each batch; None: they stay what they are.
+
+    Attributes:
+        ranks: The ranks that must learn of a failed read before their passes, if these wait for
+            each other. Set for custom datasets only, because it costs a collective in each step.
     """
+
+    ranks: Context | None = None
 
     def __init__(
         self,
@@ -72,7 +79,10 @@ class Feed:
 
     def epoch(self, epoch: int, first_step: int = 0) -> Generator[StepBatch]:
         """The batches of `epoch`, from step `first_step` on."""
-        for batch in self.loader.epoch(epoch, first_step):
+        batches = self.loader.epoch(epoch, first_step)
+        if self.ranks is not None and self.stages_empty:
+            batches = _read_together(batches, self.ranks)
+        for batch in batches:
             yield self._prepare(batch)
 
     def endless(self, first_step: int, epochs: int) -> Iterator[StepBatch]:
@@ -117,3 +127,13 @@ class Feed:
         return task.draw(
             arrays, batch.samples[low:high], (batch.epoch, batch.step), self.sampler.seed
         )
+
+
+def _read_together(batches: Iterator[Batch], ranks: Context) -> Iterator[Batch]:
+    """Yield the batches; raise the error of any rank's read on all ranks."""
+    while True:
+        with ranks.fail_together("reading a batch"):
+            batch = next(batches, None)
+        if batch is None:
+            return
+        yield batch

@@ -46,6 +46,22 @@ def test_ranks_train_as_one_rank_does(context, folder, job):
     "job",
     [
         pytest.param({"data": {"train_args": {"broken": 20}}}, id="read"),
+        pytest.param(
+            {"data": {"train_args": {"broken": 20}}, "sync": {"strategy": "zero", "stage": 3}},
+            id="zero",
+        ),
+        pytest.param(
+            {"data": {"train_args": {"broken": 20}}, "model": "Normalized"}, id="norm in a step"
+        ),
+        pytest.param(
+            {
+                "dataset": "Flaky",
+                "model": "Convolution",
+                "data": {"train_args": {"real": True}, "mean": 0, "std": 1},
+                "task": {"name": "regression", "normalize": False},
+            },
+            id="norm",
+        ),
         pytest.param({"data": {"train_args": {"fatal": 20}, "workers": 1}}, id="worker"),
         pytest.param(
             {"data": {"validation": f"{FILE}:Noisy", "validation_args": {"broken": 20}}},

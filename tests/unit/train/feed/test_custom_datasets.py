@@ -58,6 +58,7 @@ def test_a_module_gets_the_samples_in_their_own_layout(context):
     raw = {"train_args": {"real": True}, "mean": 0, "std": 1}
     task = {"name": "regression", "normalize": False}
     tree = settings("run", "Images", "Convolution", data=raw, task=task)
+    tree["train"]["micro_batches"] = 1
     dataset = CustomDataset(custom_datasets.Images(real=True), "Images")
     check_against_pytorch(tree, context, custom_datasets.Convolution(2), dataset, loss)
     assert not Path("run/dataset-statistics.json").exists()  # nothing needed a scan
