@@ -192,7 +192,8 @@ def version_for(config: Mapping[str, Any]) -> int:
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})
-    is_new = is_new or bool({"code", "source", "workers", "ragged", "channels"} & data.keys())
+    is_new = is_new or {"code", "source", "workers"} & data.keys()
+    is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
     return VERSION if is_new else BUILT_IN_VERSION
 
 

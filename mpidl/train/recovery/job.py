@@ -150,6 +150,8 @@ class TrainingJob(Generic[T]):
         """On a spare: import and open what a run of this kind needs, which takes a second."""
         config = self._verified()
         places = *config.data.folders, *config.data.held_out.values()
+        if config.data.custom_splits:
+            return  # opening one may take a scan of all samples
         if config.parallel.divides_model or any(map(is_remote, places)):
             return  # the whole model may not fit into its memory; copies are made when needed
         alone = init(mpi.load().COMM_SELF)
