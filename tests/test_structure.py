@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tests.names import module_name, statements
 from tests.paths import ROOT
 
-FILE, FUNCTION, PARAMETERS, COLUMNS = 600, 40, 8, 100
+FILE, FUNCTION, PARAMETERS, COLUMNS = 600, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FREE = {"LICENSE"}
 

@@ -1,6 +1,5 @@
 """The type of arrays that lie in host or device memory."""
 
-# ruff: noqa: D102 (the members are those of numpy.ndarray)
 from __future__ import annotations
 
 from typing import Any, Protocol, Self

@@ -10,7 +10,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from mpidl.former.rows import SECOND, THIRD, find, names_of
+from mpidl.former.moved import MOVED_IN_FOURTH
+from mpidl.former.rows import FOURTH, SECOND, THIRD, find, names_of
 from mpidl.former.warning import warn
 
 Table = tuple[tuple[str, str, str], ...]
@@ -166,11 +167,14 @@ def every_module(table: Table = MOVED_IN_SECOND + MOVED_IN_THIRD) -> Iterator[tu
     for old, new, names in table:
         for name in names.split():
             former, _, present = name.partition(">")
-            yield f"{old}.{former}", f"{new}.{present or former}"
+            target = f"{new}.{present or former}"
+            yield f"{old}.{former}", MOVED_IN_FOURTH.get(target, target)
 
 
 def find_module(name: str) -> ModuleSpec | None:
     """Return the import spec (PEP 451) of a deprecated module name, or None."""
+    if name in MOVED_IN_FOURTH:
+        return ModuleSpec(name, _Loader([MOVED_IN_FOURTH[name]], FOURTH), is_package=True)
     for since, table in ((SECOND, MOVED_IN_SECOND), (THIRD, MOVED_IN_THIRD)):
         if parts := [new for old, new in every_module(table) if old == name]:
             return ModuleSpec(name, _Loader(parts, since), is_package=True)

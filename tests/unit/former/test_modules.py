@@ -6,11 +6,14 @@ import subprocess
 import sys
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
 from mpidl.former.modules import every_module
+from mpidl.former.moved import MOVED_IN_FOURTH
 from mpidl.former.rows import find
+from tests.paths import ROOT
 
 
 def test_each_has_a_present_module() -> None:
@@ -18,6 +21,13 @@ def test_each_has_a_present_module() -> None:
     assert missing == []
     here = [old for old, _ in every_module() if old in sys.modules and find_spec(old) is None]
     assert here == []
+
+
+def test_every_module_path_of_the_last_release_leads_to_a_module() -> None:
+    released = Path(__file__).with_name("modules-0.3.0.txt").read_text().split()
+    paths = [ROOT / MOVED_IN_FOURTH.get(name, name).replace(".", "/") for name in released]
+    files = [(path.with_suffix(".py"), path / "__init__.py") for path in paths]
+    assert [module for module, package in files if not module.exists() | package.exists()] == []
 
 
 def test_names_are_the_same_things_and_the_program_is_warned(
