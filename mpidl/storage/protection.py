@@ -8,8 +8,7 @@ from functools import partial
 
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
-from mpidl.security.sealing.keys import Recipient, SealingKey
-from mpidl.security.sealing.lineage import EncryptedInput
+from mpidl.security.sealing.keys import EncryptedInput, Recipient, SealingKey
 from mpidl.security.sealing.recipients import Skip, resolve_names, revalidate
 from mpidl.security.section import site_security
 from mpidl.storage.operation import Operation, current_operation

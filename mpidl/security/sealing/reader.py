@@ -18,8 +18,7 @@ from mpidl.extras import load_extra
 from mpidl.files import read_error
 from mpidl.security.sealing.format import MAC, MAGIC, ROOM, TAG, Header, damaged_file, decode_header
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
-from mpidl.security.sealing.keys import FileKeys, keyring
-from mpidl.security.sealing.lineage import record_input
+from mpidl.security.sealing.keys import FileKeys, keyring, record_input
 
 MOST_CACHED = 16  # segments of a file, for readers of small pieces
 READ_BYTES = 4 << 20  # of the plaintext of a whole file, at a time
