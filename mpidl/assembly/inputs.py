@@ -46,6 +46,8 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
     where = ", ".join(data.folders)
     arguments: FieldArguments | None = getattr(config.model.chosen, "arguments", None)
     wanted = data.feature
+    if config.task.name != AUTO:
+        wanted = TASKS[config.task.name].choose_features(config.task.options, manifest, wanted)
     if arguments is not None:
         inputs = [name for name, field in manifest.fields.items() if field.role == "feature"]
         wanted = arguments.choose(inputs, wanted)
@@ -239,7 +241,6 @@ class Inputs:
         task.dtype = model.parameters.dtype
         self.ids = model.ends.takes_ids
         self.dtype = np.dtype(np.int64 if self.ids else model.parameters.compute_dtype)
-        self._shape = task.input_shape
         self._space = self.ops.workspace()
         self._scales = [Scale(field.mean, field.std, self.ops) for field in task.input_fields]
 
@@ -258,10 +259,9 @@ class Inputs:
             arrays: The fields of a batch, (n, *field shape).
         """
         raw = self.task.features(arrays)
-        count = len(raw[0])
         if self.spec.apart and self.model.layers[0].field_shapes:
             return cast(Array, self._fields(raw))
-        x = self._space.get("x", (count, *self._shape), self.dtype)
+        x = self._space.get("x", self.task.batch_shape(raw), self.dtype)
         if self.spec.apart:
             return self._fields(raw).write_rows(x)
         if self.ids:

@@ -26,7 +26,8 @@ def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any
     x = Inputs(task, model).features(arrays)
     if isinstance(x, FieldBatch):
         return FieldBatch({name: np.array(model.ops.to_host(a)) for name, a in x.arrays.items()})
-    return np.array(model.ops.to_host(x))
+    # A rollout appends the forcings of later steps, which are not inputs of the model.
+    return np.array(model.ops.to_host(x)[..., : task.input_shape[-1]])
 
 
 def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> None:

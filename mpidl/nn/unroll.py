@@ -36,18 +36,20 @@ class Unrolled:
     Args:
         model: From the last frames, (n, ..., history * channels) with the newest at the end, to
             the next, (n, ..., channels). To train it over several steps it must be a model with
-            `input_gradient`.
+            `input_gradient`. Further input channels follow the frames: static ones, then forcings.
         steps: Frames that follow one another.
         history: Frames of an input.
+        forcings: Number of the last input channels, which are known in advance for each step.
 
     Attributes:
         output_shape: (steps, ..., channels).
     """
 
-    def __init__(self, model: Model, steps: int, history: int = 1) -> None:
+    def __init__(self, model: Model, steps: int, history: int = 1, forcings: int = 0) -> None:
         self.model = model
         self.steps = steps
         self.history = history
+        self.forcings = forcings
         self.output_shape = (steps, *model.output_shape)
         self._space = model.ops.workspace()
         self._sum: Array | None = None  # parameter gradients of the passes so far
@@ -56,7 +58,8 @@ class Unrolled:
         """Compute the frames that follow.
 
         Args:
-            x: Inputs of the first step, (n, *model.input_shape).
+            x: Inputs of the first step, (n, *model.input_shape), with the forcings of each later
+                step as further channels.
             train: Keep what the backward pass needs.
 
         Returns:
@@ -66,6 +69,10 @@ class Unrolled:
         passes: list[ModelBackward] = []
         shape = (len(x), *self.output_shape)
         outputs = self._space.get("outputs", shape, self.model.parameters.compute_dtype)
+        given, width = x, x.shape[-1] - (self.steps - 1) * self.forcings
+        if width < x.shape[-1]:
+            x = self._space.get("first", (*x.shape[:-1], width), x.dtype)
+            x[...] = given[..., :width]
         for step in range(self.steps):
             frame, backward = self.model.forward(x, train=train)
             passes.append(backward)
@@ -73,6 +80,9 @@ class Unrolled:
             if step + 1 < self.steps:
                 # layers keep their inputs until the backward pass
                 x = self._shift(x, frame, step if train else step % 2)
+                if self.forcings:
+                    start = width + step * self.forcings
+                    x[..., -self.forcings :] = given[..., start : start + self.forcings]
 
         def backward_all(dy: Array, ready: GradientsReady | None = None) -> None:
             self._propagate(passes, dy, ready)
@@ -83,8 +93,11 @@ class Unrolled:
         """The input of the next step: without the oldest frame, with `frame` as the newest."""
         following = self._space.get(f"x{number}", x.shape, frame.dtype)
         channels = frame.shape[-1]
-        following[..., :-channels] = x[..., channels:]
-        following[..., -channels:] = frame
+        end = self.history * channels
+        following[..., : end - channels] = x[..., channels:end]
+        following[..., end - channels : end] = frame
+        if end < x.shape[-1]:
+            following[..., end:] = x[..., end:]
         return following
 
     def _propagate(

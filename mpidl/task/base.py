@@ -115,6 +115,13 @@ class Task(ABC):
 
     # --- the data ---
     @classmethod
+    def choose_features(
+        cls, options: Any, manifest: Manifest, wanted: str | tuple[str, ...] | None
+    ) -> str | tuple[str, ...] | None:
+        """Return the input fields, given `data.feature`; None selects the only feature."""
+        return wanted
+
+    @classmethod
     @abstractmethod
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
         """What the label fields of a data set are to this task.
@@ -263,6 +270,10 @@ class Task(ABC):
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
         """The input fields of a batch, as they were stored."""
         return [arrays[field.name] for field in self.spec.features]
+
+    def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
+        """Return the shape of the array that is made of `features`, for `through_steps`."""
+        return (len(features[0]), *self.input_shape)
 
     @abstractmethod
     def targets(self, arrays: Arrays) -> NDArray[Any]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import accumulate
 from typing import Annotated, Any
 
 import numpy as np
@@ -19,10 +20,10 @@ from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
 from mpidl.task.classification import is_real
 from mpidl.task.metrics import Metric, Sums, ratio
-from mpidl.task.spec import FieldSpec, Shape, TargetSpec
+from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
+from mpidl.task.trajectory import AUTO, GridField, Kind, Scales, arrange_fields
 
 STREAM = 0x524F4C4C  # of random numbers
-AUTO = -1
 
 
 class RolloutErrors(Metric):
@@ -30,49 +31,67 @@ class RolloutErrors(Metric):
 
     The relative error is a mean over samples and frames of |predicted - true| / |true|.
 
+    With several variables it is also a mean over them, so that their units do not matter.
+
     Args:
         frames: Predicted frames of a sample.
+        variables: The channels of each variable.
     """
 
-    def __init__(self, frames: int) -> None:
+    def __init__(self, frames: int, variables: Mapping[str, slice] | None = None) -> None:
         self.frames = frames
-        self.size = 2 * frames + 2  # squared and relative errors of each; elements, samples
+        self.variables = variables or {"": slice(None)}
+        # For each variable: squared and relative errors of each frame; elements, samples
+        self.size = len(self.variables) * (2 * frames + 2)
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        true = scored.targets.reshape(scored.count, self.frames, -1)
-        error = scored.outputs.reshape(true.shape) - true
-        squares, norms = (error * error).sum(axis=2), (true * true).sum(axis=2)
-        sums[: self.frames] += squares.sum(axis=0)
-        sums[self.frames : -2] += ratio(np.sqrt(squares), np.sqrt(norms)).sum(axis=0)
-        sums[-2:] += scored.count * true.shape[2], scored.count
+        rows = sums.reshape(len(self.variables), -1)
+        for row, channels in zip(rows, self.variables.values(), strict=True):
+            true = scored.targets[..., channels].reshape(scored.count, self.frames, -1)
+            error = scored.outputs[..., channels].reshape(true.shape) - true
+            squares, norms = (error * error).sum(axis=2), (true * true).sum(axis=2)
+            row[: self.frames] += squares.sum(axis=0)
+            row[self.frames : -2] += ratio(np.sqrt(squares), np.sqrt(norms)).sum(axis=0)
+            row[-2:] += scored.count * true.shape[2], scored.count
 
     def values(self, sums: Sums) -> dict[str, float]:
-        rmse, relative = self._by_frame(sums)
-        found = {
-            "relative_l2": float(relative.mean()),
-            "rmse": float(np.sqrt((rmse * rmse).mean())),
-        }
-        powers = [1 << bit for bit in range(self.frames.bit_length())]
-        for ahead in dict.fromkeys((*powers, self.frames)):
-            found[f"relative_l2[{ahead}]"] = float(relative[ahead - 1])
-        return found
+        values = {}
+        for suffix, (rmse, relative) in self._by_frame(sums).items():
+            values[f"relative_l2{suffix}"] = float(relative.mean())
+            values[f"rmse{suffix}"] = float(np.sqrt((rmse * rmse).mean()))
+            powers = [1 << bit for bit in range(self.frames.bit_length())]
+            for ahead in () if suffix else dict.fromkeys((*powers, self.frames)):
+                values[f"relative_l2[{ahead}]"] = float(relative[ahead - 1])
+        return values
 
     def details(self, sums: Sums) -> dict[str, Any]:
-        rmse, relative = self._by_frame(sums)
-        return {"relative_l2_by_frame": relative.tolist(), "rmse_by_frame": rmse.tolist()}
+        details = {}
+        for suffix, (rmse, relative) in self._by_frame(sums).items():
+            details[f"relative_l2_by_frame{suffix}"] = relative.tolist()
+            details[f"rmse_by_frame{suffix}"] = rmse.tolist()
+        return details
 
-    def _by_frame(self, sums: Sums) -> tuple[Sums, Sums]:
-        elements, samples = sums[-2:]
-        squares, relative = sums[:-2].reshape(2, self.frames)
-        return np.sqrt(squares / elements), relative / samples
+    def _by_frame(self, sums: Sums) -> dict[str, tuple[Sums, Sums]]:
+        """Return (RMSE, relative error) of all variables as "", and of each as "[name]"."""
+        rows = sums.reshape(len(self.variables), -1)
+        parts = {"": rows.sum(axis=0)}
+        if len(rows) > 1:
+            parts |= {f"[{name}]": row for name, row in zip(self.variables, rows, strict=True)}
+        return {
+            suffix: (np.sqrt(row[: self.frames] / row[-2]), row[self.frames : -2] / row[-1])
+            for suffix, row in parts.items()
+        }
 
 
 class Rollout(Task):
     """The next frame of a trajectory; a trajectory by feeding frames back.
 
-    A sample is one trajectory (t, *space, channels), or (t, *space) with one channel. The model
-    takes `history` frames, joined along their channels with the newest at the end, and gives the
-    next one. Training takes a window of each trajectory of a batch; its start is drawn.
+    A sample is one trajectory of one or more variables (t, *space, channels), or (t, *space) with
+    one channel. The model takes `history` frames, joined along their channels with the newest at
+    the end, then the static fields, then the forcings at the next frame. It returns the variables
+    of that frame.
+
+    Training takes a window of each trajectory of a batch; its start is drawn.
     Evaluation and prediction start with the first frames of a trajectory and go on to its end.
     Inputs and targets share the normalization of the feature ([data]); metrics and predictions are
     in the units of the data.
@@ -86,12 +105,18 @@ class Rollout(Task):
             steps: Frames that training predicts one from another; gradients go back through all.
             dimensions: Axes of space in a frame; one more axis holds the channels. -1: all but the
                 channels, which fields of four axes or more have, and (t, x) has not. Fields of
-                three axes need the setting.
+                three axes need the setting, and so do several variables of one shape.
+            static: Fields that the model gets at every step, such as orography, a mask or a
+                parameter of the equation. They are not predicted.
+            forcings: Fields with a time axis that are known in advance, such as insolation. The
+                model gets their values at the frame that it predicts.
         """
 
         history: Positive = 1
         steps: Positive = 1
         dimensions: Annotated[int, Meta(ge=AUTO, le=3)] = AUTO
+        static: tuple[str, ...] = ()
+        forcings: tuple[str, ...] = ()
 
     divisible = False
     losses = ("mse", "mae", "huber", "relative_l2", "h1")
@@ -100,16 +125,36 @@ class Rollout(Task):
     draws = True
 
     @classmethod
+    def choose_features(
+        cls, options: Any, manifest: Manifest, wanted: str | tuple[str, ...] | None
+    ) -> str | tuple[str, ...] | None:
+        for setting in ("static", "forcings"):
+            for name in getattr(options, setting):
+                if name not in manifest.fields or (name in options.static and setting != "static"):
+                    raise ConfigError(
+                        f"{name!r} must be a field of the dataset, and either static or a forcing",
+                        setting=f"task.{setting}",
+                        remedy=f"choose from {', '.join(manifest.fields)}; 'mpidl shard' stores a "
+                        "variable without time if --feature names it",
+                    )
+        features = [name for name, field in manifest.fields.items() if field.role == "feature"]
+        names = [wanted] if isinstance(wanted, str) else wanted or features
+        return tuple(dict.fromkeys((*names, *options.static, *options.forcings))) or None
+
+    @classmethod
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
-        where = data.where
-        name, field = next(iter(data.features.items()))
-        if len(data.features) != 1 or not is_real(field) or len(field.shape) < 2:
+        kinds = _kinds(options)
+        variables = {name: field for name, field in data.features.items() if name not in kinds}
+        unfit = [n for n, field in variables.items() if not is_real(field) or len(field.shape) < 2]
+        if unfit or not variables:
+            what = f"{unfit[0]!r} is {variables[unfit[0]].type_name}" if unfit else "there is none"
             raise DataError(
-                f"a rollout takes one field of real numbers, (t, *space, channels), but "
-                f"{', '.join(data.features)} is {field.dtype} of shape {field.shape}",
-                file=where,
-                remedy="name a field of trajectories with data.feature",
+                f"rollout variables must be real numbers (t, *space, channels), but {what}",
+                file=data.where,
+                remedy="name the trajectories in data.feature, and other inputs in task.static "
+                "or task.forcings",
             )
+        name, field = next(iter(variables.items()))
         needed = options.history + options.steps
         if field.shape[0] < needed:
             raise ConfigError(
@@ -118,19 +163,35 @@ class Rollout(Task):
                 setting="task.steps",
                 remedy=f"let them add up to at most {field.shape[0]}",
             )
-        _frame_shape(field.shape, options.dimensions, name)
+        specs = [FieldSpec.of(name, field) for name, field in data.features.items()]
+        arrange_fields(specs, kinds, options.dimensions)
         return TargetSpec()
 
-    def check_targets(self, manifest: Manifest, where: str) -> None:
-        (own,) = self.spec.features
-        if not is_real(manifest.fields[own.name]):
-            raise DataError(
-                f"the model was trained for real numbers, but {own.name!r} holds "
-                f"{manifest.fields[own.name].dtype}",
-                file=where,
-                column=own.name,
-                remedy="shard the data set again as real numbers",
+    def __init__(self, options: Any, spec: InputSpec) -> None:
+        if spec.apart:
+            raise ConfigError(
+                "a rollout passes one tensor with all fields as channels, but the model takes "
+                "several inputs",
+                setting="model.name",
+                remedy="let forward take one tensor, or give the module a training_step",
             )
+        self.grid, self._fields = arrange_fields(spec.features, _kinds(options), options.dimensions)
+        self._variables, self._static, self._forcings = (
+            [field for field in self._fields if field.kind == kind]
+            for kind in ("variable", "static", "forcing")
+        )
+        super().__init__(options, spec)
+
+    def check_targets(self, manifest: Manifest, where: str) -> None:
+        for name in (variable.spec.name for variable in self._variables):
+            if not is_real(manifest.fields[name]):
+                raise DataError(
+                    f"the model was trained for real numbers, but {name!r} holds "
+                    f"{manifest.fields[name].dtype}",
+                    file=where,
+                    column=name,
+                    remedy="shard the data set again as real numbers",
+                )
 
     @property
     def needs_input_gradient(self) -> bool:
@@ -139,18 +200,17 @@ class Rollout(Task):
     @property
     def frame(self) -> Shape:
         """Shape of a frame, (*space, channels)."""
-        (own,) = self.spec.features
-        return _frame_shape(own.shape, self.options.dimensions, own.name)
+        return (*self.grid, _count_channels(self._variables))
 
     @property
     def ahead(self) -> int:
         """Frames that an evaluation predicts."""
-        return int(self.spec.features[0].shape[0] - self.options.history)
+        return int(self._variables[0].spec.shape[0] - self.options.history)
 
     @property
     def input_shape(self) -> Shape:
-        *space, channels = self.frame
-        return (*space, channels * self.options.history)
+        known = _count_channels([*self._static, *self._forcings])
+        return (*self.grid, self.frame[-1] * self.options.history + known)
 
     @property
     def output_sizes(self) -> Sequence[int]:
@@ -168,10 +228,12 @@ class Rollout(Task):
         )
 
     def through_steps(self, model: Model) -> Forward:
-        return Unrolled(model, self.options.steps, self.options.history)
+        return Unrolled(
+            model, self.options.steps, self.options.history, _count_channels(self._forcings)
+        )
 
     def through_samples(self, model: Model) -> Forward:
-        return Unrolled(model, self.ahead, self.options.history)
+        return Unrolled(model, self.ahead, self.options.history, _count_channels(self._forcings))
 
     def loss_of_sample(self, loss: Loss) -> Loss:
         return FrameLoss(loss)
@@ -181,49 +243,66 @@ class Rollout(Task):
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
         length = self.options.history + self.options.steps
-        name = self.spec.features[0].name
-        whole = arrays[name]
+        whole = arrays[self._variables[0].spec.name]
         numbers = samples.astype(np.uint64)
         epoch, step = place
         words = philox_words(numbers, numbers >> np.uint64(32), epoch, STREAM + step, seed)[:, 0]
         places = np.uint64(whole.shape[1] - length + 1)
         starts = ((words * places) >> np.uint64(32)).astype(np.int64)
-        rows = np.arange(len(whole))[:, None]
-        return {name: whole[rows, starts[:, None] + np.arange(length)]}
+        window = np.arange(len(samples))[:, None], starts[:, None] + np.arange(length)
+        return {
+            field.spec.name: arrays[field.spec.name][window if field.timed else slice(None)]
+            for field in self._fields
+        }
 
-    def _frames(self, arrays: Arrays) -> NDArray[Any]:
-        """(n, t, *space, channels), as stored."""
-        stored = arrays[self.spec.features[0].name]
-        return stored.reshape(*stored.shape[:2], *self.frame)
+    def _frames(self, fields: Sequence[GridField], arrays: Arrays, times: slice) -> NDArray[Any]:
+        """Return some frames of some fields as stored, joined: (n, t, *space, channels)."""
+        parts = [field.frames(arrays[field.spec.name], self.grid)[:, times] for field in fields]
+        return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
-        first = self._frames(arrays)[:, : self.options.history]
-        joined = np.moveaxis(first, 1, -2).reshape(len(first), *self.input_shape)
-        return [np.ascontiguousarray(joined)]
+        """Return the input of the first step, followed by the forcings of all later steps."""
+        history, parts = self.options.history, []
+        groups = (self._variables, self._static, self._forcings)
+        for fields, times in zip(
+            groups, (slice(history), slice(1), slice(history, None)), strict=True
+        ):
+            if fields:
+                frames = self._frames(fields, arrays, times)
+                if len(self._fields) > 1:  # here, because the number of channels varies
+                    mean, std = _join_scales(fields)
+                    frames = ((frames - mean) / std).astype(self.dtype)
+                shape = (len(frames), *self.grid, frames.shape[1] * frames.shape[-1])
+                parts.append(np.moveaxis(frames, 1, -2).reshape(shape))
+        return [np.ascontiguousarray(parts[0] if len(parts) == 1 else np.concatenate(parts, -1))]
+
+    def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
+        return features[0].shape
 
     @property
     def input_fields(self) -> Sequence[FieldSpec]:
-        (own,) = self.spec.features
+        name = self.spec.features[0].name
+        if len(self._fields) > 1:
+            return [FieldSpec(name, self.input_shape)]  # `features` normalizes them
         mean, std = self.scales
         if len(mean) > 1:
             mean, std = (np.tile(numbers, self.options.history) for numbers in (mean, std))
-        return [FieldSpec(own.name, self.input_shape, tuple(mean.tolist()), tuple(std.tolist()))]
+        return [FieldSpec(name, self.input_shape, tuple(mean.tolist()), tuple(std.tolist()))]
 
     @cached_property  # asked for in every batch
-    def scales(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Mean and standard deviation of each channel."""
-        (own,) = self.spec.features
-        mean, std, channels = np.array(own.mean), np.array(own.std), self.frame[-1]
-        if len(mean) == len(std) == channels:
-            return mean, std
-        if len(own.shape) < len(self.frame) + 1 and max(len(mean), len(std)) > 1:
-            # of each point of the last axis: they have equally many values
-            std = np.sqrt(np.mean(std**2) + np.var(mean))[None]
-            mean = np.mean(mean)[None]
-        return np.resize(mean, channels), np.resize(std, channels)
+    def scales(self) -> Scales:
+        """Return the mean and the standard deviation of each predicted channel."""
+        return _join_scales(self._variables)
+
+    @cached_property
+    def _channels(self) -> dict[str, slice]:
+        """Return the channels of each variable in a frame."""
+        ends = accumulate(variable.channels for variable in self._variables)
+        pairs = zip(self._variables, ends, strict=True)
+        return {variable.spec.name: slice(end - variable.channels, end) for variable, end in pairs}
 
     def _following(self, arrays: Arrays) -> NDArray[Any]:
-        return self._frames(arrays)[:, self.options.history :]
+        return self._frames(self._variables, arrays, slice(self.options.history, None))
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         mean, std = self.scales
@@ -231,7 +310,7 @@ class Rollout(Task):
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
-        return [RolloutErrors(self.ahead)]
+        return [RolloutErrors(self.ahead, self._channels)]
 
     def _restored(self, outputs: NDArray[Any]) -> NDArray[np.float64]:
         mean, std = self.scales
@@ -242,30 +321,23 @@ class Rollout(Task):
         return Scored(self._restored(outputs), true, result, arrays)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        stored = self.spec.features[0].shape[1:]
-        frames = self._restored(outputs).astype(self.dtype)
-        return {"value": frames.reshape(*frames.shape[:2], *stored)}
+        frames, arrays = self._restored(outputs).astype(self.dtype), {}
+        for spec in (variable.spec for variable in self._variables):
+            key = "value" if len(self._variables) == 1 else f"value_{spec.name}"
+            values = frames[..., self._channels[spec.name]]
+            arrays[key] = values.reshape(*frames.shape[:2], *spec.shape[1:])
+        return arrays
 
 
-def _frame_shape(shape: Shape, dimensions: int, name: str) -> Shape:
-    """(*space, channels) of a field (t, ...).
+def _kinds(options: Any) -> dict[str, Kind]:
+    kinds: dict[str, Kind] = dict.fromkeys(options.static, "static")
+    return kinds | dict.fromkeys(options.forcings, "forcing")
 
-    Raises:
-        ConfigError: The number of axes does not say what they are, or contradicts the setting.
-    """
-    axes = len(shape) - 1
-    if dimensions == AUTO and axes == 2:
-        raise ConfigError(
-            f"frames of {name!r} of shape {shape[1:]} may be points with channels, or two axes of "
-            "space",
-            setting="task.dimensions",
-            remedy="set task.dimensions to 1 or 2",
-        )
-    space = dimensions if dimensions != AUTO else 1 if axes == 1 else axes - 1
-    if axes - space not in (0, 1) or axes == 0:
-        raise ConfigError(
-            f"task.dimensions is {space}, but frames of {name!r} have the shape {shape[1:]}",
-            setting="task.dimensions",
-            remedy=f"set it to {axes} (one channel) or {axes - 1} (channels on the last axis)",
-        )
-    return shape[1:] if axes == space + 1 else (*shape[1:], 1)
+
+def _count_channels(fields: Sequence[GridField]) -> int:
+    return sum(field.channels for field in fields)
+
+
+def _join_scales(fields: Sequence[GridField]) -> Scales:
+    means, stds = zip(*(field.scales for field in fields), strict=True)
+    return np.concatenate(means), np.concatenate(stds)

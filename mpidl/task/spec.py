@@ -11,7 +11,7 @@ import msgspec
 
 from mpidl.data.reading.plan import ReadingPlan
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.meaning import refuse_other
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
@@ -87,6 +87,7 @@ class FieldSpec(msgspec.Struct, frozen=True):
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
             raise DataError(what, file=where, column=self.name, remedy=OTHER_DATA)
+        require_dense({self.name: field}, where)
         refuse_other(self.name, field, self, where, "the training data")
 
 

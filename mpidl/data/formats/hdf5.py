@@ -33,7 +33,7 @@ from mpidl.data.sources.examine import (
 )
 from mpidl.data.sources.held_arrays import source_of_arrays
 from mpidl.data.sources.parts import PartOptions, choose_part, divide_names
-from mpidl.data.sources.source import Importer, Roles, Source, concatenated, together
+from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
@@ -79,7 +79,10 @@ class Hdf5Importer(Importer):
             if per not in ("file", "group"):
                 per = _separate_samples(paths[0], roles, rows=per == "row")
             if per is None:
-                return cls._open_rows(paths, roles, options)
+                static = _static_features(paths[0], roles)
+                features = tuple(name for name in roles.features if name not in static)
+                source = cls._open_rows(paths, replace(roles, features=features), options)
+                return _with_static(source, paths, replace(roles, features=static))
             if options.part is not None:
                 what = f"--part cannot be used with one sample per {per}"
                 raise DataError(what, option="--part", remedy="name only the files of that part")
@@ -147,7 +150,42 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
     if texts or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
         return "row"
     whole = [_is_sample(name, variable, roles, path) for name, variable in arrays.items()]
-    return "file" if any(whole) and False not in whole and not rows else None
+    undecided = None in whole and (not roles.known or roles.training.unplanned)
+    return "file" if any(whole) and False not in whole and not (rows or undecided) else None
+
+
+def _static_features(path: Path, roles: Roles) -> tuple[str, ...]:
+    """Return the named features that have no sample axis, if other features have one."""
+    if len(roles.features) < 2:
+        return ()
+    static = {
+        spelling
+        for name, variable in list_variables(path)[0].items()
+        if _is_sample(name, variable, roles, path)
+        for spelling in (name, f"/{name}", name.rpartition("/")[2])
+    }
+    names = tuple(name for name in roles.features if name in static)
+    return names if len(names) < len(roles.features) else ()
+
+
+def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
+    """Return the source with the features of `roles`, of which each file has one, repeated."""
+    if not roles.features:
+        return source
+    files = Hdf5Samples(paths, "file", replace(roles, labels=roles.features[:1]), None)
+    static, numbers = files.source(None), read_values(source, "file")
+    if clashing := [*static.sizes, *static.fields.keys() & source.fields.keys()]:
+        what = f"the static field {clashing[0]!r} must have one shape and a name of its own"
+        raise DataError(what, file=paths[0], column=clashing[0], remedy="omit it, or rename it")
+
+    def read(start: int, stop: int) -> Arrays:
+        wanted = numbers[start:stop]
+        low, high = (int(wanted[0]), int(wanted[-1]) + 1) if len(wanted) else (0, 0)
+        repeated = {name: array[wanted - low] for name, array in static.read(low, high).items()}
+        return source.read(start, stop) | repeated
+
+    plan = (source.plan or OPEN).with_words(static.plan or OPEN)
+    return source.with_metadata(static.metadata, read=read, column=None, plan=plan)
 
 
 def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> bool | None:

@@ -32,8 +32,8 @@ from mpidl.data.sources.source import (
     Roles,
     Source,
     gather_ranks,
-    local_range,
     name_files,
+    rank_range,
     read_values,
     together,
 )
@@ -80,14 +80,14 @@ class Hdf5Samples:
         activity = f"listing the samples of {name_files(paths)}"
         with together(context, activity):
             self.files = _list_files(paths)
-            local = local_range(len(self.files), context) if per == "group" else ()
+            local = rank_range(len(self.files), context) if per == "group" else ()
             members = [self._find_groups(number) for number in local]
         if per == "group":
             parts = gather_ranks(context, members, list[list[str]])
             self._members = [groups for part in parts for groups in part]
         with together(context, activity):
             self._choose_fields()
-            local = local_range(len(self.files), context) if per == "row" else ()
+            local = rank_range(len(self.files), context) if per == "row" else ()
             rows = [self._count_rows(number) for number in local]
         if per == "file":
             self._starts = range(len(self.files) + 1)
@@ -302,9 +302,14 @@ class Hdf5Samples:
         source = source_of_samples(self, name_files(self.files), context)
         with together(context, f"opening {self.files[0]}"):
             plan = self.plan()
+            scalars = [n for n, f in source.fields.items() if f.role == "feature" and not f.shape]
         metadata = {n: var.describe(packed=self._raw) for n, var in self.variables.items()}
+        for known in () if self._raw else metadata.values():
+            known["fill"] = None  # `Packing.decode` has replaced it by NaN
+        for name in scalars:  # times, weights and the like, unless --feature names them
+            metadata.setdefault(name, {})["role"] = "other"
         return source.with_metadata(
-            {n: known if self._raw else {**known, "fill": None} for n, known in metadata.items()},
+            metadata,
             plan=plan,
             notes=tuple(self.notes),
             values=lambda n: self.file_numbers() if n == "file" else read_values(source, n),

@@ -120,6 +120,8 @@ def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
         try:
             if dim is None:
                 cut = np.asarray(variable.values)[None][start:stop]
+            elif name in chosen.static:
+                cut = np.broadcast_to(variable.values, (stop - start, *variable.shape))
             else:
                 cut = variable.isel({dim: slice(start, stop)}).transpose(dim, ...).values
         except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # also of codecs

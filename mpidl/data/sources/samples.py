@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays, FieldMetadata, Shape, to_storable
 from mpidl.data.schema.ragged import Integers, Ragged
-from mpidl.data.sources.source import Source, gather_ranks, local_range, together
+from mpidl.data.sources.source import Source, gather_ranks, rank_range, together
 from mpidl.errors import DataError
 from mpidl.own.python_state import list_names
 
@@ -98,7 +98,7 @@ def source_of_samples(store: SampleStore, where: str, context: Context | None) -
         first = store.describe(0) if len(store) else {}
         if not first:
             raise DataError("holds no samples with arrays", file=where, remedy="check the input")
-        shapes, surveys = _survey(store, first, local_range(len(store), context))
+        shapes, surveys = _survey(store, first, rank_range(len(store), context))
     everywhere = gather_ranks(context, surveys, dict[str, _FieldSurvey])
     with together(context, f"comparing the samples of {where}"):
         merged = {name: _merge(store, name, first[name], everywhere) for name in first}

@@ -413,7 +413,7 @@ def name_files(paths: Sequence[Path] | Sequence[str]) -> str:
     return ", ".join(map(str, paths[:SHOWN_FILES])) + (f" and {more:,} more" if more > 0 else "")
 
 
-def local_range(count: int, context: Context | None) -> range:
+def rank_range(count: int, context: Context | None) -> range:
     """Return this rank's part of `range(count)`; the parts are consecutive and may be empty."""
     rank, size = (0, 1) if context is None else (context.rank, context.size)
     return range(count * rank // size, count * (rank + 1) // size)

@@ -63,6 +63,7 @@ class ChosenVariables:
         said: By the user, or a trained model.
         packed: Variables whose numbers a model knows as they are stored.
         ranges: Whether numbers outside `valid_range`, `valid_min` and `valid_max` are missing.
+        static: Features without the dimension `dim`, which are repeated for each sample.
     """
 
     names: tuple[str, ...]
@@ -73,6 +74,7 @@ class ChosenVariables:
     said: ReadingPlan = field(default=OPEN)
     packed: frozenset[str] = frozenset()
     ranges: bool = True
+    static: tuple[str, ...] = ()
 
     def packing(self, dataset: Any, name: str) -> Packing:
         """What the numbers of a variable stand for in one dataset."""
@@ -117,16 +119,23 @@ def choose_variables(
     dim = options.dim or _trained_dimension(dataset, plans, roles)
     dim = dim or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
-    names = tuple(wanted or fitting)
+    static = [n for n in usual if n not in fitting and n in (*roles.features, *roles.known)]
+    static = static if fitting and dim is not None else []
+    names = tuple(wanted or [name for name in usual if name in (*fitting, *static)])
     plans = {name: _along(plans[name], dataset[name].dims, dim) for name in names}
+    plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
     packed = frozenset(name for name, known in roles.known.items() if "scale_factor" in known)
     whole = packed | {name for name in names if _is_label(name, roles)}
     notes = _left_out(dataset, usual, names, dim)
+    if static and not roles.known:
+        notes += (f"repeated for each sample, without the dimension {dim!r}: {', '.join(static)}",)
     if not options.dim and not roles.known:
         notes += _doubtful_samples(dataset, plans, dim)
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
-    return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges)
+    return ChosenVariables(
+        names, dim, plans, whole, notes, roles.plan, packed, ranges, tuple(static)
+    )
 
 
 def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:
@@ -192,7 +201,8 @@ def _left_out(
     others = [name for name in usual if name not in names and dataset[name].dims]
     more = f" and {len(others) - _SHOWN} others" if len(others) > _SHOWN else ""
     shown = ", ".join(others[:_SHOWN]) + more
-    return (f"left out, without the dimension {dim!r} of the samples: {shown}",) if others else ()
+    what = f"left out, without the dimension {dim!r} of the samples: {shown}"
+    return (f"{what} (--feature keeps a static field)",) if others else ()
 
 
 def _doubtful_samples(
@@ -283,7 +293,7 @@ def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
     for name in chosen.names:
         if name not in dataset:
             raise _no_variable(path, dataset, name)
-        if (dim is not None and dim not in dataset[name].dims) or not (
+        if (dim not in (None, *dataset[name].dims) and name not in chosen.static) or not (
             dataset[name].dtype.kind in "biuf" or holds_words(dataset[name])
         ):
             raise DataError(
@@ -334,7 +344,7 @@ def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
     is_time = any(
         plan.axes[list(dataset[name].dims).index(dim)] == "time"
         for name, plan in chosen.plans.items()
-        if dim is not None and plan.axes
+        if dim is not None and plan.axes and name not in chosen.static
     )
     if (said is not None and said.order) or not is_time or dim not in dataset.coords:
         return said

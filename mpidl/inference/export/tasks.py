@@ -129,6 +129,11 @@ def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], id
 
 def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bool) -> Value:
     """The last frames of a trajectory, joined along their channels."""
+    if len(task.spec.features) > 1:
+        raise ConfigError(
+            f"a rollout of several fields ({task.spec.feature_names}) cannot be exported to ONNX",
+            remedy="export its weights to a .safetensors file, or use mpidl predict or serve",
+        )
     (field,) = task.spec.features
     (own,) = task.input_fields
     count = task.options.history

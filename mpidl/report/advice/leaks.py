@@ -41,11 +41,12 @@ def _look(manifest: Manifest, folder: Path) -> list[str]:
         name: one
         for name, one in manifest.fields.items()
         if one.role == "feature" and len(one.shape) == 1 and one.shape[0] <= COLUMNS
+        if not one.ragged
     }
     if len(labels) != 1 or not tables or manifest.samples < 50:
         return []
     label = manifest.fields[labels[0]]
-    if label.shape not in ((), (1,)):
+    if label.shape not in ((), (1,)) or label.ragged:
         return []
     reader = Reader(folder, verify=False, fields=[*tables, *labels])
     arrays = reader.read(spread(manifest.samples, SAMPLES))

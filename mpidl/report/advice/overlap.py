@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-import numpy as np
-
 from mpidl.data import Reader
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import MpidlError
@@ -51,8 +49,7 @@ def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
     if not names or most < LEAST or manifest.samples < LEAST:
         return [b""]
     arrays = Reader(folder, verify=False, fields=names).read(spread(manifest.samples, most))
-    columns = [np.ascontiguousarray(arrays[name]) for name in names]
     return [
-        hashlib.blake2b(b"".join(column[row].tobytes() for column in columns)).digest()
-        for row in range(len(columns[0]))
+        hashlib.blake2b(b"".join(value.tobytes() for value in sample)).digest()
+        for sample in zip(*arrays.values(), strict=True)
     ]
