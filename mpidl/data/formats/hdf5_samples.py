@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -363,4 +363,7 @@ def _list_files(paths: Sequence[Path]) -> list[str]:
             remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
             raise DataError("holds no HDF5 files", file=path, remedy=remedy)
         files += sorted(names, key=_natural_key)
+    for first, second in pairwise(sorted(files)):
+        if first == second:
+            raise DataError("is given twice", file=first, remedy="name each file once")
     return files
