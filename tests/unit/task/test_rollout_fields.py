@@ -67,7 +67,7 @@ def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeyp
     assert main(["train", "run.toml"]) == 0
     assert main(["predict", "run", "well.h5", *options, "--out", "out.npz"]) == 0
     capsys.readouterr()
-    assert main(["evaluate", "run", "set", "--json"]) == 0
+    assert main(["evaluate", "run", "--data", "set", "--json"]) == 0
     metrics = json.loads(capsys.readouterr().out)
 
     density, velocity, sun, viscosity, mask = raw.values()
