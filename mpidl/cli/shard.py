@@ -123,12 +123,12 @@ class ShardCommand(Command, frozen=True):
 
 def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -> Source:
     """Open the raw files or the Python dataset, and pad it if requested. Collective."""
-    from mpidl.data.custom.dataset import names_dataset
+    from mpidl.data.custom.names import names_dataset
     from mpidl.data.formats import open_source
     from mpidl.data.sources.samples import pad_ragged
 
     context = given["context"]
-    if names_dataset(str(args.source[0])):
+    if names_dataset(str(args.source[0])) and not args.reading.format:  # .py files may be a corpus
         source = _open_code(args, given)
     else:
         with context.fail_together("reading the options"):
@@ -149,7 +149,7 @@ def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
 
     with given["context"].fail_together("reading the options"):
         arguments = read_dataset_arguments(args.arguments)
-        if len(args.source) > 1 or args.reading.format or args.reading.formats:
+        if len(args.source) > 1 or args.reading.formats:
             what = "a Python dataset takes no further files and no options of file formats"
             raise ConfigError(what, remedy="pass paths to its constructor with --arg KEY=VALUE")
     keys = ("context", "label", "features", "channels", "plan", "missing")

@@ -176,10 +176,10 @@ class Rollout(Task):
                 remedy="let forward take one tensor, or give the module a training_step",
             )
         self.grid, self._fields = arrange_fields(spec.features, _kinds(options), options.dimensions)
-        self._variables, self._static, self._forcings = (
-            [field for field in self._fields if field.kind == kind]
-            for kind in ("variable", "static", "forcing")
-        )
+        by_name = {field.spec.name: field for field in self._fields}
+        self._variables = [field for field in self._fields if field.kind == "variable"]
+        self._static = [by_name[name] for name in options.static]
+        self._forcings = [by_name[name] for name in options.forcings]
         super().__init__(options, spec)
 
     def check_targets(self, manifest: Manifest, where: str) -> None:

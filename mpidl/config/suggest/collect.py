@@ -205,7 +205,7 @@ def _chosen(
 
 def _features(manifest: Manifest, wish: DataWish, where: str) -> dict[str, Field]:
     features = _chosen(manifest, "feature", wish.features, where)
-    if wish.joins:
+    if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
         _check_joinable(features, "feature", where)
     return features
 

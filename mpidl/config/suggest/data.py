@@ -105,7 +105,9 @@ def _rollout(facts: Facts) -> list[Setting]:
     if field.shape[0] >= 3:
         why = "frames predicted from one another: more are slower, and stay closer to the truth"
         found.append(Setting("steps", 2, why))
-    if len(field.shape) == 3 or not facts.frame_axes:
+    shapes = [feature.shape for feature in facts.features.values()]
+    ambiguous = len(field.shape) == 3 or len(shapes) > 1 or not facts.frame_axes
+    if ambiguous and len(set(shapes)) == 1:  # fields of different shapes show their common grid
         why = f"frames {field.shape[1:]} have so many axes of space"
         found.append(Setting("dimensions", facts.frame_axes, why))
     return found

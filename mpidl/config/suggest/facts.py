@@ -103,7 +103,7 @@ class Facts:
 
     @property
     def is_rollout(self) -> bool:
-        """Whether samples are trajectories, of one field (t, ...)."""
+        """Whether samples are trajectories (t, ...)."""
         return self.task == "rollout"
 
     @cached_property

@@ -18,7 +18,7 @@ from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.ragged import join_samples
-from mpidl.data.sources.examine import Hdf5Variable, list_variables
+from mpidl.data.sources.examine import PER_SAMPLE, Hdf5Variable, list_variables
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_dataset
@@ -28,6 +28,7 @@ from mpidl.files import reading
 from mpidl.storage import SealedFile, is_sealed
 
 Note = Callable[[str], None]
+SHOWN_REASONS = 8
 
 
 def open_parts(paths: Sequence[Path], note: Note, **options: Any) -> list[FieldGroup]:
@@ -98,14 +99,16 @@ def _hdf5(path: Path, labels: Sequence[str], note: Note) -> list[FieldGroup]:
             del variables[name]
     reasons = [f"{name}: {why}" for name, why in left_out.items()]
     if not variables:
-        shown = "; ".join(reasons[:8]) or "none at all"
+        shown = "; ".join(reasons[:SHOWN_REASONS]) or "none at all"
         raise DataError(
             f"it has no datasets of numbers that can be read: {shown}",
             file=path,
             remedy="see it with h5dump -H",
         )
-    for text in reasons:
+    for text in reasons[:SHOWN_REASONS]:
         note(text)
+    if len(reasons) > SHOWN_REASONS:
+        note(f"{len(reasons) - SHOWN_REASONS:,} more datasets cannot be fields; {PER_SAMPLE}")
     lengths: dict[int, dict[str, Hdf5Variable]] = {}
     for name, variable in variables.items():
         length = 1 if _is_one(variable) else variable.samples
