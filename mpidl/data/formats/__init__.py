@@ -272,7 +272,7 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
                 f"the format {name} has no such option"
                 + (f", only {', '.join(holders)}" if holders else ""),
                 option=option,
-                remedy=f"leave out {option}, or choose another --format",
+                remedy=f"omit {option}, or choose another --format",
             )
     return kind.read(given, Place(origin=lambda key: f"--{key}", remedy="see 'mpidl shard --help'"))
 

@@ -119,8 +119,8 @@ def choose_variables(
     dim = options.dim or _trained_dimension(dataset, plans, roles)
     dim = dim or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
-    static = [n for n in usual if n not in fitting and n in (*roles.features, *roles.known)]
-    static = static if fitting and dim is not None else []
+    inputs = (*roles.features, *roles.known) if fitting and dim is not None else ()
+    static = tuple(name for name in usual if name in inputs and name not in fitting)
     names = tuple(wanted or [name for name in usual if name in (*fitting, *static)])
     plans = {name: _along(plans[name], dataset[name].dims, dim) for name in names}
     plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
@@ -133,9 +133,7 @@ def choose_variables(
         notes += _doubtful_samples(dataset, plans, dim)
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
-    return ChosenVariables(
-        names, dim, plans, whole, notes, roles.plan, packed, ranges, tuple(static)
-    )
+    return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges, static)
 
 
 def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ def folder(context, tmp_path):
     context.barrier()
 
 
+@pytest.mark.quick("False-1")
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("shared", [False, True])
 def test_the_output_is_that_of_one_rank(context, folder, count, shared):
@@ -36,6 +37,7 @@ def test_the_output_is_that_of_one_rank(context, folder, count, shared):
     assert manifest == write_dataset(source, folder / f"{context.rank}", options, alone, int)
 
 
+@pytest.mark.quick("mpio-collective")
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
 def test_drivers(context, folder, driver):
     if driver != "posix" and not is_parallel():
@@ -51,6 +53,7 @@ def test_drivers(context, folder, driver):
         loader.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["shard", "index"])
 def test_groups_are_staged(context, folder, command):
     context.on_root(lambda: len(write_groups(folder / "raw", molecule, 4)), "writing", int)

@@ -48,6 +48,28 @@ output = "run"
 """
 
 
+def train_in_pytorch(torch, density, velocity, sun, viscosity, mask):
+    """Take one SGD step; return the predicted frames, the true state and the loss after it."""
+    state = np.concatenate([density[..., None], velocity], -1)
+    mean, std = state.mean((0, 1, 2, 3)), state.std((0, 1, 2, 3))
+    true = torch.tensor((state - mean) / std).movedim(-1, 2)
+    sun, viscosity, mask = (torch.tensor((a - a.mean()) / a.std()) for a in (sun, viscosity, mask))
+    static = torch.stack(torch.broadcast_tensors(mask, viscosity[:, None, None]), 1)
+    job = runpy.run_path("job.py")
+    net = job["net"]().double()
+
+    def roll():
+        frames = [true[:, 0], true[:, 1]]
+        for time in (2, 3, 4):
+            frames.append(net(torch.cat([*frames[-2:], static, sun[:, time, None]], 1)))
+        return torch.stack(frames[2:], 1)
+
+    job["loss"](roll(), true[:, 2:]).backward()
+    net.weight.data -= 0.5 * net.weight.grad
+    expected = roll().detach().movedim(2, -1).numpy() * std + mean
+    return expected, state, job["loss"](roll(), true[:, 2:]).item()
+
+
 def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeypatch, capsys):
     torch = pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
@@ -70,28 +92,11 @@ def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeyp
     assert main(["evaluate", "run", "--data", "set", "--json"]) == 0
     metrics = json.loads(capsys.readouterr().out)
 
-    density, velocity, sun, viscosity, mask = raw.values()
-    state = np.concatenate([density[..., None], velocity], -1)
-    mean, std = state.mean((0, 1, 2, 3)), state.std((0, 1, 2, 3))
-    true = torch.tensor((state - mean) / std).movedim(-1, 2)
-    sun, viscosity, mask = (torch.tensor((a - a.mean()) / a.std()) for a in (sun, viscosity, mask))
-    static = torch.stack(torch.broadcast_tensors(mask, viscosity[:, None, None]), 1)
-    job = runpy.run_path("job.py")
-    net = job["net"]().double()
-
-    def roll():
-        frames = [true[:, 0], true[:, 1]]
-        for time in (2, 3, 4):
-            frames.append(net(torch.cat([*frames[-2:], static, sun[:, time, None]], 1)))
-        return torch.stack(frames[2:], 1)
-
-    job["loss"](roll(), true[:, 2:]).backward()
-    net.weight.data -= 0.5 * net.weight.grad
-    expected = roll().detach().movedim(2, -1).numpy() * std + mean
+    expected, state, loss = train_in_pytorch(torch, *raw.values())
     with np.load("out.npz") as predictions:
         np.testing.assert_allclose(predictions["value_density"], expected[..., 0], rtol=1e-5)
         np.testing.assert_allclose(predictions["value_velocity"], expected[..., 1:], atol=1e-4)
-    assert metrics["loss"] == pytest.approx(job["loss"](roll(), true[:, 2:]).item(), rel=1e-5)
+    assert metrics["loss"] == pytest.approx(loss, rel=1e-5)
     error = np.sqrt(((expected - state[:, 2:])[..., 1:] ** 2).mean())
     assert metrics["rmse[velocity]"] == pytest.approx(error, rel=1e-5)
     mean_error = (metrics["relative_l2[density]"] + metrics["relative_l2[velocity]"]) / 2
