@@ -26,7 +26,7 @@ from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
 from mpidl.checkpoint.snapshot.selection import select
 from mpidl.checkpoint.snapshot.snapshot import Snapshot
 from mpidl.comm.context import Context
-from mpidl.errors import CheckpointError, MpidlError
+from mpidl.errors import CheckpointError, MpidlError, SecurityError
 from mpidl.files import partial_path, publish
 from mpidl.messages import MessageText
 from mpidl.optim import RunState
@@ -147,7 +147,11 @@ def begin_writing(
         local: Folder for a copy on the way, which frees the memory of `held`; "": none.
     """
     unfinished, operation = partial_path(path), current_operation()
-    protection = choose_protection(seal_for, context, stored=True)
+    try:
+        protection = choose_protection(seal_for, context, stored=True)
+    except SecurityError as error:
+        what = f"it could not be written: {error.what}"
+        raise CheckpointError(what, file=path, remedy=error.remedy, agreed=True) from error
     is_frozen = FROZEN in held.datasets  # such a file is named after its digest
 
     def check() -> None:

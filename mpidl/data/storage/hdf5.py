@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import io
 import os
@@ -10,6 +11,7 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -104,11 +106,22 @@ class _SealedFile(h5py.File):  # type: ignore[misc]
         except BaseException:
             self.sealed.close()
             raise
+        _sealed_files[id(self)] = self
 
     def close(self) -> None:
         """Close the file."""
         super().close()
         self.sealed.close()
+
+
+_sealed_files: WeakValueDictionary[int, _SealedFile] = WeakValueDictionary()
+
+
+@atexit.register
+def _close_sealed_files() -> None:
+    """Close them while Python still runs: HDF5's own exit handler would call into it and crash."""
+    for file in list(_sealed_files.values()):
+        file.close()
 
 
 def check_written(file: Any) -> None:

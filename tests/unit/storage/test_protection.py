@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -147,3 +149,13 @@ def test_failed_decryption_leaves_no_plaintext():
     with SealedFile("file") as file, pytest.raises(NotAuthentic):
         file.read_into(buffer, 0)
     assert not any(buffer)
+
+
+def test_program_that_leaves_an_encrypted_dataset_open_exits_cleanly():
+    np.savez("samples.npz", x=_samples()[0], y=_samples()[1])
+    assert main(["shard", "samples.npz", "--out", "data", "--seal-for", "ada"]) == 0
+    program = (
+        "import ctypes, mpidl; reader = mpidl.Reader('data'); reader.read([(0, 2)]); "
+        "ctypes.pythonapi.Py_IncRef(ctypes.py_object(reader))"
+    )
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

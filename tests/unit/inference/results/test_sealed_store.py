@@ -16,6 +16,7 @@ from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.store import Notes, OtherPrediction, PredictionFile
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.reader import is_sealed, read_bytes
+from mpidl.storage import PLAINTEXT
 from tests.raising import raises
 from tests.unit.inference.results.test_store import LAYOUT, fill
 from tests.unit.security.sealing.conftest import keys as keys
@@ -62,7 +63,7 @@ def test_a_sealed_prediction_is_that_of_the_plain_file(tmp_path: Path, keys: Pat
 def compare_tables(folder: Path) -> None:
     """Tables of a sealed file are sealed, and those of the plain one."""
     for suffix in (".csv", ".npz"):
-        for name, names in (("plain", ()), ("sealed", ("alice",))):
+        for name, names in (("plain", PLAINTEXT), ("sealed", ("alice",))):
             source = folder / f"{name}.h5"
             columns = ["key", "label", "probability"]
             made = source.with_suffix(suffix)
