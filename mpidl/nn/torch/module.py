@@ -186,7 +186,7 @@ class TorchModule(Layer, PythonState):
                 name,
                 self._sizes[name],
                 trainable=is_trainable(tensor),
-                on_demand=self._is_sharded,
+                on_demand=self._sharding_obstacle == "",
                 draw=partial(self._draw, name),
                 module_names=(tuple(aliases.get(id(tensor), [name])),),
             )
@@ -194,10 +194,12 @@ class TorchModule(Layer, PythonState):
         ]
 
     @cached_property
-    def _is_sharded(self) -> bool:
-        """Whether ZeRO stage 3 gathers the module bucket by bucket, and not as a whole."""
+    def _sharding_obstacle(self) -> str | None:
+        """Why ZeRO stage 3 gathers the whole module: "" if it does not, None if that is moot."""
         pager = self._blueprint.factory.pager
-        return pager is not None and not self._compile and pager.can_shard(self.module)
+        if pager is None or not pager.is_large(self.module):
+            return None
+        return "model.compile is set" if self._compile else pager.find_obstacle(self.module)
 
     def _draw(self, name: str, seed: int) -> NDArray[Any]:
         """Return the initial value of a parameter or buffer in a run with this seed."""
@@ -352,6 +354,9 @@ class TorchModule(Layer, PythonState):
 
     def warnings(self, ranks: int) -> Iterator[str]:
         yield from self._blueprint.warnings()
+        if self._sharding_obstacle is not None and not self.parameters.on_demand:
+            reason = self._sharding_obstacle or "the model has parameters outside it"
+            yield f"ZeRO stage 3 gathers the whole module on each rank, because {reason}"
         generators = self._trial.effects.generators
         if ranks > 1 and generators and not self.counts_passes:  # else one process draws the same
             yield (

@@ -1,129 +1,72 @@
-"""A fine-tuned model keeps the context length and the end-of-text token of its weights."""
-
-from __future__ import annotations
+"""The example examples/lora on a tiny random model, against transformers and PEFT."""
 
 import json
-from pathlib import Path
-from typing import Any
+from contextlib import closing
 
-import numpy as np
 import pytest
-from safetensors.numpy import save_file
 
-from mpidl import checkpoint as ckpt
-from mpidl.config import Config, load_config
-from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.sources.source import Source
-from mpidl.errors import CheckpointError
-from mpidl.generation import Engine, Request, Sampling
-from mpidl.generation.engine import generate
-from mpidl.generation.eos import model_eos_tokens
-from mpidl.inference.export.safetensors_file import Safetensors
-from mpidl.inference.predict import Predictor
-from mpidl.models.weights import load_weights, read_settings
-from mpidl.train.state.former_release import follow_checkpoint
-from tests.unit.models.test_added import train
-from tests.unit.models.weights.test_gpt2 import random_weights
-from tests.unit.models.weights.test_safetensors import make
+from mpidl.cli import main
+from tests.custom_runs import start
+from tests.paths import ROOT
 
-VOCABULARY, WINDOW, CONTEXT = 13, 8, 32
-TOML = """
-data = {{ train = "{folder}/data" }}
-model = {{ weights = "{folder}/gpt2"{model} }}
-optim = {{ name = "adam", lr = {lr}, schedule = "constant" }}
-train = {{ epochs = 9, global_batch = 8, output = "{folder}/{run}", max_steps = {steps} }}
-"""
-AS_IN_0_3 = ", context = 0, eos_token_id = []"
+pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore:fan_in_fan_out")]
+EXAMPLE = ROOT / "examples" / "lora"
+PROMPTS = "What is the symbol of iron?", "What is"
 
 
-@pytest.fixture
-def folder(tmp_path: Path, context: Any, rng: np.random.Generator) -> Path:
-    (tmp_path / "gpt2").mkdir()
-    save_file(random_weights(rng, 8, VOCABULARY), tmp_path / "gpt2" / "model.safetensors")
-    (tmp_path / "gpt2" / "config.json").write_text('{"n_head": 2, "eos_token_id": 5}')
-    tokens = rng.integers(0, VOCABULARY, (16, WINDOW + 1))
-    metadata: Any = {"tokens": {"role": "feature", "classes": VOCABULARY}}
-    source = Source(16, lambda low, high: {"tokens": tokens[low:high]}, metadata)
-    write_dataset(source, tmp_path / "data", WriteOptions(1), context, lambda count: None)
-    return tmp_path
+def save_base(folder):
+    """Save a random GPT-2 and a tokenizer of the example's words."""
+    torch, transformers = map(pytest.importorskip, ("torch", "transformers"))
+    from tokenizers import Tokenizer, models, pre_tokenizers, trainers
+
+    words = Tokenizer(models.WordLevel(unk_token="?"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    words.train(
+        [str(EXAMPLE / "elements.jsonl")], trainers.WordLevelTrainer(special_tokens=["?", "$"])
+    )
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="$")
+    tokenizer.save_pretrained(folder)
+    torch.manual_seed(0)
+    sizes = {"n_embd": 128, "n_layer": 2, "n_head": 2, "n_positions": 32}
+    config = transformers.GPT2Config(
+        vocab_size=len(tokenizer), bos_token_id=1, eos_token_id=1, **sizes
+    )
+    transformers.GPT2LMHeadModel(config).save_pretrained(folder)
+    return tokenizer
 
 
-def configure(
-    folder: Path, run: str = "run", steps: int = 4, lr: float = 0.01, model: str = ""
-) -> Config:
-    path = folder / "run.toml"
-    path.write_text(TOML.format(folder=folder, run=run, steps=steps, lr=lr, model=model))
-    return load_config(path)
+def test_lora_from_jsonl_to_generation_and_adapter(tmp_path, context, capsys):
+    peft = pytest.importorskip("peft")
+    from transformers import AutoModelForCausalLM
 
+    base, run, adapter = (str(tmp_path / name) for name in ("base", "run", "adapter"))
+    tokenizer = save_base(base)
+    arguments = {"path": str(EXAMPLE / "elements.jsonl"), "base": base}
+    settings = {
+        "data": {"train": f"{EXAMPLE}/finetune.py:Conversations", "train_args": arguments},
+        "model": {"name": f"{EXAMPLE}/finetune.py:FineTuned", "base": base},
+        "optim": {"name": "adamw", "lr": 0.02},
+        "train": {"epochs": 8, "global_batch": 8, "micro_batches": 2, "output": run},
+    }
+    with closing(start(settings, context)) as trainer:
+        checkpoint = ROOT / trainer.run().checkpoint
+    assert checkpoint.stat().st_size <= 5 * trainer.parts.model.parameters.values.nbytes
 
-def test_generation_uses_all_positions_of_the_weights(folder: Path, context: Any) -> None:
-    train(configure(folder, lr=1e-12), context)
-    reference = make("gpt", (CONTEXT,), VOCABULARY, width=8, depth=1, heads=2, tied=True)
-    load_weights(reference, folder / "gpt2" / "model.safetensors")
-    (folder / "gpt2").rename(folder / "gone")
-    predictor = Predictor(folder / "run", context)
-    assert Engine(predictor.model).length == CONTEXT
-    assert model_eos_tokens(predictor.config.model) == (5,)
-    requests = [Request(list(range(12)), 100, Sampling(temperature=9, seed=s)) for s in range(4)]
-    assert generate(predictor.model, requests) == generate(reference, requests)
+    assert main(["export", run, adapter]) == 0
+    assert "warning" not in capsys.readouterr().err
+    model = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), adapter)
+    trained = trainer.parts.model.layers[0].module.model.state_dict()
+    assert all(trained[name].equal(tensor) for name, tensor in model.state_dict().items())
 
-    exported = folder / "exported.safetensors"
-    Safetensors(exported).write(predictor)
-    settings = read_settings(exported)
-    assert (settings["context"], settings["eos_token_id"]) == (CONTEXT, [5])
+    command = ["generate", run, "--json", "--temperature", "0", "--max-tokens", "9"]
+    assert main([*command, *(f"--prompt={prompt}" for prompt in PROMPTS)]) == 0
+    for result in json.loads(capsys.readouterr().out)["texts"]:
+        inputs = tokenizer(result["prompt"], return_tensors="pt")
+        tokens = model.generate(input_ids=inputs["input_ids"], max_new_tokens=9)[0].tolist()
+        expected = tokenizer.decode(tokens[inputs["input_ids"].shape[1] :]).removesuffix("$")
+        assert result["text"].split() == expected.split() != []
 
-
-def test_unused_positions_do_not_change_training(folder: Path, context: Any) -> None:
-    train(configure(folder, "long"), context)
-    train(configure(folder, "short", model=AS_IN_0_3), context)
-    long, short = (Predictor(folder / run, context).model.parameters for run in ("long", "short"))
-    for name in short.slots:
-        expected = short.value(name)
-        np.testing.assert_allclose(long.value(name)[: len(expected)], expected, atol=1e-6)
-    assert long.value("embedding1.positions").shape == (CONTEXT, 8)
-
-
-def test_a_run_without_these_options_resumes_unchanged(folder: Path, context: Any) -> None:
-    train(configure(folder, steps=2, model=AS_IN_0_3), context)
-    (saved,) = ckpt.list_checkpoints(folder / "run" / "checkpoints")
-    assert b"eos_token_id" not in saved.read_bytes()
-    train(follow_checkpoint(configure(folder), context, print, resumes=True), context, resume=True)
-    assert Engine(Predictor(folder / "run", context).model).length == WINDOW
-
-
-def test_a_new_run_resumes_without_a_note(folder: Path, context: Any) -> None:
-    train(configure(folder, steps=2), context)
-    notes: list[str] = []
-    config = follow_checkpoint(configure(folder), context, notes.append, resumes=True)
-    train(config, context, resume=True)
-    assert notes == []
-
-
-def test_fine_tuning_a_checkpoint_inherits_unset_options(folder: Path, context: Any) -> None:
-    train(configure(folder, steps=1, model=", context = 0"), context)
-    sizes = 'name = "gpt", width = 8, depth = 1, heads = 2, tied = true'
-    for extra, eos in ("", (5,)), (", eos_token_id = [7]", (7,)):
-        (folder / "next.toml").write_text(
-            f'data.train = "{folder}/data"\nmodel = {{ weights = "{folder}/run", {sizes}{extra} }}'
-        )
-        config = follow_checkpoint(load_config(folder / "next.toml"), context, print)
-        assert config.model.to_tree()["context"] == WINDOW
-        assert model_eos_tokens(config.model) == eos
-
-
-@pytest.mark.parametrize(
-    ("config", "generation", "expected"),
-    [(5, None, (5,)), (5, [1, 2], (1, 2)), (0, None, (0,)), (None, None, ()), (50256, None, ())],
-)
-def test_eos_comes_from_the_files_of_the_weights(
-    folder: Path, config: Any, generation: Any, expected: tuple[int, ...]
-) -> None:
-    for name, value in (("config.json", config), ("generation_config.json", generation)):
-        (folder / "gpt2" / name).write_text(json.dumps({"n_head": 2, "eos_token_id": value}))
-    assert model_eos_tokens(configure(folder).model) == expected
-
-
-def test_a_malformed_eos_is_rejected(folder: Path) -> None:
-    (folder / "gpt2" / "config.json").write_text('{"eos_token_id": "end"}')
-    with pytest.raises(CheckpointError, match="eos_token_id"):
-        configure(folder)
+    for file in (tmp_path / "base").glob("tokenizer*"):
+        file.unlink()
+    assert main([*command, "--prompt=What"]) != 0
+    assert "--tokenizer" in "".join(capsys.readouterr())

@@ -95,16 +95,21 @@ class ConstructionPager(pager.Pager):
                 yield
             self.changes_parameters |= before != pager.storages_in(trainable)
 
-    def can_shard(self, module: Any) -> bool:
-        """Return whether training can keep a module's parameters in several buckets."""
+    def is_large(self, module: Any) -> bool:
+        """Return whether the trainable parameters of a module exceed one bucket."""
+        dense = (tensor for tensor in module.parameters() if tensor.layout == torch.strided)
+        return sum(t.nbytes for t in dense if t.requires_grad) > self.requests.bucket_bytes
+
+    def find_obstacle(self, module: Any) -> str:
+        """Return why a newly constructed module cannot be gathered in parts, or ""."""
         trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
-        return (
-            sum(tensor.nbytes for tensor in trainable if id(tensor) in self.parameters)
-            > self.requests.bucket_bytes
-            and all(id(tensor) in self.parameters for tensor in trainable)
-            and len({tensor.dtype.to_real() for tensor in trainable}) == 1
-            and not self.changes_parameters
-        )
+        if self.changes_parameters:
+            return "its forward pass changes parameters"
+        if not all(id(tensor) in self.parameters for tensor in trainable):
+            return "it has sparse parameters, or parameters of a tensor subclass"
+        if len({tensor.dtype.to_real() for tensor in trainable}) > 1:
+            return "its parameters have several dtypes"
+        return ""
 
     def read(self, tensor: Any) -> Any:
         """Return a copy of a detached parameter. Collective."""
