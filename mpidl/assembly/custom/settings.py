@@ -11,6 +11,12 @@ from mpidl.task import AUTO
 _IN_STEP = "do it in training_step or in the dataset"
 
 
+_USE_ZERO = (
+    'shard the module with ZeRO: sync.strategy = "zero" and sync.stage = 3; [parallel] needs '
+    'model.kernels = "mpidl"'
+)
+
+
 def check_settings(config: Config) -> None:
     """Reject a setting that would have no effect on a custom step, or a wrong one.
 
@@ -26,7 +32,7 @@ def check_settings(config: Config) -> None:
         ),
         "augment": (bool(config.augment.entries), _IN_STEP),
         "privacy": (config.privacy.is_on, "it needs the gradient of each sample"),
-        "parallel": (config.parallel.divides_model, "use ZeRO"),
+        "parallel": (config.parallel.divides_model, _USE_ZERO),
         **{
             f"data.{key}": (getattr(data, key) != getattr(plain, key), _IN_STEP)
             for key in ("mean", "std", "normalize", "layout", "channels")
