@@ -12,15 +12,17 @@ from mpidl.api import saved  # noqa: E402
 from mpidl.assembly import constants  # noqa: E402
 from mpidl.checkpoint.stores import frozen  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
+from mpidl.storage import is_sealed, signature_path  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
+from tests.ranks.state.test_sealed_checkpoint import folder  # noqa: E402, F401
 
 pytestmark = pytest.mark.mpi
 FROZEN_BYTES = 2 * 256 * 256 * 4
 
 
 def frozen_file(checkpoint):
-    (path,) = checkpoint.parent.glob("frozen-*")
+    (path,) = checkpoint.parent.glob("frozen-*.h5")
     return path
 
 
@@ -74,6 +76,21 @@ def test_copies_of_a_run_carry_the_file(context, shared_path):
     context.on_root(copy, "copying")
     assert ckpt.read_checkpoint(ckpt.find(shared_path / "copy")).buffers["state"].any()
     assert_same(expected, job.train("other", resume=True))
+
+
+@pytest.mark.full
+def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):  # noqa: F811
+    security = {"seal_for": ["alice"], "keys": str(folder / "keys")}
+    security |= {"sign_checkpoints": True, "identity": "alice"}
+    job = make_job(
+        context, folder, "Adapted", security=security, sync=STAGE_3 | {"bucket_mib": 1e-5}
+    )
+    written = frozen_file(job.train(steps=1)).stat()
+    last = job.train(steps=2, resume=True)
+    path = frozen_file(last)
+    assert is_sealed(path) and signature_path(path).is_file()
+    assert path.stat().st_ino == written.st_ino
+    assert ckpt.read_checkpoint(last).buffers["state"].nbytes > FROZEN_BYTES
 
 
 @pytest.mark.quick("missing")

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from mpidl.cli import main
+from mpidl.cli.main import main
 from tests.custom_runs import start
 from tests.paths import ROOT
 
