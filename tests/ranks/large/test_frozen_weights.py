@@ -15,10 +15,11 @@ from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.storage import is_sealed, signature_path  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
-from tests.ranks.state.test_sealed_checkpoint import folder  # noqa: E402, F401
+from tests.ranks.state.test_sealed_checkpoint import folder as sealed_folder  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 FROZEN_BYTES = 2 * 256 * 256 * 4
+folder = sealed_folder
 
 
 def frozen_file(checkpoint):
@@ -79,8 +80,8 @@ def test_copies_of_a_run_carry_the_file(context, shared_path):
 
 
 @pytest.mark.full
-def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):  # noqa: F811
-    security = {"seal_for": ["alice"], "keys": str(folder / "keys")}
+def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):
+    security = {"seal_for": ["alice"], "key_folder": str(folder / "keys")}
     security |= {"sign_checkpoints": True, "identity": "alice"}
     job = make_job(
         context, folder, "Adapted", security=security, sync=STAGE_3 | {"bucket_mib": 1e-5}
