@@ -1,4 +1,4 @@
-"""A custom dataset behind the interface of a `Reader`, read in this process or by workers."""
+"""A custom dataset with the interface of a `Reader`, read in this process or by workers."""
 
 from __future__ import annotations
 
