@@ -16,7 +16,6 @@ from mpidl.checkpoint.code import code_digest, revision
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.data import Reader
-from mpidl.data.custom.reader import CustomReader
 from mpidl.data.storage.hdf5 import h5py
 
 Text = Annotated[str, Meta(max_length=4096)]
@@ -30,7 +29,7 @@ class JobOrigin(msgspec.Struct, frozen=True):
         revision: The git commit; empty: not known.
         data: Folder -> SHA-256 of its manifest, which has those of all files.
         environment: Versions of what computes, by name.
-        samples: The length of the training dataset, if that is a custom dataset.
+        samples: The length of the training dataset, in a run with a custom dataset or step.
     """
 
     ranks: Annotated[int, Meta(ge=1, le=1 << 31)]
@@ -58,7 +57,6 @@ class JobOrigin(msgspec.Struct, frozen=True):
             revision(),
             {reader.place: reader.digest for reader in readers},
             environment,
-            len(readers[0]) if readers and isinstance(readers[0], CustomReader) else msgspec.UNSET,
         )
 
     def differences(self, now: JobOrigin) -> list[str]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -16,7 +17,6 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.custom.reader import CustomReader
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
@@ -221,7 +221,7 @@ class Restorer:
         self._check_training(meta, datasets, where)
 
     def _check_dataset(self, meta: ckpt.Meta, where: str) -> None:
-        """Reject a custom dataset of another length, and warn if its code has changed.
+        """Reject a dataset of another length, and warn if its code has changed.
 
         Changed code is allowed, because a run must be able to resume after a fix of the dataset.
         """
@@ -238,11 +238,9 @@ class Restorer:
                 f'run in another train.output with model.weights = "{self.config.train.output}"'
             )
             raise _mismatch(what, "data.train", where, remedy)
-        checksums = meta.config.get("data", {}).get("code", {}), self.config.data.code
-        is_changed = (
-            not isinstance(reader, CustomReader) or reader.digest not in origin.data.values()
-        )
-        if is_changed or checksums[0].get("collate") != checksums[1].get("collate"):
+        before, now = meta.config.get("data", {}), self.config.data.to_tree()
+        keys = "train", "collate"
+        if any(_describe_code(before, key) != _describe_code(now, key) for key in keys):
             self.say(
                 "warning: the code or the arguments of data.train or data.collate have changed "
                 "since the checkpoint; the run continues with the new ones"
@@ -294,6 +292,11 @@ class Restorer:
                 what = "only one of this run and the run to resume uses configure_optimizers"
             remedy = "resume with the optimizer it was made with, or start a new run"
             raise _mismatch(what, "optim.name", where, remedy)
+
+
+def _describe_code(section: Mapping[str, Any], key: str) -> tuple[Any, Any]:
+    """Return the checksum and the arguments of the code that a setting of [data] names."""
+    return section.get("code", {}).get(key), section.get(f"{key}_args")
 
 
 def _mismatch(what: str, setting: str, file: str, remedy: str) -> ConfigError:

@@ -27,6 +27,7 @@ from mpidl.models.added import shorten
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
+from mpidl.task.custom import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.state.folder import begin_run, prepare_folder
@@ -363,7 +364,11 @@ class Saver:
     @cached_property
     def origin(self) -> JobOrigin:
         """What this job is made of."""
-        return JobOrigin.of(self._parts.data.readers, self.model.ops, self.context)
+        data = self._parts.data
+        origin = JobOrigin.of(data.readers, self.model.ops, self.context)
+        if self.spec.task == CUSTOM or "train" in data.config.custom_splits:
+            return replace_fields(origin, samples=len(data.train))
+        return origin
 
     def _all_origins(self) -> tuple[JobOrigin, ...]:
         """What the jobs before were made of, and this one unless it is of the same."""

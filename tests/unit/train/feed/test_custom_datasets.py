@@ -111,6 +111,10 @@ def test_stored_samples_reach_a_collate_function(context):
     assert main(["shard", "x.npz", "--out", "shards", "--shards", "1"]) == 0
     data = {"train": "shards", "collate": f"{FILE}:scale", "collate_args": {"factor": 2.0}}
     assert train(settings("run", model="Mean", data=data, optim={"lr": 0.5}), context)[0][0] == 6
+    np.savez("x.npz", x=np.full((9, 2), 3, np.int16))
+    assert main(["shard", "x.npz", "--out", "longer", "--shards", "1"]) == 0
+    with raises(ConfigError, setting="data.train"):
+        train(settings("run", model="Mean", data=data | {"train": "longer"}), context, resume=True)
 
 
 @pytest.mark.quick("broken-0", "fatal-1")
