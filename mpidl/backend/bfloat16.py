@@ -34,11 +34,11 @@ class ProductWay:
     by_columns: bool = False
 
 
-PLAIN = ProductWay("plain", 1, "without instructions for them: slower than float32")
+EMULATED = ProductWay("plain", 1, "without instructions for them: slower than float32")
 WAYS = (
     ProductWay("amx", 3, "by AMX", by_columns=True),
     ProductWay("avx512", 2, "by AVX512-BF16"),
-    PLAIN,
+    EMULATED,
 )
 
 
@@ -63,7 +63,7 @@ def find_way(library: ctypes.CDLL | None) -> ProductWay:
 
 
 def _has(library: ctypes.CDLL | None, way: ProductWay) -> bool:
-    return way is PLAIN if library is None else library.mpidl_find_bfloat16(way.code) == way.code
+    return way is EMULATED if library is None else library.mpidl_find_bfloat16(way.code) == way.code
 
 
 def round_factor(x: Array) -> Array:

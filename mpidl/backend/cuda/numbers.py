@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
 
-BYTES = 4096  # of a buffer
-KEPT = 64  # buffers; copies that are under way
+BUFFER_BYTES = 4096  # of a buffer
+MAX_BUFFERS = 64  # buffers; copies that are under way
 
 
 class Numbers:
@@ -26,7 +26,7 @@ class Numbers:
         """array = numbers, in the order of the current stream.
 
         Args:
-            numbers: At most `BYTES`.
+            numbers: At most `BUFFER_BYTES`.
             array: Contiguous, of the same shape and dtype.
         """
         buffer = self._free()
@@ -38,9 +38,9 @@ class Numbers:
 
     def _free(self) -> NDArray[np.uint8]:
         copied = self._sent[0][0] if self._sent else None
-        if copied is not None and (copied.done or len(self._sent) >= KEPT):
+        if copied is not None and (copied.done or len(self._sent) >= MAX_BUFFERS):
             if not copied.done:
                 copied.synchronize()
             return self._sent.popleft()[1]
-        made: NDArray[np.uint8] = cupyx.empty_pinned(BYTES, np.uint8)
+        made: NDArray[np.uint8] = cupyx.empty_pinned(BUFFER_BYTES, np.uint8)
         return made

@@ -11,7 +11,7 @@ from mpidl.backend.headers import codes
 from mpidl.backend.plain.pointwise import _sigmoid
 
 NDArr = NDArray[Any]
-_NAMES = {number: name for name, number in codes("LOSS").items()}
+_LOSS_NAMES = {number: name for name, number in codes("LOSS").items()}
 
 
 def softmax_cross_entropy(
@@ -74,7 +74,7 @@ def pair_loss(
 ) -> None:
     """LossOps.pair_loss."""
     error = x - target
-    name = _NAMES[kind]
+    name = _LOSS_NAMES[kind]
     if name == "relative_l2":
         size, norm = (np.linalg.norm(part, axis=1) for part in (error, target))
         norm = np.where(norm <= delta, 1, norm)

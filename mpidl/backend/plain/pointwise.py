@@ -13,7 +13,7 @@ from mpidl.backend.headers import codes
 NDArr = NDArray[Any]
 _erf = np.vectorize(math.erf, otypes=[float])
 _ROOT = math.sqrt(2 / math.pi)
-_NAMES = {number: name for name, number in codes("ACT").items()}
+_ACTIVATION_NAMES = {number: name for name, number in codes("ACT").items()}
 
 
 def _sigmoid(x: NDArr) -> NDArr:
@@ -59,7 +59,7 @@ def scale_u8(x: NDArr, y: NDArr, n: int, scale: float, shift: float) -> None:
 
 def act_forward(x: NDArr, y: NDArr, n: int, kind: int) -> None:
     """PointwiseOps.act_forward."""
-    name = _NAMES[kind]
+    name = _ACTIVATION_NAMES[kind]
     if name == "relu":
         y[...] = np.maximum(x, 0)
     elif name == "gelu":
@@ -79,7 +79,7 @@ def act_forward(x: NDArr, y: NDArr, n: int, kind: int) -> None:
 def act_backward(dy: NDArr, x: NDArr, y: NDArr, dx: NDArr, n: int, kind: int) -> None:
     """PointwiseOps.act_backward."""
     slope: Any
-    name = _NAMES[kind]
+    name = _ACTIVATION_NAMES[kind]
     if name == "relu":
         slope = y > 0
     elif name == "gelu":

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from mpidl.backend.signature import CUDA, Kernel, columns, packs, strips, warps
 
-_X = "real(parts*rows*cols)"
+_SEGMENTS = "real(parts*rows*cols)"
 _STRIPS = "acc(strips*parts*cols)"
 _ROWS = "real(rows*cols)"
 _VECTOR = "real(cols)"
-_PARTS = "real?(strips*cols)"
+_STRIP_SUMS = "real?(strips*cols)"
 _PARAMETERS = f"weight:{_VECTOR} bias:{_VECTOR}"
 _GROUPS = "count:size samples:size cols:size groups:size rows:size strips:size"
 
 SEGMENTS: dict[str, Kernel] = {
     "strip_moments": Kernel(
         "segments",
-        f"x:{_X} mean:{_STRIPS} m2:{_STRIPS} parts:size rows:size cols:size strips:size",
+        f"x:{_SEGMENTS} mean:{_STRIPS} m2:{_STRIPS} parts:size rows:size cols:size strips:size",
         strips("cols", "strips", "parts"),
         (CUDA,),
     ),
@@ -28,7 +28,7 @@ SEGMENTS: dict[str, Kernel] = {
     ),
     "strip_dots": Kernel(
         "segments",
-        f"dy:{_X} x:{_X} y:real?(parts*rows*cols) mean:acc(parts*cols) sum_dy:{_STRIPS} "
+        f"dy:{_SEGMENTS} x:{_SEGMENTS} y:real?(parts*rows*cols) mean:acc(parts*cols) sum_dy:{_STRIPS} "
         f"sum_dyx:{_STRIPS} parts:size rows:size cols:size strips:size",
         strips("cols", "strips", "parts"),
         (CUDA,),
@@ -36,7 +36,7 @@ SEGMENTS: dict[str, Kernel] = {
     "batch_norm_scale": Kernel(
         "segments",
         f"weight:{_VECTOR} bias:{_VECTOR} running_mean:{_VECTOR} running_var:{_VECTOR} "
-        f"means:{_PARTS} squares:{_PARTS} sums:float64? kept:float64(4*cols) scale:{_VECTOR} "
+        f"means:{_STRIP_SUMS} squares:{_STRIP_SUMS} sums:float64? kept:float64(4*cols) scale:{_VECTOR} "
         f"shift:{_VECTOR} center:{_VECTOR} rows:size cols:size strips:size momentum:double "
         "eps:double",
         columns("cols"),
@@ -51,7 +51,7 @@ SEGMENTS: dict[str, Kernel] = {
     ),
     "batch_norm_slopes": Kernel(
         "segments",
-        f"dweight:{_VECTOR} dbias:{_VECTOR} strip_dy:{_PARTS} strip_dyx:{_PARTS} "
+        f"dweight:{_VECTOR} dbias:{_VECTOR} strip_dy:{_STRIP_SUMS} strip_dyx:{_STRIP_SUMS} "
         "sums:float64?(2*cols) kept:float64(4*cols) a:real?(cols) b:real?(cols) c:real?(cols) "
         "cols:size strips:size",
         columns("cols"),
