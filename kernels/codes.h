@@ -1,4 +1,4 @@
-/* Numbers that kernels take for a choice: read by C, by CUDA and by Python (mpidl.backend.headers).
+/* Numbers that kernels take for a choice: read by C, by CUDA and by Python (mpidl.backend.kernels).
  */
 enum {
     ACT_RELU = 0,

@@ -117,7 +117,7 @@ def main() -> int:
         return trials.run(int(args.trials[0]), frozenset(args.trials[1:]))
     if replaced:
         print(f"without {', '.join(replaced)}: plain replacements")
-    from mpidl.backend.cuda.checks.problems import find_problem
+    from mpidl.backend.select import find_problem
 
     problem = find_problem()
     if problem is not None:

@@ -1,4 +1,4 @@
-/* Checks the arguments of a kernel and takes the addresses of its arrays, for mpidl.backend.binder:
+/* Checks the arguments of a kernel and takes the addresses of its arrays, for mpidl.backend.signature:
    in Python that takes longer than small kernels run.
 
    A program begins with the position of the record of sizes (255: there is none). Then it has, for

@@ -16,7 +16,7 @@ from mpidl.augment.registry import AUGMENTATIONS
 from mpidl.augment.rotate import Rotate
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
-from mpidl.backend.headers import structs
+from mpidl.backend.kernels import structs
 from mpidl.options import Section
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from mpidl.augment.base import AXES, Moving
-from mpidl.backend.headers import codes
+from mpidl.backend.kernels import codes
 from mpidl.options import NotNegative, Section
 
 

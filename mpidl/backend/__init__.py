@@ -1,7 +1,7 @@
 """Where the arithmetic happens: one contract (ops), one implementation for CPUs, one for GPUs."""
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import accumulator
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.optim import StepRate, rate_of
 from mpidl.backend.ops import Ops, Workspace
 from mpidl.backend.select import create_ops, ops_for

@@ -15,21 +15,19 @@ from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
-from mpidl.backend.cuda.batch_norm import DeviceBatchNormOps
 from mpidl.backend.cuda.checks.ways import ways_of
 from mpidl.backend.cuda.compress import DeviceCompressOps
 from mpidl.backend.cuda.conv import DeviceConvOps
 from mpidl.backend.cuda.graphs import Graphs
-from mpidl.backend.cuda.group_norm import DeviceGroupNormOps
 from mpidl.backend.cuda.launch import KernelLauncher
-from mpidl.backend.cuda.numbers import Numbers
+from mpidl.backend.cuda.normalization import DeviceBatchNormOps, DeviceGroupNormOps
 from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.cuda.products import strips
 from mpidl.backend.cuda.products.dense import DeviceDenseOps, make_products
 from mpidl.backend.cuda.products.stacks import StackedProducts
-from mpidl.backend.cuda.products.sums import DeviceSumOps
+from mpidl.backend.cuda.products.strips import DeviceSumOps
 from mpidl.backend.cuda.sequence import DeviceAttentionOps
-from mpidl.backend.cuda.staging import PinnedStaging
+from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops
 from mpidl.errors import BackendError
 

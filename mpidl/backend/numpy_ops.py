@@ -9,25 +9,130 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable
 from copy import copy
+from dataclasses import dataclass
 from functools import partial
+from threading import get_ident
 from typing import Any, NoReturn, Self
 
+import ml_dtypes
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl import environment
 from mpidl.backend import kernels
 from mpidl.backend.array import Array
-from mpidl.backend.bfloat16 import BFLOAT16, FEW_CHANNELS, ProductWay, find_way, round_factor
-from mpidl.backend.binder import Binder
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.ops import Ops
 from mpidl.backend.plain import PLAIN
-from mpidl.backend.recording import CallRecorder, Work
-from mpidl.backend.signature import Argument, C
+from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from mpidl.messages import MessageText, SettingName
+
+BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
+FEW_CHANNELS = 32  # below that columns of a convolution cost more than its products
+
+
+@dataclass(frozen=True)
+class ProductWay:
+    """One way.
+
+    Attributes:
+        name: Its name in MPIDL_BFLOAT16.
+        code: Its number in kernels/cpu/mpidl.h.
+        text: For the first line of a run.
+        by_columns: Whether convolutions go by columns and a product, too. Otherwise their own
+            kernels for float32 are faster.
+    """
+
+    name: str
+    code: int
+    text: str
+    by_columns: bool = False
+
+
+EMULATED = ProductWay("plain", 1, "without instructions for them: slower than float32")
+WAYS = (
+    ProductWay("amx", 3, "by AMX", by_columns=True),
+    ProductWay("avx512", 2, "by AVX512-BF16"),
+    EMULATED,
+)
+
+
+def find_way(library: ctypes.CDLL | None) -> ProductWay:
+    """The fastest way of this processor, or the one that MPIDL_BFLOAT16 names.
+
+    Args:
+        library: The C kernels; None: there are none.
+
+    Raises:
+        BackendError: The processor does not have the one that is named.
+    """
+    wanted = environment.BFLOAT16.value
+    for way in WAYS:
+        if wanted in ("", way.name) and _has(library, way):
+            return way
+    raise BackendError(
+        f"this processor has no instructions for {wanted!r}",
+        where=environment.BFLOAT16.name,
+        remedy="unset it: the fastest way that there is will be taken",
+    )
+
+
+def _has(library: ctypes.CDLL | None, way: ProductWay) -> bool:
+    return way is EMULATED if library is None else library.mpidl_find_bfloat16(way.code) == way.code
+
+
+def round_factor(x: Array) -> Array:
+    """A float32 array with values of bfloat16, without C kernels."""
+    found: Array = x.astype(BFLOAT16).astype(np.float32)
+    return found
+
+
+Work = Callable[[], None]
+
+
+class CallRecorder:
+    """Keeps the calls that a thread makes while it records.
+
+    Args:
+        fail: Raises the error of a kernel that has returned a code.
+    """
+
+    def __init__(self, fail: Work) -> None:
+        self._fail = fail
+        self._calls: list[tuple[Callable[[], Any], object]] | None = None
+        self._thread = 0
+
+    def add(
+        self, function: Callable[..., Any], arguments: tuple[Any, ...], arrays: object = None
+    ) -> None:
+        """A call that has been made.
+
+        Args:
+            function: Returns something true where it has failed.
+            arguments: May be addresses.
+            arrays: What lies there, and must stay.
+        """
+        if self._calls is not None and self._thread == get_ident():
+            self._calls.append((partial(function, *arguments), arrays))
+
+    def record(self, work: Work) -> Work:
+        """Do `work`, and return what makes its calls again."""
+        calls: list[tuple[Callable[[], Any], object]] = []
+        self._calls, self._thread = calls, get_ident()
+        try:
+            work()
+        finally:
+            self._calls = None
+
+        def repeat() -> None:
+            for call, _ in calls:
+                if call():
+                    self._fail()
+
+        return repeat
+
 
 try:
     from mpidl._kernels.product import multiply as _multiply

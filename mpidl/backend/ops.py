@@ -20,12 +20,11 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.augment import AugmentOps
-from mpidl.backend.contract.batch_norm import BatchNormOps
+from mpidl.backend.contract.basic import LossOps
 from mpidl.backend.contract.compress import CompressOps
 from mpidl.backend.contract.conv import ConvOps
-from mpidl.backend.contract.group_norm import GroupNormOps
 from mpidl.backend.contract.int8 import Int8Ops
-from mpidl.backend.contract.loss import LossOps
+from mpidl.backend.contract.normalization import BatchNormOps, GroupNormOps
 from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
 

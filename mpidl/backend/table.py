@@ -1,11 +1,13 @@
 """The table of kernels: one line each, with the same arguments in C, in CUDA and in plain NumPy.
 
-`mpidl.backend.signature` says how a line is written. `mpidl.backend.binder` checks every call by
+`mpidl.backend.signature` says how a line is written. `mpidl.backend.signature` checks every call by
 it; the backends, their tests and kernels/README.md are made from it.
 """
 
 from __future__ import annotations
 
+from mpidl.backend.kernels import codes
+from mpidl.backend.layer_table import CONVOLUTIONS, SEGMENTS, SEQUENCES
 from mpidl.backend.signature import (
     CUDA,
     PLAIN,
@@ -19,11 +21,130 @@ from mpidl.backend.signature import (
     strips,
     warps,
 )
-from mpidl.backend.tables.augment import AUGMENT
-from mpidl.backend.tables.conv import CONVOLUTIONS
-from mpidl.backend.tables.optim import OPTIM
-from mpidl.backend.tables.segment import SEGMENTS
-from mpidl.backend.tables.sequence import SEQUENCES
+
+_STILL = "g.n*g.d*g.h*g.w*g.c"
+_MOVED = "real(g.n*g.od*g.oh*g.ow*g.c)"
+_PIXELS = ("g.n", "g.od", "g.oh", "g.ow")
+_DRAWN = "samples:int64(g.n) seed:size epoch:size g:augment_geometry"
+_MOVE = f"out:{_MOVED} {_DRAWN} scale:number shift:number fill:number"
+_MIX = "share:acc(n) table:int64(count) samples:int64(n) seed:size epoch:size"
+
+AUGMENT: dict[str, Kernel] = {
+    "augment_gather": Kernel("augment", f"x:real({_STILL}) {_MOVE}", each(*_PIXELS)),
+    "augment_gather_u8": Kernel("augment", f"x:uint8({_STILL}) {_MOVE}", each(*_PIXELS)),
+    "augment_vectors": Kernel(
+        "augment",
+        f"x:{_MOVED} samples:int64(g.n) vectors:int64(2*count) count:size seed:size epoch:size "
+        "g:augment_geometry shift:number",
+        each(*_PIXELS),
+    ),
+    "augment_cutout": Kernel(
+        "augment",
+        "x:real(n*h*w*c) samples:int64(n) seed:size epoch:size n:size h:size w:size c:size "
+        "size:size chance:size",
+        each("n", "size", "size"),
+    ),
+    "augment_jitter": Kernel(
+        "augment",
+        "x:real(n*pixels*c) samples:int64(n) seed:size epoch:size n:size pixels:size c:size "
+        "black:number brightness:number contrast:number saturation:number",
+        warps("n"),
+    ),
+    "augment_noise": Kernel(
+        "augment",
+        "x:real(n*size) samples:int64(n) seed:size epoch:size n:size size:size std:number",
+        each("n", "size"),
+    ),
+    "augment_mixup": Kernel(
+        "augment",
+        f"x:real(n*size) other:real(n*size) {_MIX} n:size size:size count:size chance:size",
+        blocks("n"),
+    ),
+    "augment_cutmix": Kernel(
+        "augment",
+        f"x:real(n*h*w*c) other:real(n*h*w*c) {_MIX} n:size h:size w:size c:size count:size "
+        "chance:size",
+        blocks("n"),
+    ),
+}
+
+
+_MOMENTS = "p:real(n) g:real(n) m:real(n) v:real(n)"
+_CONTROL = f"control:float64({codes('CONTROL')['size']})"
+_HELD = f"held:float64({codes('HELD')['size']})"
+
+OPTIM: dict[str, Kernel] = {
+    "sgd_step": Kernel(
+        "optim",
+        "p:real(n) g:real(n) v:real(n) n:size lr:number momentum:number weight_decay:number "
+        "nesterov:code",
+        None,
+        (PLAIN, C),
+    ),
+    "adam_step": Kernel(
+        "optim",
+        f"{_MOMENTS} n:size lr:number beta1:number beta2:number eps:number weight_decay:number "
+        "fix1:number fix2:number decoupled:code",
+        None,
+        (PLAIN, C),
+    ),
+    "adam_direction": Kernel(
+        "optim",
+        f"{_MOMENTS} out:real(n) n:size beta1:number beta2:number eps:number weight_decay:number "
+        "fix1:number fix2:number",
+        None,
+        (PLAIN, C),
+    ),
+    "step_control": Kernel(
+        "optim",
+        f"sums:real(8) squares:float64(1) given:float64(2) {_HELD} {_CONTROL} beta1:double "
+        "beta2:double interval:size",
+        each(),
+        (PLAIN, CUDA),
+    ),
+    "controlled_sgd": Kernel(
+        "optim",
+        f"p:real(n) g:real(n) v:real(n) {_CONTROL} n:size momentum:number weight_decay:number "
+        "nesterov:code",
+        each("n"),
+        (PLAIN, CUDA),
+    ),
+    "controlled_adam": Kernel(
+        "optim",
+        f"{_MOMENTS} {_CONTROL} n:size beta1:number beta2:number eps:number weight_decay:number "
+        "decoupled:code",
+        each("n"),
+        (PLAIN, CUDA),
+    ),
+    "controlled_direction": Kernel(
+        "optim",
+        f"{_MOMENTS} out:real(n) {_CONTROL} n:size beta1:number beta2:number eps:number "
+        "weight_decay:number",
+        each("n"),
+        (PLAIN, CUDA),
+    ),
+    "controlled_descent": Kernel(
+        "optim", f"p:real(n) u:real(n) {_CONTROL} n:size", each("n"), (PLAIN, CUDA)
+    ),
+    "sparse_sgd": Kernel("optim", "p:real(n) g:real(n) n:size lr:number", each("n")),
+    "slot_squares": Kernel(
+        "optim",
+        "x:real starts:int64(slots) stops:int64(slots) out:float64(slots) slots:size",
+        blocks("slots"),
+    ),
+    "slot_scale": Kernel(
+        "optim",
+        "x:real starts:int64(slots) stops:int64(slots) factors:float64(slots) slots:size",
+        blocks("slots"),
+    ),
+    "slot_join": Kernel(
+        "optim",
+        "parts:float64 first:int64 out:float64(slots) slots:size",
+        warps("slots"),
+        (PLAIN, CUDA),
+    ),
+}
+
 
 # Counters for groups of columns, which tell blocks that the others are done: a matrix that is cut
 # into strips has so many groups at most.
@@ -32,7 +153,6 @@ _ROWS = "real(rows*cols)"
 _SEGMENTS = "real(parts*rows*cols)"
 _STATISTIC = "acc(parts*cols)"
 _TICKETS = "tickets:uint32(16*16*8)"
-_STILL = "g.n*g.d*g.h*g.w*g.c"
 _INT8 = "w:int8(panels*groups*32*4) base:int32(panels*32) scales:float32(panels*32)"
 _INT8_DENSE = (
     f"x:float32(rows*k) {_INT8} bias:float32?(cols) out:float32(rows*cols) rows:size cols:size "

@@ -162,7 +162,7 @@ def _read_work(args: PlanCommand) -> Work:
 def _read_spread(text: str | None) -> float:
     """Of a percentage, or of the step times that a run has recorded."""
     from mpidl.observe.metrics import read_metrics
-    from mpidl.performance.spread import USUAL, measured_spread
+    from mpidl.performance.step import USUAL, measured_spread
 
     if text is None:
         return USUAL

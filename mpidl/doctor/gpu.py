@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from mpidl.backend.cuda.checks.problems import explain, find_problem
 from mpidl.backend.cuda.checks.verdict import COMPILING, GpuVerdict, TrialResult
 from mpidl.backend.cuda.checks.ways import WAYS
+from mpidl.backend.select import explain, find_problem
 from mpidl.doctor.finding import Finding
 from mpidl.errors import BackendError
 

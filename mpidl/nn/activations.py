@@ -19,7 +19,7 @@ class Activated:
 
     Attributes:
         output: The very array that the next layer gets.
-        kind: A key of `mpidl.backend.contract.pointwise.ACTIVATIONS`.
+        kind: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
         kept: What `ops.matmul_back` takes of the forward pass.
         is_passed: Whether the gradient that comes back has been through the activation.
     """

@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from mpidl.backend.plain.pointwise import philox_words
+from mpidl.backend.plain.basic import philox_words
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError

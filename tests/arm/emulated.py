@@ -12,9 +12,8 @@ from unittest import mock
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
-from mpidl.backend.binder import Binder
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.backend.signature import C
+from mpidl.backend.signature import Binder, C
 from mpidl.backend.table import KERNELS
 from tests.paths import ROOT
 

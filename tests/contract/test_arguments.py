@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.backend.contract.base import accumulator
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.examples import CASES
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS

@@ -20,7 +20,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from mpidl.backend.headers import structs
+from mpidl.backend.kernels import structs
 from tests.paths import cache_folder
 from tests.standin.compiler import require_compiler
 

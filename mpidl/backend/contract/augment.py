@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import Launcher
+from mpidl.backend.contract.basic import Launcher
 
 
 class Drawn(NamedTuple):

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import Launcher
+from mpidl.backend.contract.basic import Launcher
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 STEP_LIMIT = 1 << 16  # indices of a top-k packet are steps of 16 bits

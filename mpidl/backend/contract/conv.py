@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.dense import DenseOps
-from mpidl.backend.headers import structs
+from mpidl.backend.contract.basic import DenseOps
+from mpidl.backend.kernels import structs
 
 Triple = tuple[int, int, int]
 FEW_PIXELS = 4  # of an output image

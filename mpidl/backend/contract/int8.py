@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import Launcher
+from mpidl.backend.contract.basic import Launcher
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.errors import ShapeError
 

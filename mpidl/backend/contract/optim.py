@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import Launcher
-from mpidl.backend.headers import codes
+from mpidl.backend.contract.basic import Launcher
+from mpidl.backend.kernels import codes
 from mpidl.former import with_former_names
 
 # A learning rate; on a GPU also the control of a step (CONTROL_SIZE,) float64 in its memory, which

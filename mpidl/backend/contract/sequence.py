@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import Launcher
-from mpidl.backend.headers import structs
+from mpidl.backend.contract.basic import Launcher
+from mpidl.backend.kernels import structs
 from mpidl.errors import BackendError
 
 MOST_CACHED = 256  # elements of a head: what a warp holds

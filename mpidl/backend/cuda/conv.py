@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import accumulator
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry, ConvOps
 
 ROWS, DEPTH = 128, 64  # of a tile; bytes of depth in a stage: as in kernels/cuda/tiles.cuh

@@ -13,9 +13,8 @@ import ml_dtypes
 import numpy as np
 
 from mpidl.backend import kernels
-from mpidl.backend.binder import Binder
-from mpidl.backend.contract.base import accumulator
-from mpidl.backend.signature import Argument, Cover, Kernel
+from mpidl.backend.contract.basic import accumulator
+from mpidl.backend.signature import Argument, Binder, Cover, Kernel
 from mpidl.backend.table import KERNELS, TICKETS
 from mpidl.errors import BackendError
 

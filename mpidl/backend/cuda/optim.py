@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.optim import OptimOps, Slots, StepRate
-from mpidl.backend.headers import codes
+from mpidl.backend.kernels import codes
 
 PIECE = 1 << 16  # elements that one block sums or scales
 _CONTROL = codes("CONTROL")

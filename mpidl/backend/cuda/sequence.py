@@ -10,7 +10,7 @@ import cupy as cp
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import accumulator
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.sequence import CacheView, SequenceOps, attention_geometry
 
 PART = 256  # tokens of a sequence that a block of cache.cu takes

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.headers import codes, structs
+from mpidl.backend.kernels import codes, structs
 
 Args = list[Any]
 PLACES = {"seed": 7 << 33 | 5, "epoch": 3}

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.contract.base import accumulator
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.examples.cases import CASES, PACKED, Args
 from mpidl.backend.plain import PLAIN
 from mpidl.backend.table import KERNELS

@@ -12,10 +12,9 @@ from typing import Any
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import accumulator
-from mpidl.backend.contract.batch_norm import ChannelNorm
+from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.contract.group_norm import GroupNormPass
+from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.backend.contract.sequence import CacheView
 from mpidl.backend.cuda import links
 from mpidl.backend.waves import Waves

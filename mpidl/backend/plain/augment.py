@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.headers import codes
-from mpidl.backend.plain.pointwise import philox_words
+from mpidl.backend.kernels import codes
+from mpidl.backend.plain.basic import philox_words
 
 NDArr = NDArray[Any]
 Indices = NDArray[np.int64]

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.plain.pointwise import column_sums
+from mpidl.backend.plain.basic import column_sums
 
 NDArr = NDArray[Any]
 ALL = slice(None)

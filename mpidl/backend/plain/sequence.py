@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.backend.plain.basic import _sigmoid
 from mpidl.backend.plain.int8 import quantize_rows
-from mpidl.backend.plain.pointwise import _sigmoid
 
 NDArr = NDArray[Any]
 

@@ -13,7 +13,7 @@ from mpidl.cluster.probe.folders import look_at_folders
 from mpidl.cluster.probe.versions import find_libraries
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.startup.binding import allowed_cores
-from mpidl.doctor.compute import check_blas, check_gpu, check_kernels
+from mpidl.doctor.examine import check_blas, check_gpu, check_kernels
 from mpidl.errors import PlatformError
 
 NETWORKS = Path("/sys/class/net")

@@ -16,9 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.binder import Binder
 from mpidl.backend.kernels import load_library
-from mpidl.backend.signature import C, Kernel
+from mpidl.backend.signature import Binder, C, Kernel
 
 Indices = NDArray[np.int64]
 Keys = NDArray[np.uint64]

@@ -13,8 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.binder import Binder
-from mpidl.backend.signature import C, Kernel
+from mpidl.backend.signature import Binder, C, Kernel
 from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
 from mpidl.storage import ROOM, NotAuthentic, SealedFile
 

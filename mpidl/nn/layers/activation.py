@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mpidl.backend import Array
-from mpidl.backend.contract.pointwise import ACTIVATIONS
+from mpidl.backend.contract.basic import ACTIVATIONS
 from mpidl.errors import ConfigError, nearest
 from mpidl.nn.layer import Backward, Layer, Shape
 
@@ -25,7 +25,7 @@ class Activation(Layer):
     """y = act(x), elementwise.
 
     Args:
-        name: A key of `mpidl.backend.contract.pointwise.ACTIVATIONS`.
+        name: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
 
     Attributes:
         feeds_dense: See `mpidl.nn.Dense`.

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from mpidl.backend import Array
-from mpidl.backend.contract.batch_norm import ChannelNorm
+from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.nn.layer import Backward, Layer, Shape
 from mpidl.nn.specs import ParameterSpec
 

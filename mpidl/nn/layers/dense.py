@@ -21,7 +21,7 @@ class Dense(Layer):
     Args:
         units: Number of outputs.
         relu: Short for activation="relu".
-        activation: Activation function, a key of `mpidl.backend.contract.pointwise.ACTIVATIONS`.
+        activation: Activation function, a key of `mpidl.backend.contract.basic.ACTIVATIONS`.
         bias: Whether to add a bias.
         init: Initializer of the weight, a key of `mpidl.nn.init.INITIALIZERS`; by default he_normal
             with a ReLU, else lecun_normal.

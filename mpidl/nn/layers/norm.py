@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from mpidl.backend import Array, accumulator
-from mpidl.backend.contract.group_norm import GroupNormPass
+from mpidl.backend.contract.normalization import GroupNormPass
 from mpidl.nn.layer import Backward, Layer, Shape
 from mpidl.nn.specs import ParameterSpec
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from mpidl.backend import Ops
 from mpidl.backend.cuda.optim import DeviceOptimOps
-from mpidl.backend.headers import codes
+from mpidl.backend.kernels import codes
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.nn import Loss, Model

@@ -22,13 +22,12 @@ from typing import Any
 import cupy as cp
 import numpy as np
 
-from mpidl.backend.binder import Binder
 from mpidl.backend.cuda.launch import KernelLauncher
 from mpidl.backend.cuda.products.cublaslt import CublasLt, Epilogue
 from mpidl.backend.cuda.products.gemm import Products
 from mpidl.backend.cuda.products.plan import ProductPlan
-from mpidl.backend.headers import structs
-from mpidl.backend.signature import CUDA, Argument
+from mpidl.backend.kernels import structs
+from mpidl.backend.signature import CUDA, Argument, Binder
 from mpidl.backend.table import KERNELS
 
 MEMORY = cp.cuda.UnownedMemory(1 << 32, 1 << 20, None, 0)

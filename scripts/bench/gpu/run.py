@@ -93,7 +93,7 @@ def main() -> None:
     if args.dry:
         dry(args.models)
         return
-    from mpidl.backend.cuda.checks.problems import find_problem
+    from mpidl.backend.select import find_problem
 
     problem = find_problem()
     if problem is not None:

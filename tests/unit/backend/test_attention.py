@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mpidl.backend.examples.compare import on_device
-from mpidl.backend.headers import structs
+from mpidl.backend.kernels import structs
 from mpidl.backend.plain import PLAIN
 from tests.standin.harness import HostModule
 

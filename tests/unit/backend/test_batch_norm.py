@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mpidl.backend.contract.batch_norm import ChannelNorm
+from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import BatchNorm, Conv2D, GroupNorm, Model, Recompute, Residual
 from tests.standin.harness import HostModule

@@ -7,11 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.backend import binder
-from mpidl.backend.binder import Binder
+from mpidl.backend import signature as binder
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.backend.signature import C
+from mpidl.backend.signature import Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from tests.unit.backend.test_table import CASES, has

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.backend import create_ops, gpu_presence, select
+from mpidl.backend import create_ops, select
+from mpidl.backend import select as gpu_presence
 from mpidl.backend.select import ChosenBackend, join
 from mpidl.errors import BackendError
 from mpidl.nn import Dense, Model

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from mpidl.backend.examples import CASES, FREE, PACKED
 from mpidl.backend.examples.compare import on_device
-from mpidl.backend.headers import codes, structs
+from mpidl.backend.kernels import codes, structs
 from mpidl.backend.plain import PLAIN
 from mpidl.backend.signature import CUDA, C
 from mpidl.backend.signature import PLAIN as REFERENCE
@@ -158,7 +158,7 @@ def test_slopes_of_losses(kind: int, rng: np.random.Generator) -> None:
 
 def test_dropout_masks_are_those_of_philox() -> None:
     """The known answers of Random123 (Salmon et al., 2011) for philox4x32-10."""
-    from mpidl.backend.plain.pointwise import philox
+    from mpidl.backend.plain.basic import philox
 
     assert [hex(word) for word in philox(4, 0, 0, 0)] == [
         "0x6627e8d5",

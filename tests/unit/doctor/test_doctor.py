@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.comm.startup.vendor import MpiVersion
-from mpidl.doctor.libraries import check_hdf5, check_launcher, check_mpi, check_mpirun
+from mpidl.doctor.examine import check_hdf5, check_launcher, check_mpi, check_mpirun
 
 
 def run(**environment: str) -> tuple[int, dict[str, dict[str, str]]]:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import mpidl.nn.layers
-from mpidl.backend.contract.pointwise import ACTIVATIONS
+from mpidl.backend.contract.basic import ACTIVATIONS
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn import (

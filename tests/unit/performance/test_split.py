@@ -14,9 +14,8 @@ from mpidl.errors import ConfigError
 from mpidl.models import MODELS, build_layers
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.mesh import Mesh
-from mpidl.performance.links import Links
 from mpidl.performance.machine import Machine
-from mpidl.performance.split import DividedTraining, compare_meshes, meshes, plan_mesh
+from mpidl.performance.split import DividedTraining, Links, compare_meshes, meshes, plan_mesh
 from mpidl.performance.stages import Blueprint, Divider
 
 NODE = Machine(ranks_per_node=8, gflops=1000)

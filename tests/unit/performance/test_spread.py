@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from mpidl.errors import ConfigError
-from mpidl.performance.spread import expected_slowest, measured_spread
+from mpidl.performance.step import expected_slowest, measured_spread
 
 
 def test_known_values() -> None:

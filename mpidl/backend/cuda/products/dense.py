@@ -12,11 +12,9 @@ from typing import Any
 import numpy as np
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.base import accumulator
-from mpidl.backend.contract.dense import DenseOps, Space
-from mpidl.backend.cuda.products.cublas import gemm
+from mpidl.backend.contract.basic import DenseOps, Space, accumulator
 from mpidl.backend.cuda.products.cublaslt import Epilogue
-from mpidl.backend.cuda.products.gemm import Products, align
+from mpidl.backend.cuda.products.gemm import Products, align, gemm
 from mpidl.backend.cuda.products.plan import bytes_of_bits
 from mpidl.backend.cuda.products.stacks import MOST, StackedProducts
 from mpidl.errors import notice

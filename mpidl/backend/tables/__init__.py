@@ -1,1 +1,0 @@
-"""Lines of the table of kernels, by family; `mpidl.backend.table` joins them."""
