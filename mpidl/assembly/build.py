@@ -267,7 +267,9 @@ def try_loss(
     if not loss.is_own:
         return
     zeros = {name: np.zeros((2, *field.shape), field.dtype) for name, field in fields.items()}
-    targets = task.targets(samples or zeros)
+    arrays = samples or zeros
+    numbers = np.arange(len(next(iter(arrays.values()))))
+    targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
     pair = loss.ops.to_device(outputs), loss.ops.to_device(targets)
     loss.try_on(lambda trial: task.loss_of_sample(trial)(*pair, len(targets)))

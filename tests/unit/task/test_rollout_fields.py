@@ -87,6 +87,7 @@ def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeyp
     options = [word for name in raw for word in ("--feature", name)] + ["--axes", "mask=y,x"]
     assert main(["shard", "well.h5", *options, "--out", "set"]) == 0
     assert main(["train", "run.toml"]) == 0
+    assert main(["train", "run.toml", "--set", "task.steps=2", "--set", "train.output=short"]) == 0
     assert main(["predict", "run", "well.h5", *options, "--out", "out.npz"]) == 0
     capsys.readouterr()
     assert main(["evaluate", "run", "--data", "set", "--json"]) == 0
