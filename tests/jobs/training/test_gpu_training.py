@@ -37,6 +37,7 @@ log_every = 1
 """
 NET = """
 from torch import nn
+from mpidl import step
 
 class Net(nn.Sequential):
     def __init__(self, outputs, channels=4):
@@ -46,6 +47,12 @@ class Net(nn.Sequential):
 
 def loss(outputs, targets):
     return nn.functional.cross_entropy(outputs, targets)
+
+class Job(Net):
+    def training_step(self, batch):
+        outputs = self(batch["image"].reshape(-1, 1, *batch["image"].shape[1:3]) / 255)
+        spread = step.gather(outputs).var()
+        return {"loss": [loss(outputs, batch["label"].long()), spread], "spread": spread}
 """
 OWN = "{folder}/net.py:Net"  # a PyTorch module, whose ranks share statistics
 ORDERS = int(os.environ.get("MPIDL_TEST_GPU_ORDERS", "0"))
@@ -58,19 +65,21 @@ MODELS = {
     "fno": ("masks", "width = 8\nmodes = 3\ndepth = 2"),
     "lstm": ("series", "units = 16\ndepth = 1"),
     "own": ("images", 'channels = 4\n[loss]\nname = "{folder}/net.py:loss"'),
+    "custom": ("images", "outputs = 10"),
 }
 # Batch norm lets rounding errors grow: with 2 samples in a micro-batch and the rate of the others
 # the C kernels and NumPy differ by 30 % after 50 steps
 CALM = {"resnet18": ("train.global_batch=32", "train.epochs=4", "optim.lr=0.001")}
-NORMED = "resnet18", "own"  # statistics are of a micro-batch of each rank
+NORMED = "resnet18", "own", "custom"  # statistics are of a micro-batch of each rank
 # What the kernels of a step cost on a CPU differs
 FEW = {"cnn": 20, "resnet18": 4, "gpt": 8, "unet": 8, "fno": 8, "lstm": 12, "own": 8}
+FEW["custom"] = 4
 STEPS = dict.fromkeys(MODELS, MOST) if ORDERS else FEW
 CASES = [
     (model, ranks)
     for model in MODELS
     for ranks in (1, 2, 4)
-    if model != "own" and (ORDERS or ranks < 4 or model in ("cnn", "resnet18"))
+    if model not in ("own", "custom") and (ORDERS or ranks < 4 or model in ("cnn", "resnet18"))
 ]
 SAMPLE = [("cnn", 2, 1), ("lstm", 1, 2), ("gpt", 2, 3)]
 ALL = [(model, 1 << seed % 3, seed) for model in MODELS for seed in range(1, ORDERS + 1)]
@@ -139,7 +148,7 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     assert job.status == 0, job.err
     (folder / "net.py").write_text(NET)
     for model, (data, options) in MODELS.items():
-        name = OWN if model == "own" else model
+        name = {"own": OWN, "custom": "{folder}/net.py:Job"}.get(model, model)
         text = CONFIG.replace("{options}", options).replace("{model}", name)
         (folder / f"{model}.toml").write_text(text.format(folder=folder, data=data))
     yield made
@@ -152,9 +161,10 @@ def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
     gpus.check(model, ranks)
 
 
-def test_gpus_train_modules_of_pytorch(gpus: Gpus) -> None:
+@pytest.mark.parametrize("model", ["own", "custom"])
+def test_gpus_train_modules_of_pytorch(gpus: Gpus, model: str) -> None:
     require("torch")
-    gpus.check("own", 2)
+    gpus.check(model, 2)
 
 
 @pytest.mark.parametrize(("model", "ranks", "seed"), ALL or SAMPLE)
