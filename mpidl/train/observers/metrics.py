@@ -14,7 +14,7 @@ from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.plot import plot_run
 from mpidl.observe.progress import Progress
 from mpidl.privacy.steps import PrivateSteps
-from mpidl.task import is_share
+from mpidl.task import format_metric, is_share
 from mpidl.train.observers.events import (
     EvaluationRecord,
     Observer,
@@ -122,7 +122,8 @@ class ProgressObserver(Observer):
         """Move the bar."""
         if self._bar is not None:
             note = f"epoch {record.epoch + 1}/{record.epochs} loss {record.loss:.4f}"
-            self._bar.advance(record.samples, note)
+            terms = (f"{key} {format_metric(key, value)}" for key, value in record.metrics.items())
+            self._bar.advance(record.samples, ", ".join([note, *terms]))
 
     def recovered(self, record: Recovery) -> None:
         """Say who was lost."""

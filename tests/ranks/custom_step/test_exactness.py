@@ -1,5 +1,7 @@
 """A custom step equals one process on the global batch, on any ranks and after a resume."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -50,6 +52,13 @@ def test_batch_norm_spans_ranks_without_samples(train):
     run = train("Normalized", train={"micro_batches": 1})
     expected = run.check_against_pytorch().net[2]
     torch.testing.assert_close(run.layer.module.net[2].running_var, expected.running_var)
+
+
+@full
+@pytest.mark.ranks(2)
+def test_a_compiled_step_gathers(train, monkeypatch):
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
+    train("Contrastive", model={"compile": True}, data={"validation": None}).check_against_pytorch()
 
 
 @full

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -114,15 +114,24 @@ def _calls_batch_norm(module: Any) -> bool:
     return False
 
 
+def _repeatable_backward() -> Any:
+    """Return a block in which compiled backward passes keep their inputs, as a gather needs."""
+    from torch._functorch import config
+
+    return config.patch(donated_buffer=False)
+
+
 class StepModule(TorchModule):
     """A module whose step methods take whole batches and return losses.
 
     Attributes:
         before_norm: Called in a forward pass before each collective of a batch norm.
+        is_eager: Ignore `model.compile` for now.
         needs_gradient: Whether a loss that does not require a gradient is an error.
     """
 
     blueprint_type = _UntriedBlueprint
+    is_eager = False
     needs_gradient = True
     before_norm: Callable[[], object] | None = None
 
@@ -146,9 +155,11 @@ class StepModule(TorchModule):
 
     def method(self, name: str) -> Any:
         """Return a method of the module, compiled if `model.compile` is set."""
+        method = getattr(self.module, name)
+        if self.is_eager or not self._compile:
+            return method
         if name not in self._methods:
-            method = getattr(self.module, name)
-            self._methods[name] = torch.compile(method) if self._compile else method
+            self._methods[name] = _repeatable_backward()(torch.compile(method))
         return self._methods[name]
 
     def invoke(self, method: str, batch: Any) -> Any:
@@ -232,7 +243,10 @@ class StepModule(TorchModule):
         with self._device.working(), self._binding.gathering(), self._backward_code(this):
             if not roots or not inputs:
                 return [None] * len(inputs)
-            return torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
+            with _repeatable_backward() if self._compile else nullcontext():
+                return torch.autograd.grad(
+                    roots, inputs, slopes, retain_graph=True, allow_unused=True
+                )
 
     def backward(
         self, this: ModulePass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None

@@ -46,8 +46,10 @@ class SplitProbe:
         with context.fail_together("trying the step"):
             if context.is_root or layer.parameters.gathers_in_passes:
                 restore, is_dependent = layer.save_state(), False
+                layer.is_eager = True
                 with suppress(Exception, GatherPending):
                     is_dependent = self._depends_on_split(size)
+                layer.is_eager = False
                 restore()
                 if is_dependent and context.is_root:
                     notice(f"{layer.title}: {_WARNING.format(parts=parts)}", "warning")
