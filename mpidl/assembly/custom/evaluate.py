@@ -19,14 +19,14 @@ import numpy as np
 
 from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.build import step_layer
-from mpidl.assembly.custom.exchange import StepExchange
+from mpidl.assembly.custom.exchange import BatchPeers
 from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, NumericsError
 from mpidl.nn import Model
 from mpidl.nn.torch.step.gather import EncodedTensor, concatenate, list_tensors
 from mpidl.nn.torch.step.layer import VALIDATION, StepModule
-from mpidl.nn.torch.step.terms import LOSS, Terms, malformed, to_number
+from mpidl.nn.torch.step.terms import LOSS, Terms, step_error, to_number
 from mpidl.step import StepContext
 from mpidl.task import Evaluation, Task
 
@@ -118,7 +118,7 @@ class _LocalEvaluation:
         for batch, group in groupby(pieces, key=lambda piece: piece[0]):
             wanted = [samples for _, samples in group]
             cuts = self._plan.cut(batch, len(self._source))
-            forward = ForwardPasses(self._layer, VALIDATION, StepExchange(), is_alone=False)
+            forward = ForwardPasses(self._layer, VALIDATION, BatchPeers(), is_alone=False)
             try:
                 partials = [self._evaluate_alone(forward, batch, cuts, piece) for piece in wanted]
             except GatherPending:
@@ -143,7 +143,7 @@ class _LocalEvaluation:
 
     def _evaluate_whole(self, batch: int, cuts: list[range], wanted: list[range]) -> list[_Partial]:
         calls = [self._read(batch, cuts, samples) for samples in cuts]
-        forward = ForwardPasses(self._layer, VALIDATION, StepExchange(), is_alone=len(cuts) == 1)
+        forward = ForwardPasses(self._layer, VALIDATION, BatchPeers(), is_alone=len(cuts) == 1)
         forward.prepare_repeats()
         passes = dict(zip(cuts, forward.run_all(calls)[0], strict=False))
         return [self._record(item.terms) for samples in wanted if (item := passes[samples])]
@@ -187,7 +187,7 @@ def _combine(partials: list[_Partial], title: str) -> tuple[float, dict[str, flo
             pairs[key].append(pair)
     lengths = sorted({len(partial.loss) for partial in partials} - {0})
     if len(lengths) > 1:
-        raise malformed(
+        raise step_error(
             f"{LOSS!r} must have the same number of terms in every micro-batch, but has {lengths}",
             f"{title}, {VALIDATION}",
             "return (0, 0) for a term that a micro-batch lacks",

@@ -17,7 +17,7 @@ T = TypeVar("T")
 _NEUTRAL = -(2**31)
 
 
-class Event(IntEnum):
+class PassEvent(IntEnum):
     """Where the forward passes of a rank have arrived."""
 
     BATCH_NORM = 0
@@ -47,7 +47,7 @@ def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> Con
     return ConfigError(what, where=where, setting="model.name", remedy=remedy)
 
 
-class StepExchange:
+class BatchPeers:
     """Connects the ranks that share a global batch.
 
     Args:
@@ -74,7 +74,7 @@ class StepExchange:
 
     @property
     def is_shared(self) -> bool:
-        """Whether there are other ranks."""
+        """Return whether there are other ranks."""
         return self._context is not None
 
     def agree(self, state: tuple[int, int] | None, where: str) -> tuple[int, int]:
@@ -88,7 +88,7 @@ class StepExchange:
             ConfigError: The ranks differ; on all ranks.
         """
         if self._group is None:
-            return state or (Event.RETURN, 1)
+            return state or (PassEvent.RETURN, 1)
         row = [_NEUTRAL] * 4 if state is None else [*state, -state[0], -state[1]]
         failed, *extremes = self._maximum([0, *row])
         highest, lowest = (extremes[0], extremes[1]), (-extremes[2], -extremes[3])

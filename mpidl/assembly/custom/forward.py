@@ -11,18 +11,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from mpidl.assembly.custom.exchange import Event, StepExchange, diverged
+from mpidl.assembly.custom.exchange import BatchPeers, PassEvent, diverged
 from mpidl.nn.torch.step.batches import map_leaves
 from mpidl.nn.torch.step.gather import (
     Attach,
     EncodedTensor,
-    Gathered,
+    GatheredTensor,
     concatenate,
     is_repeated,
     list_tensors,
 )
 from mpidl.nn.torch.step.layer import StepModule, StepPass
-from mpidl.nn.torch.step.terms import Terms, check_differentiable, malformed, parse_result
+from mpidl.nn.torch.step.terms import Terms, check_differentiable, parse_result, step_error
 from mpidl.step import StepContext
 
 Call = tuple[Any, StepContext]  # a micro-batch and its position
@@ -37,7 +37,7 @@ class GatherPending(BaseException):
 
 
 @dataclass
-class Link:
+class GatherLink:
     """Connects a gathered tensor with the autograd graph of one micro-batch.
 
     Attributes:
@@ -61,7 +61,7 @@ class MicroPass:
 
     step_pass: StepPass
     terms: Terms
-    links: list[Link] = field(default_factory=list)
+    links: list[GatherLink] = field(default_factory=list)
 
 
 class ForwardPasses:
@@ -80,7 +80,7 @@ class ForwardPasses:
         self,
         layer: StepModule,
         method: str,
-        exchange: StepExchange,
+        exchange: BatchPeers,
         *,
         is_alone: bool,
         clone: bool = False,
@@ -94,7 +94,7 @@ class ForwardPasses:
         self._where = f"{layer.title}, {method}"
         self._first = 0  # index of this rank's first micro-batch among those that have run
         self._is_running = False
-        self.gathers: list[list[Gathered]] = []
+        self.gathers: list[list[GatheredTensor]] = []
 
     def prepare_repeats(self) -> None:
         """Save the state of the module and protect the batches, if gathers would repeat passes."""
@@ -115,7 +115,7 @@ class ForwardPasses:
         while True:
             passes, parts, state = self._run_round(calls)
             event, terms = self._exchange.agree(state, self._where)
-            if event == Event.RETURN:
+            if event == PassEvent.RETURN:
                 return passes, terms
             if self._is_alone or self._restore is not None:
                 self._complete_gather(parts)
@@ -135,14 +135,14 @@ class ForwardPasses:
                 continue
             try:
                 passes.append(micro_pass := self.run(call, position))
-                latest = Event.RETURN, len(micro_pass.terms.loss)
+                latest = PassEvent.RETURN, len(micro_pass.terms.loss)
             except GatherPending as pending:
                 parts.append(pending.parts)
-                latest = Event.GATHER, 0
+                latest = PassEvent.GATHER, 0
             if state is not None and latest != state:
                 raise diverged(state, latest, self._where)
             state, position = latest, position + 1
-            if state == (Event.RETURN, 1) and not self.gathers:
+            if state == (PassEvent.RETURN, 1) and not self.gathers:
                 break
         return passes, parts, state
 
@@ -156,7 +156,7 @@ class ForwardPasses:
             GatherPending: It needs the parts of other micro-batches of this rank.
         """
         batch, context = call
-        links: list[Link] = []
+        links: list[GatherLink] = []
         count, is_training = 0, context.split == "train"
 
         def gather(structure: Any) -> Any:
@@ -175,7 +175,7 @@ class ForwardPasses:
             with self._layer.gathering():
                 this = self._layer.run(self._method, batch, context, gather, clone=self._clone)
                 if count < len(self.gathers):
-                    raise diverged((Event.GATHER, 0), (Event.RETURN, 0), self._where)
+                    raise diverged((PassEvent.GATHER, 0), (PassEvent.RETURN, 0), self._where)
                 terms = parse_result(this.result, context.samples, this.where)
                 if is_training and self._layer.needs_gradient:
                     check_differentiable(terms, context.samples, this.where)
@@ -187,17 +187,19 @@ class ForwardPasses:
     def _wait_for_parts(self, parts: list[EncodedTensor]) -> None:
         if not self._is_alone:
             raise GatherPending(parts)
-        self._exchange.agree((Event.GATHER, 0), self._where)
+        self._exchange.agree((PassEvent.GATHER, 0), self._where)
         self._complete_gather([parts])
 
     def _complete_gather(self, parts: list[list[EncodedTensor]]) -> None:
         every, self._first = self._exchange.collect(parts, list[EncodedTensor])
         self.gathers.append(concatenate(every, self._where))
 
-    def _attach(self, part: Any, gathered: Gathered, index: int, links: list[Link]) -> Any:
+    def _attach(
+        self, part: Any, gathered: GatheredTensor, index: int, links: list[GatherLink]
+    ) -> Any:
         rows = gathered.rows(index)
         if not self._is_alone and not is_repeated(part, gathered.values[rows]):
-            raise malformed(
+            raise step_error(
                 "a repeated forward pass must give step.gather the same values, but gave others",
                 self._where,
                 "keep state and generators in attributes of the module, or set "
@@ -206,10 +208,10 @@ class ForwardPasses:
         values = gathered.values.to(part.device)
         if not gathered.requires_grad:
             return values.clone()
-        links.append(Link(part, rows, values.detach().requires_grad_()))
+        links.append(GatherLink(part, rows, values.detach().requires_grad_()))
         return Attach.apply(links[-1].leaf, part, self._reject_inner_gradient)
 
     def _reject_inner_gradient(self) -> None:
         if self._is_running:
             what = "a step cannot call autograd through step.gather"
-            raise malformed(what, self._where, "take the derivative first, and gather the result")
+            raise step_error(what, self._where, "take the derivative first, and gather the result")

@@ -11,7 +11,7 @@ import msgspec
 import torch
 
 from mpidl.nn.torch.step.batches import map_leaves
-from mpidl.nn.torch.step.terms import malformed
+from mpidl.nn.torch.step.terms import step_error
 
 
 class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -33,7 +33,7 @@ class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True)
-class Gathered:
+class GatheredTensor:
     """A tensor concatenated over micro-batches.
 
     Attributes:
@@ -63,11 +63,11 @@ def list_tensors(structure: Any, where: str) -> list[Any]:
         if not is_tensor or not tensor.dim() or tensor.layout != torch.strided:
             kind = "a scalar or sparse tensor" if is_tensor else f"a {type(tensor).__name__}"
             what = f"only dense tensors with at least one dimension can be gathered, not {kind}"
-            raise malformed(what, where, "pass a tensor with a row for each item, or scalar[None]")
+            raise step_error(what, where, "pass a tensor with a row for each item, or scalar[None]")
     return tensors
 
 
-def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[Gathered]:
+def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[GatheredTensor]:
     """Concatenate each tensor of a call over the micro-batches.
 
     Raises:
@@ -76,7 +76,7 @@ def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[Ga
     forms = [[(part.dtype, part.shape[1:]) for part in tensors] for tensors in parts]
     for form in forms:
         if form != forms[0]:
-            raise malformed(
+            raise step_error(
                 "gathered tensors must have the same dtype and the same shape after the first "
                 f"dimension in every micro-batch, but have {forms[0]} and {form}",
                 where,
@@ -85,12 +85,12 @@ def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[Ga
     return [_join(column) for column in zip(*parts, strict=True)]
 
 
-def _join(parts: Sequence[EncodedTensor]) -> Gathered:
+def _join(parts: Sequence[EncodedTensor]) -> GatheredTensor:
     edges = [0, *accumulate(part.shape[0] for part in parts)]
     data, dtype = bytearray().join(part.data for part in parts), getattr(torch, parts[0].dtype)
     flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
     values = flat.reshape(edges[-1], *parts[0].shape[1:])
-    return Gathered(values, edges, any(part.requires_grad for part in parts))
+    return GatheredTensor(values, edges, any(part.requires_grad for part in parts))
 
 
 def is_repeated(part: Any, recorded: Any) -> bool:

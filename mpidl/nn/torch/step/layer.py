@@ -25,7 +25,7 @@ from mpidl.nn.torch.module import ModulePass, TorchModule
 from mpidl.nn.torch.norm import batch_norms
 from mpidl.nn.torch.optimizers.forms import read_optimizers
 from mpidl.nn.torch.step.batches import move_batch
-from mpidl.nn.torch.step.terms import describe_samples, malformed
+from mpidl.nn.torch.step.terms import describe_samples, step_error
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.effects import Effects
 from mpidl.nn.torch.tracking.factory import named_tensors
@@ -70,7 +70,7 @@ class _UntriedBlueprint(ModuleBlueprint):
         if lazy:
             remedy = "give the layer its sizes, or call it on an example input in __init__"
             what = f"a module with training_step cannot have lazy parameters, but {lazy[0]} is lazy"
-            raise malformed(what, self.title, remedy)
+            raise step_error(what, self.title, remedy)
         statistics = {id(tensor) for norm in batch_norms(module) for tensor in norm.buffers()}
         # Quantization observers resize their buffers to the number of channels.
         observers = [part for part in module.modules() if part.__module__.startswith("torch.ao.")]
@@ -276,7 +276,7 @@ class StepModule(TorchModule):
     def _backward_code(self, this: Any) -> Iterator[None]:
         def reject(tensors: Any) -> Any:
             remedy = "call it outside of torch.utils.checkpoint and of backward hooks"
-            raise malformed("step.gather cannot run in the backward pass", this.where, remedy)
+            raise step_error("step.gather cannot run in the backward pass", this.where, remedy)
 
         with step.activate(this.context, reject), super()._backward_code(this):
             yield

@@ -84,7 +84,7 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
     for name, value in (result if isinstance(result, Mapping) else {LOSS: result}).items():
         if not isinstance(name, str) or not name or name in RESERVED:
             reason = f"cannot be the name of a term, which must be none of {sorted(RESERVED)}"
-            raise malformed(f"{name!r} {reason}", where, "rename the term")
+            raise step_error(f"{name!r} {reason}", where, "rename the term")
         if value is None:
             continue
         if name == LOSS:
@@ -106,7 +106,7 @@ def check_differentiable(terms: Terms, samples: Sequence[int], where: str) -> No
     """
     is_detached = not any(getattr(term.value, "requires_grad", False) for term in terms.loss)
     if is_detached and any(term.count for term in terms.loss):
-        raise malformed(
+        raise step_error(
             f"the loss must require a gradient, but does not for the {describe_samples(samples)}",
             where,
             "do not detach it or call .item(); return (0, 0) if a micro-batch has no loss",
@@ -117,7 +117,7 @@ def _detach(value: Any) -> Any:
     return value.detach() if isinstance(value, torch.Tensor) else value
 
 
-def malformed(what: str, where: str, remedy: str = _FORMS) -> ConfigError:
+def step_error(what: str, where: str, remedy: str = _FORMS) -> ConfigError:
     """Return the error for a step that does not follow the interface."""
     return ConfigError(what, where=where, setting="model.name", remedy=remedy)
 
@@ -126,7 +126,7 @@ def _parse_term(name: str, term: Any, samples: Sequence[int], where: str) -> Ter
     is_pair = isinstance(term, tuple) and len(term) == 2
     value, count = term if is_pair else (term, len(samples))
     if getattr(count, "requires_grad", False):
-        raise malformed(
+        raise step_error(
             f"the count of the term {name!r} must not require a gradient",
             where,
             "a tuple is a pair (sum, count): return several losses as a list, and use step.gather "
@@ -162,4 +162,4 @@ def to_number(name: str, value: Any, where: str) -> float:
         return float(value)
     else:
         kind = f"of type {type(value).__name__}"
-    raise malformed(f"the term {name!r} must be one real number, but is {kind}", where)
+    raise step_error(f"the term {name!r} must be one real number, but is {kind}", where)

@@ -15,14 +15,14 @@ from typing import Any
 import numpy as np
 
 from mpidl.assembly.custom.build import step_layer
-from mpidl.assembly.custom.exchange import Event, PeerFailure, StepExchange, diverged
+from mpidl.assembly.custom.exchange import BatchPeers, PassEvent, PeerFailure, diverged
 from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending, MicroPass
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn import Model
 from mpidl.nn.torch.step.layer import TRAINING
-from mpidl.nn.torch.step.terms import malformed
+from mpidl.nn.torch.step.terms import step_error
 from mpidl.optim import Optimizer, RunState
 from mpidl.step import StepContext
 from mpidl.sync import AnyStrategy, StepScalars
@@ -63,7 +63,7 @@ class CustomStep(TrainingStep):
         self.may_skip = self.reuses_batch = self.is_skipped = False
         peers = None if strategy.averages_locally else context
         before = self.layer.before_collective
-        self._exchange = StepExchange(peers, exact=strategy.run.exact, before=before)
+        self._exchange = BatchPeers(peers, exact=strategy.run.exact, before=before)
         self._where = f"{self.layer.title}, {TRAINING}"
         self._shares_norms = model.needs_collective and context.size > 1
         self._names: list[str] = []  # of all terms so far, in the same order on all ranks
@@ -179,7 +179,7 @@ class CustomStep(TrainingStep):
         if self._shares_norms and self._exchange.is_shared:
             self._exchange.is_expected = True
             self.layer.before_norm = partial(
-                self._exchange.agree, (Event.BATCH_NORM, 0), self._where
+                self._exchange.agree, (PassEvent.BATCH_NORM, 0), self._where
             )
 
     def _end_forward(self) -> None:
@@ -194,10 +194,10 @@ class CustomStep(TrainingStep):
         try:
             micro_pass = forward.run(call)
         except GatherPending:
-            raise diverged((Event.RETURN, 1), (Event.GATHER, 0), self._where) from None
-        state = Event.RETURN, len(micro_pass.terms.loss)
+            raise diverged((PassEvent.RETURN, 1), (PassEvent.GATHER, 0), self._where) from None
+        state = PassEvent.RETURN, len(micro_pass.terms.loss)
         if state[1] != 1:
-            raise diverged((Event.RETURN, 1), state, self._where)
+            raise diverged((PassEvent.RETURN, 1), state, self._where)
         if self._exchange.is_expected:
             self._exchange.agree(state, self._where)
         self._end_forward()
@@ -215,7 +215,7 @@ class CustomStep(TrainingStep):
 
     def _skip(self, passes: Sequence[MicroPass | None]) -> None:
         if not self.may_skip:
-            error = malformed("the step must return a loss, but returns none", self._where)
+            error = step_error("the step must return a loss, but returns none", self._where)
             raise error.replace(agreed=self._exchange.is_shared)
         self.is_skipped = True
         if not self._has_flags and not self.strategy.averages_locally:

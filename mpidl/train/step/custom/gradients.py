@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.assembly.custom.exchange import StepExchange
+from mpidl.assembly.custom.exchange import BatchPeers
 from mpidl.assembly.custom.forward import MicroPass
-from mpidl.nn.torch.step.gather import Gathered
+from mpidl.nn.torch.step.gather import GatheredTensor
 from mpidl.nn.torch.step.layer import StepModule
 
 
@@ -37,8 +37,8 @@ class Roots:
 
 def add_gathered_parts(
     layer: StepModule,
-    exchange: StepExchange,
-    gathers: Sequence[Sequence[Gathered]],
+    exchange: BatchPeers,
+    gathers: Sequence[Sequence[GatheredTensor]],
     passes: Sequence[MicroPass | None],
     roots: Sequence[Roots],
 ) -> None:
@@ -84,7 +84,7 @@ def add_gathered_parts(
         raise errors[0]
 
 
-def _sum_gradients(exchange: StepExchange, values: Any, gradients: list[Any]) -> Any:
+def _sum_gradients(exchange: BatchPeers, values: Any, gradients: list[Any]) -> Any:
     """Sum the gradients of a gathered tensor over all micro-batches; None if none has used it."""
     zeros = torch.zeros_like(values, dtype=torch.promote_types(values.dtype, torch.float32))
     rows = []

@@ -20,7 +20,7 @@ from mpidl.step import StepContext
 
 MOST_SAMPLES = 12
 PARAMETERS = 4  # the last ones, whose gradients take little of a backward pass
-TOLERANCE = 1e-3  # relative; 50 times as much with 16-bit products
+TOLERANCE = 1e-3  # relative; 50 times as much with mixed precision
 
 
 class SplitProbe:
