@@ -34,6 +34,10 @@ class FrozenStore:
         self._seal_for = seal_for
         self._reference: FrozenFile | None = None
 
+    def start(self) -> None:
+        """Begin a new run, whose first checkpoint writes the file."""
+        self._reference = None
+
     def resume(self, meta: Meta) -> None:
         """Keep the file of a resumed checkpoint, unless it needs other recipients. Collective."""
         self._reference, reference = None, meta.frozen_file

@@ -128,6 +128,8 @@ class Saver:
         Raises:
             ConfigError: It has checkpoints of an earlier run.
         """
+        self.files.frozen.start()
+        self._constants.start(again=True)
         prepare = partial(prepare_folder, self.output, overwrite)
         begin_run(
             self.config, self.context, prepare, self.restorer.task.best, len(self._parts.data.train)

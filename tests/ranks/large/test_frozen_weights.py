@@ -4,6 +4,8 @@ import shutil
 
 import numpy as np
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 torch = pytest.importorskip("torch")
 
@@ -82,7 +84,13 @@ def test_copies_of_a_run_carry_the_file(context, shared_path):
 @pytest.mark.full
 def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):
     security = {"seal_for": ["alice"], "key_folder": str(folder / "keys")}
-    security |= {"sign_checkpoints": True, "identity": "alice"}
+    security |= {"sign_checkpoints": True, "identity": str(folder / "signing.pem")}
+    key = Ed25519PrivateKey.generate().private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
+    )
+    if context.is_root:
+        (folder / "signing.pem").touch(0o600)
+        (folder / "signing.pem").write_bytes(key)
     job = make_job(
         context, folder, "Adapted", security=security, sync=STAGE_3 | {"bucket_mib": 1e-5}
     )
