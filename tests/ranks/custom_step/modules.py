@@ -38,6 +38,16 @@ class Weighted(Mean):
         return (self.errors(batch) * weights).sum(), weights.sum()
 
 
+class Ignoring(Mean):
+    """Cross entropy with class weights; some micro-batches have only ignored targets."""
+
+    def whole(self, batch):
+        logits = self.errors(batch).reshape(-1, 1) * torch.tensor([1.0, -1.0])
+        x = batch["x"].reshape(-1)
+        targets = torch.where(x > 0, (x > 0.8).long(), -100)
+        return functional.cross_entropy(logits, targets, torch.tensor([1.0, 5.0]))
+
+
 class Unweighted(Weighted):
     """Returns a weighted mean as if it were a mean over samples."""
 

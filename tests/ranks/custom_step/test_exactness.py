@@ -12,7 +12,11 @@ from tests.ranks.custom_step import runs  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
 full = pytest.mark.full
-EXACT = ["Forces", "Chained", *(pytest.param(n, marks=full) for n in ("make_job", "Contrastive"))]
+EXACT = [
+    "Forces",
+    "Chained",
+    *(pytest.param(n, marks=full) for n in ("make_job", "Contrastive", "Ignoring")),
+]
 
 
 def check_against_one_rank(run, context, folder, module):

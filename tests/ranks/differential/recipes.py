@@ -34,6 +34,7 @@ class Recipe:
     resume_at: int = 0  # a step of a run, an epoch of a loop; 0: uninterrupted
     zero: int = 0  # runs only
     micro_batches: int = 0  # runs only; 0: one for each rank
+    loss: str = "mse"  # runs only; or a name in `losses`
     step: str = "plain"  # loops only
     extras: tuple = ()  # loops only
 
@@ -114,6 +115,7 @@ def _draw_run(rng, blocks):
         "resume_at": _pick(rng, 0, 1, 2, 3, chance=0.4),
         "zero": _pick(rng, 0, 1, 2, 3),
         "micro_batches": _pick(rng, 0, 4, 8, chance=0.6 if is_stateless else 0.03),
+        "loss": _pick(rng, "mse", "Masked", "Pair", "Learned", chance=0.3),
     }
 
 

@@ -1,7 +1,6 @@
 """Trains a recipe as a run of mpidl, and with plain PyTorch on the same batches."""
 
 import torch
-from torch.nn.functional import mse_loss
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
@@ -10,7 +9,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
-from tests.ranks.differential import modules, training
+from tests.ranks.differential import losses, modules, training
 from tests.ranks.differential.recipes import make_data
 
 EPOCHS = 2
@@ -59,6 +58,7 @@ def _settings(recipe, ranks, dataset, output):
     return {
         "data": data | ({"validation": dataset} if recipe.evaluates else {}),
         "model": model | {"frozen": ["*stem*"] if recipe.freezing == "always" else []},
+        "loss": {} if recipe.loss == "mse" else {"name": f"{losses.__file__}:{recipe.loss}"},
         "task": {"name": "regression", "normalize": False},
         "optim": optim | {"weight_decay": recipe.weight_decay, "schedule": "constant"},
         "sync": sync,
@@ -79,7 +79,9 @@ def _train_reference(recipe, trained):
         if name.endswith(".drawn"):
             buffer.copy_(trained.get_buffer(name))
     module.stem.requires_grad_(recipe.freezing != "always")
-    optimizer = training.make_optimizer(recipe, module.parameters())
+    criterion = getattr(losses, recipe.loss, torch.nn.MSELoss)()
+    parameters = [*module.parameters(), *criterion.parameters()]
+    optimizer = training.make_optimizer(recipe, parameters)
     x, y = make_data(recipe.samples)
     sampler = LaneSampler(recipe.samples, recipe.batch, seed=recipe.seed, shuffle=recipe.shuffle)
     for epoch in range(EPOCHS):
@@ -88,9 +90,10 @@ def _train_reference(recipe, trained):
             rows = [int(lane[step]) for lane in lanes if step < len(lane)]
             optimizer.zero_grad()
             outputs = module(x[rows])
-            mse_loss(outputs, y[rows].to(outputs.dtype)).backward()
+            loss = criterion(outputs, y[rows].to(outputs.dtype))
+            (loss[0] / loss[1] if isinstance(loss, tuple) else loss).backward()
             if recipe.gradients == "clip norm":
-                torch.nn.utils.clip_grad_norm_(module.parameters(), training.CLIP)
+                torch.nn.utils.clip_grad_norm_(parameters, training.CLIP)
             optimizer.step()
         if recipe.evaluates:
             training.predict(module, x)

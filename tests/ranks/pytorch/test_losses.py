@@ -35,6 +35,7 @@ def test_ranks_equal_pytorch_on_whole_batches(shared_path, context, name, sync):
 @pytest.mark.parametrize("sync", ["allreduce", "zero3"])
 def test_a_resumed_built_in_model_has_the_bits_of_one_rank(shared_path, context, sync):
     sections = plain.settings(shared_path, context, "Balanced") | {"model": {"name": "mlp"}}
+    sections["train"]["micro_batches"] = 2  # ZeRO 3 sums over the ranks in each micro-batch
     alone = train(shared_path / f"alone{context.rank}", context.alone(), **sections)
     sections["sync"] = SYNC[sync]
     train(

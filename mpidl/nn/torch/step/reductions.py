@@ -13,6 +13,7 @@ from torch.nn import _reduction, functional
 
 SUM = math.inf  # in place of a denominator: the loss is a sum
 IGNORED = -100  # PyTorch's default for `ignore_index`
+_MEAN = _reduction.get_enum("mean")
 _CLASSES = ("cross_entropy", "nll_loss", "linear_cross_entropy")
 _WEIGHTED = ("mse_loss", "l1_loss")  # their `weight` is also the denominator
 _ELEMENTWISE = (
@@ -112,6 +113,20 @@ def _class_denominator(target: Any, weight: Any, ignore_index: int | None) -> An
     if weight is None:
         return is_known.sum()
     return weight[target[is_known].long()].sum(dtype=torch.float64)
+
+
+def count_targets(term: Any) -> float | None:
+    """Return the denominator of a mean that `cross_entropy` or `nll_loss` has returned, else None.
+
+    It is read from the graph, because intercepting a whole step would slow it down.
+    """
+    node = getattr(term, "grad_fn", None)
+    if node is None or not node.name().startswith("NllLoss") or node._saved_reduction != _MEAN:
+        return None
+    try:
+        return float(node._saved_total_weight)
+    except RuntimeError:  # the step has differentiated it already
+        return None
 
 
 def depends_on_split(

@@ -13,6 +13,7 @@ import torch
 
 from mpidl.errors import ConfigError, NumericsError
 from mpidl.nn.torch.step.batches import map_leaves
+from mpidl.nn.torch.step.reductions import count_targets
 from mpidl.step import DatasetTerm
 
 LOSS = "loss"
@@ -39,7 +40,7 @@ class Term(NamedTuple):
     """
 
     value: Any
-    weight: int
+    weight: float
     total: float
     count: float
 
@@ -123,8 +124,11 @@ def step_error(what: str, where: str, remedy: str = _FORMS) -> ConfigError:
 
 
 def _parse_term(name: str, term: Any, samples: Sequence[int], where: str) -> Term:
+    targets = count_targets(term)
+    if targets == 0:  # its value is NaN
+        return Term(0.0, 0, 0.0, 0.0)
     is_pair = isinstance(term, tuple) and len(term) == 2
-    value, count = term if is_pair else (term, len(samples))
+    value, count = term if is_pair else (term, targets or len(samples))
     if getattr(count, "requires_grad", False):
         raise step_error(
             f"the count of the term {name!r} must not require a gradient",
@@ -144,7 +148,7 @@ def _parse_term(name: str, term: Any, samples: Sequence[int], where: str) -> Ter
             remedy="check these samples; return (sum, count) for a mean over a selection that can "
             "be empty; if training has diverged, lower optim.lr. The last checkpoint is intact",
         )
-    weight = 1 if is_pair else len(samples)
+    weight = 1 if is_pair else count
     return Term(value, weight, number * weight, count)
 
 

@@ -111,6 +111,18 @@ def test_fit_keeps_the_integers_of_a_dictionary(tmp_path):
         torch.testing.assert_close(seen[name], torch.from_numpy(x[name]), rtol=0, atol=0)
 
 
+@pytest.mark.full
+def test_a_gpu_and_a_student_get_the_same_fields(tmp_path, context, data, gpu_ops):
+    teacher = fit(tmp_path / "teacher", context, data | {"std": 3.0}, "Stateless")
+    sections = {"data": data, "model": {"name": f"{NETS}:Stateless"}}
+    sections["task"] = RAW | {"distill": {"run": str(teacher)}}
+    cpu, gpu = (
+        ckpt.read_checkpoint(train(tmp_path / name, context, backend={"name": name}, **sections))
+        for name in ("numpy", "cupy")
+    )
+    np.testing.assert_allclose(gpu.buffers["parameters"], cpu.buffers["parameters"], atol=1e-4)
+
+
 def test_std_alone_subtracts_the_mean_of_each_channel(tmp_path, context):
     x = (RNG.normal(size=(32, 3)) + np.array([0, 10, 20])).astype(np.float32)
     data = {"train": store(tmp_path / "data", context, {"x": x, "label": FIELDS["label"]})}

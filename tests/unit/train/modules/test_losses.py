@@ -8,7 +8,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.errors import ConfigError
 from mpidl.models.weights import save_weights
 from tests.raising import raises
-from tests.unit.train.modules.runs import train
+from tests.unit.train.modules.runs import store, train
 
 torch = pytest.importorskip("torch")
 from tests.unit.train.modules import losses, plain  # noqa: E402  (needs PyTorch)
@@ -33,6 +33,30 @@ def test_a_run_equals_pytorch_on_whole_batches(tmp_path, context, warnings, name
     saved = ckpt.read_checkpoint(path).meta.metrics["loss"]
     assert run.evaluate(plain.X, y)["loss"] == pytest.approx(saved, rel=1e-5)
     assert run.module.state_dict().keys() == losses.net().state_dict().keys()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["Balanced", "selected"])
+def test_a_gpu_computes_the_same(tmp_path, context, gpu_ops, name):
+    plain.assert_equals_pytorch(tmp_path, context, name, backend={"name": "cupy"})
+
+
+@pytest.mark.full
+def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
+    series = np.random.default_rng(0).normal(size=(16, 3, 8, 3)).astype(np.float32)
+    data = store(tmp_path / "data", context, {"u": series, "label": np.zeros(16, np.int64)})
+    sections = {"data": {"train": data}, "model": {"name": "fno"}}
+    sections |= {"task": {"name": "rollout", "steps": 2}}
+    sections |= {"loss": {"name": f"{losses.__file__}:Balanced"}}
+    whole, split = (
+        plain.parameters_of(
+            train(tmp_path / str(n), context, train={"micro_batches": n}, **sections)
+        )
+        for n in (1, 4)
+    )
+    assert whole["loss1.log_variance"][1] != 0
+    for name, values in whole.items():
+        np.testing.assert_allclose(split[name], values, atol=1e-5)
 
 
 @pytest.mark.quick("masked")

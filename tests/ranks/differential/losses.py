@@ -1,0 +1,26 @@
+"""Custom losses of runs."""
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+
+class Masked(nn.Module):
+    def forward(self, outputs, targets):
+        mask = (targets > 0.2) | (torch.arange(2) == 0)
+        return functional.mse_loss(outputs[mask], targets[mask].to(outputs.dtype))
+
+
+class Pair(nn.Module):
+    def forward(self, outputs, targets):
+        weights = targets.abs() + 0.1
+        return ((outputs - targets).square() * weights).sum(), weights.sum()
+
+
+class Learned(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.log_variance = nn.Parameter(torch.zeros(2))
+
+    def forward(self, outputs, targets):
+        return ((outputs - targets).square() / self.log_variance.exp() + self.log_variance).mean()
