@@ -19,6 +19,7 @@ from mpidl.check.trials import Trial, Trials
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.inference.predict import Predictor
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 
@@ -67,7 +68,8 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
         flat = np.asarray(model.ops.to_host(model.parameters.values))
         every = split_flat(model, flat, model.parameters.slots)  # also those that were frozen
         loaded = {name: values for name, values in every.items() if name in parameters}
-        difference = compare_tensors(step, "parameter", loaded, parameters)
+        of_model = {n: values for n, values in parameters.items() if not n.startswith(OF_LOSS)}
+        difference = compare_tensors(step, "parameter", loaded, of_model)
         if difference is not None or probe is None:
             return difference
         tf32 = "float16" if trainer.config.backend.tf32 else "float32"

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from mpidl.check.compare import Reference
 from mpidl.check.steps import StepInput, TakenStep, Tensors
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
@@ -14,7 +15,8 @@ def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> Ta
     """Return a step of the converted model with the tensor names and shapes of the module."""
 
     def convert(tensors: Tensors) -> Tensors:
-        return {
+        of_loss = {name: values for name, values in tensors.items() if name.startswith(OF_LOSS)}
+        return of_loss | {
             module_name: part
             for name, values in tensors.items()
             if name in origins

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import msgspec
 import torch
 from msgspec.structs import asdict
 from torch.nn import functional
 
 from mpidl.config import LossConfig
 from mpidl.nn import Loss
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.losses.own import OwnLoss
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
@@ -51,11 +51,10 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
         name: `loss.name`, with "auto" resolved.
         loss: The job's loss. Only its options are read.
     """
-    if isinstance(chosen := config.chosen if loss.is_own else None, OwnLoss):
-        options = {k: v for k, v in asdict(config.options).items() if v is not msgspec.UNSET}
-        if inspect.isclass(chosen.function):
-            return CustomCriterion(chosen.construct(options))
-        return CustomCriterion(partial(chosen.function, **options))
+    if loss.is_own and isinstance(config.chosen, OwnLoss):
+        fresh = config.chosen(loss.ops, **asdict(config.options))
+        fresh.has_weights = loss.has_weights
+        return CustomCriterion(fresh)
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)
     if name == "relative_l2":
@@ -66,17 +65,28 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
 class CustomCriterion:
     """Calls the user's loss with targets in PyTorch's layout."""
 
-    def __init__(self, function: Criterion) -> None:
-        self.function = function
+    def __init__(self, loss: Any) -> None:
+        self._loss = loss
+        self.parameters = {OF_LOSS + name: tensor for name, tensor in loss.trained.items()}
 
     def __call__(self, outputs: Any, targets: Any) -> Any:
         """Return the loss of a batch."""
-        if targets.is_floating_point():
-            shape = to_channels_last(outputs).shape
-            if squeeze(shape) == squeeze(targets.shape):
-                targets = targets.reshape(shape)
-            targets = channels_second(targets)
-        return self.function(outputs, targets).reshape(())
+        result = self._loss.function(outputs, _arrange(targets, outputs))
+        if isinstance(result, tuple):
+            result = result[0] / (float(result[1]) or math.inf)
+        return torch.as_tensor(result).reshape(())
+
+    def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float) -> bool:
+        """Return whether a run's micro-batches do not add up to the loss of this batch."""
+        return bool(self._loss.differs_in_parts(outputs, _arrange(targets, outputs), tolerance))
+
+
+def _arrange(targets: Any, outputs: Any) -> Any:
+    if not targets.is_floating_point():
+        return targets
+    shape = to_channels_last(outputs).shape
+    is_alike = squeeze(shape) == squeeze(targets.shape)
+    return channels_second(targets.reshape(shape) if is_alike else targets)
 
 
 def _cross_entropy(loss: Any, outputs: Any, targets: Any) -> Any:

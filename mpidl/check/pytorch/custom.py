@@ -24,6 +24,7 @@ from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
 from mpidl.nn.torch.step.batches import map_leaves, move_batch
 from mpidl.nn.torch.step.layer import TRAINING, call_step
+from mpidl.nn.torch.step.reductions import count_targets
 from mpidl.train.assemble import Parts
 
 MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, its samples
@@ -91,8 +92,7 @@ class PlainSteps(PlainTraining):
         for result, (_, _, samples) in zip(results, micro_batches, strict=True):
             loss = result.get("loss") if isinstance(result, Mapping) else result
             terms = [] if loss is None else loss if isinstance(loss, list) else [loss]
-            size = len(samples)
-            rows.append([t if isinstance(t, tuple) else (t * size, size) for t in terms])
+            rows.append([_as_pair(term, len(samples)) for term in terms])
         return [
             sum(total for total, _ in pairs) / (sum(float(count) for _, count in pairs) or np.inf)
             for pairs in zip(*rows, strict=True)
@@ -158,6 +158,13 @@ class PlainSteps(PlainTraining):
                         values = f"{first:.6g} from micro-batches, but {second:.6g}"
                         return Cause.of("term", f"in step {number + 1}, {name} is {values}")
         return None
+
+
+def _as_pair(term: Any, samples: int) -> Any:
+    if isinstance(term, tuple):
+        return term
+    count = samples if (targets := count_targets(term)) is None else targets
+    return term * count if count else torch.zeros_like(term), count
 
 
 def _gather(known: Any, structure: Any) -> Any:

@@ -9,6 +9,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from mpidl.check.causes import Cause, Randomness
 from mpidl.check.compare import compare_tensors
+from mpidl.check.pytorch.counterparts import CustomCriterion
 from mpidl.check.pytorch.randomness import ConstantRandomness, watch_randomness
 from mpidl.check.pytorch.reference import PlainPyTorch
 from mpidl.check.pytorch.tensors import copy_buffers, copy_to_host
@@ -42,13 +43,9 @@ def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | 
         buffers = copy_buffers(modules[0])
         repeated = reference.forward(modules[0], inputs)
         changed = compare_tensors(1, "buffer", copy_buffers(modules[0]), buffers)
-        if half and criterion is not None:
-            leaf = outputs.clone().requires_grad_()
-            losses = [criterion(leaf[p], targets[p]) * len(leaf[p]) for p in parts]
-            split, whole = sum(losses) / len(leaf), criterion(leaf, targets)
-            gradients = [torch.autograd.grad(loss, leaf)[0] for loss in (split, whole)]
-            if differ(split, whole) or differ(*gradients):
-                return Cause.of("loss")
+        is_custom = half and isinstance(criterion, CustomCriterion)
+        if is_custom and criterion.differs_in_parts(outputs, targets, tolerance):
+            return Cause.of("loss")
         if changed or differ(repeated, outputs):
             return Cause.of("state", f" ({changed.tensor})" if changed else "")
         if half:

@@ -80,7 +80,7 @@ class PlainPyTorch(PlainTraining):
             with ConstantRandomness():
                 return criterion(self.forward(module, inputs), targets)
 
-        return loss, dict(module.named_parameters())
+        return loss, dict(module.named_parameters()) | getattr(criterion, "parameters", {})
 
     def backward(self, loss: Any) -> None:
         """See `PlainTraining`. Recomputed passes must draw what the forward pass drew."""

@@ -193,26 +193,34 @@ class TorchLoss(Loss, PythonState):
 
     def _examine(self, x: Any, targets: Any) -> None:
         """Choose the unit of counts, and test whether micro-batches add up to the batch."""
-
-        def term(outputs: Any, part: Any, *key: int) -> tuple[Any, float]:
-            self._attributes.restore((), self._stored)
-            with self._user_code(outputs, part, *key):
-                value, factor, count = self._reduce(outputs, part)
-            count = len(outputs) / len(x) if count is SUM else count
-            return value * factor if factor else 0.0, len(outputs) if count is None else count
-
         with self._user_code(x, targets):
             value, _, count = self._reduce(x, targets)
             self._reject_other_parameters(value)
         self._unit = count / len(x) if count and count is not SUM else 1.0
-        with torch.enable_grad():
-            first, second = (term(x, targets, key)[0] for key in (1, 2))
-            try:  # a random loss differs between any two calls
-                self.depends_on_split = bool(first == second) and depends_on_split(term, x, targets)
-            except MpidlError:
-                self.depends_on_split = True
-        # A loss may take other branches later, but needs no interception on this one.
+        self.depends_on_split = self.differs_in_parts(x, targets)
         self._intercepts = count is not None or self.depends_on_split
+
+    def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
+        """Return whether micro-batches of these tensors give another result than their whole.
+
+        It resets the attributes of the loss. A random loss cannot be judged, and gives False.
+        """
+
+        def term(x: Any, part: Any, *variant: int) -> tuple[Any, float]:
+            self._attributes.restore((), self._stored)
+            with self._user_code(x, part, *variant):
+                value, factor, count = self._reduce(x, part)
+            count = len(x) / len(outputs) if count is SUM else count
+            return value * factor if factor else 0.0, len(x) if count is None else count
+
+        with torch.enable_grad():
+            leaf = outputs.detach().requires_grad_()
+            if term(leaf, targets, 1)[0] != term(leaf, targets, 2)[0]:
+                return False
+            try:
+                return depends_on_split(term, leaf, targets, tolerance)
+            except MpidlError:  # it fails on a part
+                return True
 
     @contextmanager
     def _user_code(self, x: Any, targets: Any, *variant: int) -> Iterator[None]:

@@ -10,6 +10,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, OptimConfig
 from mpidl.errors import ConfigError
 from mpidl.nn import Model
+from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.optim import Optimizer
 from mpidl.options import Place
@@ -95,6 +96,8 @@ def _check_settings(config: Config, strategy: AnyStrategy) -> None:
         "privacy": (config.privacy.is_on, "[privacy]"),
         "sync.strategy": (not is_replicated, f"sync.strategy = {config.sync.strategy!r}"),
     }
+    if any(name.startswith(OF_LOSS) for name in strategy.parameters.slots):
+        conflicts["loss.name"] = True, "the trainable parameters of the loss"
     for setting, (is_used, name) in conflicts.items():
         if is_used:
             raise ConfigError(

@@ -54,3 +54,13 @@ def plain(outputs):
 
 def root_entropy(outputs, targets):
     return nn.functional.cross_entropy(outputs, targets).sqrt()
+
+
+class Tempered(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.temperature = nn.Parameter(torch.ones(()))
+
+    def forward(self, outputs, targets):
+        weights = torch.arange(1.0, outputs.shape[1] + 1)
+        return nn.functional.cross_entropy(outputs / self.temperature, targets, weights)

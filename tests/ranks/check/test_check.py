@@ -104,6 +104,11 @@ def test_converted_module_is_compared_with_the_original(check):
     assert statuses(findings) == EXACT | {"pytorch": "passed"}
 
 
+def test_weighted_loss_with_a_parameter_passes(check):
+    findings = check(f"loss.name={MODELS}:Tempered")
+    assert statuses(findings) == EXACT | {"pytorch": "passed"}
+
+
 def test_state_that_advances_per_micro_batch(check):
     findings = check("model.fault=state")
     for finding in (findings["pytorch"], findings["ranks"]):

@@ -130,7 +130,7 @@ def count_targets(term: Any) -> float | None:
 
 
 def depends_on_split(
-    term: Callable[[Any, Any], Sequence[Any]], outputs: Any, targets: Any, tolerance: float = 1e-3
+    term: Callable[[Any, Any], Sequence[Any]], outputs: Any, targets: Any, tolerance: float
 ) -> bool:
     """Return whether parts of a batch give another loss or gradient than the whole batch.
 

@@ -46,7 +46,7 @@ def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
     series = np.random.default_rng(0).normal(size=(16, 3, 8, 3)).astype(np.float32)
     data = store(tmp_path / "data", context, {"u": series, "label": np.zeros(16, np.int64)})
     sections = {"data": {"train": data}, "model": {"name": "fno"}}
-    sections |= {"task": {"name": "rollout", "steps": 2}}
+    sections |= {"task": {"name": "rollout", "steps": 2, "dimensions": 1}}
     sections |= {"loss": {"name": f"{losses.__file__}:Balanced"}}
     whole, split = (
         plain.parameters_of(
