@@ -281,8 +281,9 @@ class CallbackRunner(Observer):
         section = RunState()
         for name, data in self._root_states.items():
             section.shared[name] = np.frombuffer(data, np.uint8)
-            if self._states.get(name, data) != data:
-                section.own[name] = np.frombuffer(self._states[name], np.uint8)
+        for name, data in self._states.items():
+            if self._root_states.get(name) != data:
+                section.own[name] = np.frombuffer(data, np.uint8)
         state.add(STATE_SECTION, section)
         stopped_in = self._trainer.planned_steps if self.has_stopped else 0
         state.set_numbers(**{"hooks.ended_epoch": self._ended_epoch, "hooks.stopped": stopped_in})

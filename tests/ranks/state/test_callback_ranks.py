@@ -26,7 +26,7 @@ def folder(context: Any, tmp_path: Path) -> Path:
     y = np.arange(32) % 3
     x = (np.eye(3)[y] + np.random.default_rng(0).random((32, 3))).astype("f4")
     source = Source(32, lambda low, high: {"x": x[low:high], "y": y[low:high]})
-    write_dataset(source, shared / "data", WriteOptions(), context, lambda count: None)
+    write_dataset(source, shared / "data", WriteOptions(1), context, lambda count: None)
     return shared
 
 

@@ -197,6 +197,20 @@ def test_a_named_callback_adds_the_metric_that_selects_the_best(capsys: Any) -> 
     assert Path("executed").read_text() == "x"
 
 
+def test_a_surviving_rank_keeps_its_state_before_the_first_checkpoint() -> None:
+    tree = {"data": {"train": "data"}, "model": {"name": "mlp"}, "train": {"output": "run"}}
+    before, after = History(), History()
+    before.events.append(1)
+    state = None
+    for callback in (before, after):
+        trainer = Trainer(build_config(tree, "test"), observers=[], callbacks=[callback])
+        trainer.prepare()
+        trainer.start(state)
+        _, state = trainer.saver.select_replica(trainer.at, trainer.parts.steps)
+        trainer.close()
+    assert after.events == [1]
+
+
 def test_stored_settings_cannot_name_callbacks() -> None:
     from mpidl.own.allowed import distrust
 
