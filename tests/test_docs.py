@@ -47,9 +47,16 @@ def test_python_examples_run(
 
 
 @pytest.mark.parametrize(("page", "texts"), blocks("toml", PAGES))
-def test_toml_examples_are_valid(page: Path, texts: list[str]) -> None:
+def test_toml_examples_are_valid(
+    page: Path, texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     notes: list[str] = []
     for text in texts:
+        for file, name in re.findall(r'"(\w+\.py):(\w+)"', text):
+            with open(file, "a") as stub:
+                stub.write(f"class {name}: ...\n")
         tree = {"data": {"train": "data"}} | tomllib.loads(text)
         build_config(tree, str(page), note=notes.append)
     assert notes == [], "settings without effect"

@@ -76,6 +76,7 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
         typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
         spec = replace(spec, features=tuple(typed))
     task = TASKS[name](options, spec)
+    task.maximized = config.task.maximize
     task.note_absent_classes(labels, note)
     if data.layout != "auto" and all(len(field.shape) != 2 for field in features.values()):
         names, shape = task.spec.feature_names, specs[0].shape

@@ -295,7 +295,9 @@ class Task(ABC):
 
     def is_larger_better(self, metric: str) -> bool:
         """Return whether a metric grows as the model improves."""
-        return is_larger_better(metric) if self.maximized is None else metric in self.maximized
+        if self.maximized is None or (self.declares_metrics and metric in self.metric_names):
+            return is_larger_better(metric)
+        return metric in self.maximized
 
     def scored(self, outputs: NDArray[Any], result: LossResult, arrays: Arrays) -> Scored:
         """A batch for the metrics.

@@ -47,8 +47,8 @@ class TaskConfig(Choice, frozen=True):
             "loss". "auto": that of the task (docs/reference/models.md), but the macro F1 in place
             of the accuracy if the validation set has three times as many samples of one class as of
             another. With a custom step: any term that the validation step returns.
-        maximize: The terms of a custom step for which larger is better, in `task.best` and
-            `optim.plateau.metric`. By default "accuracy", "r2" and the like.
+        maximize: The metrics of a custom step or a callback for which larger is better, in
+            `task.best` and `optim.plateau.metric`. By default "accuracy", "r2" and the like.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS

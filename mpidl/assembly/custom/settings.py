@@ -52,11 +52,8 @@ def check_standard(config: Config, model: Model) -> None:
     """Reject what only a custom step honors in a run with a built-in task.
 
     Raises:
-        ConfigError: `task.maximize` is set, or a `training_step` would be ignored unasked.
+        ConfigError: A setting needs a custom step, or a `training_step` would be ignored unasked.
     """
-    if config.task.maximize is not None:
-        what = "task.maximize names terms of a custom step, but the module has no training_step"
-        raise ConfigError(what, setting="task.maximize", remedy="remove it")
     for key, is_set in (("collate", config.data.collate), ("ragged", config.data.ragged != "pad")):
         if is_set:
             what = (

@@ -87,6 +87,9 @@ def choose_best_metric(
     """
     task, evaluator = parts.task, parts.evaluator
     known = ["loss", *task.metric_names]
+    if task.declares_metrics and task.maximized is not None and not is_open:
+        what = "task.maximize names metrics of a custom step or a callback, but the run has neither"
+        raise ConfigError(what, setting="task.maximize", remedy="remove it", agreed=True)
     if wanted != AUTO:
         if wanted not in known and task.declares_metrics and not is_open:
             raise ConfigError(
@@ -99,6 +102,9 @@ def choose_best_metric(
             evaluator.needed.pop("task.best", None)
         for variant in (task, parts.feed.inputs.task):  # the second may have sample patches only
             variant.choose_best(wanted)
+        if task.declares_metrics and wanted not in known and task.maximized is None:
+            direction = "larger" if task.maximize else "smaller"
+            say(f"note: a {direction} {wanted!r} counts as better (see task.maximize)")
     elif evaluator is not None and task.best == "accuracy" and RARE in known:
         label = task.spec.target.names
         reader, split = evaluator.reader, parts.data.config.selection_split

@@ -8,10 +8,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import mpidl
 from mpidl.checkpoint import list_checkpoints
+from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import read_metrics
 from mpidl.own.code import Code
@@ -191,6 +193,21 @@ def test_fit_takes_an_instance_and_a_dataset() -> None:
     run = mpidl.fit(samples, model=module, epochs=1, batch_size=12, validation=samples, test=None)
     assert run.metrics["val/loss"] == run.metrics["loss"]
     assert run.module.hparams.width == 4 and run.module.global_step == 0
+
+
+def test_the_commands_take_a_lightning_module() -> None:
+    import torch
+
+    Path("job.py").write_text(CLASSIFIER.format(package="lightning"))
+    Path("run.toml").write_text(
+        '[data]\ntrain = "job.py:samples"\nvalidation = "job.py:copies"\n[model]\n'
+        'name = "job.py:Classifier"\n[train]\nepochs = 2\nglobal_batch = 8\noutput = "run"\n'
+    )
+    assert main(["train", "run.toml"]) == main(["evaluate", "run"]) == 0
+    assert main(["predict", "run", "job.py:samples", "--out", "p.npz"]) == 0
+    expected = mpidl.load("run").module(torch.from_numpy(np.load("a.npz")["x"])).softmax(1)
+    np.testing.assert_allclose(np.load("p.npz")["value"], expected.detach(), rtol=1e-5)
+    assert main(["check", "run.toml"]) == 0
 
 
 def test_stubs_and_disabled_hooks_do_not_count() -> None:

@@ -198,7 +198,7 @@ def test_a_named_callback_adds_the_metric_that_selects_the_best(capsys: Any) -> 
 
 
 def test_a_surviving_rank_keeps_its_state_before_the_first_checkpoint() -> None:
-    tree = {"data": {"train": "data"}, "model": {"name": "mlp"}, "train": {"output": "run"}}
+    tree = {"data": {"train": "data"}, "model": {"name": "mlp"}, "train": {"global_batch": 8}}
     before, after = History(), History()
     before.events.append(1)
     state = None
@@ -227,6 +227,32 @@ def test_fit_takes_objects_and_names() -> None:
     history = History()
     run.fit(epochs=1, callbacks=[history])
     assert [event[1] for event in history.events] == [9, 10, 11, 12, 12]
+
+
+def test_a_metric_can_be_maximized() -> None:
+    hooks = Hooks(on_validation_end=lambda run: run.log("skill", -abs(run.epoch - 1)))
+    task = {"best": "skill", "maximize": ["skill"]}
+    assert train(hooks, epochs=9, task=task, train={"patience": 2}).epochs == 4
+    assert read_checkpoint(Path("run/checkpoints/best.h5")).meta.step == 2 * STEPS
+
+
+@pytest.mark.full
+def test_hooks_see_each_step_on_a_gpu(gpu_ops: Any) -> None:
+    histories = {"numpy": History(), "cupy": History()}
+    for name, history in histories.items():
+        stop = Hooks(on_step_end=lambda run: run.step == 6 and run.stop())
+        train(history, stop, output=name, backend={"name": name})
+    for expected, event in zip(*(history.events for history in histories.values()), strict=True):
+        assert event[:3] == expected[:3] and event[3] == pytest.approx(expected[3], rel=1e-4)
+
+
+@pytest.mark.full
+def test_zero_3_has_no_whole_module() -> None:
+    pytest.importorskip("torch")
+    Path("net.py").write_text(NET)
+    hooks = Hooks(on_train_start=lambda run: run.module)
+    with raises(ConfigError, setting="train.callbacks", match="stage 3"):
+        train(hooks, model={"name": "net.py:Job"}, sync={"strategy": "zero", "stage": 3})
 
 
 def test_a_missing_best_metric_is_reported_after_a_checkpoint() -> None:
@@ -283,8 +309,8 @@ def test_states_keep_their_types() -> None:
 
 
 @pytest.mark.quick("Counting")
-@pytest.mark.parametrize("kind", ["Job", "Counting", "Net", "Job-ema"])
-def test_the_module_is_a_current_copy(kind: str) -> None:
+@pytest.mark.parametrize("kind", ["Job", "Counting", "Net", "Job-ema", "Counting-gpu"])
+def test_the_module_is_a_current_copy(kind: str, request: pytest.FixtureRequest) -> None:
     torch = pytest.importorskip("torch")
     Path("net.py").write_text(NET)
     model = {
@@ -292,6 +318,9 @@ def test_the_module_is_a_current_copy(kind: str) -> None:
         "kernels": "mpidl" if kind == "Net" else "pytorch",
     }
     settings = {"model": model, "data": {"train": "data"}, "optim": {"ema": 0.5 * ("ema" in kind)}}
+    if "gpu" in kind:
+        request.getfixturevalue("gpu_ops")
+        settings["backend"] = {"name": "cupy"}
     x, outputs = torch.rand(5, 3), []
 
     def meddle(run: Any) -> None:
