@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import struct
 import sys
@@ -118,6 +119,16 @@ def test_mlflow_continues_its_run(monkeypatch: pytest.MonkeyPatch, capfd: Any) -
         history = client.get_metric_history(run.info.run_id, key)
         assert sorted((point.step, point.value) for point in history) == expected
     assert len(written("step", "loss")) == 12
+
+
+@pytest.mark.peer
+def test_a_blocked_tracker_does_not_keep_the_job(capfd: Any) -> None:
+    pytest.importorskip("mlflow")
+    Path("run/trackers").mkdir(parents=True)
+    with open("run/trackers/mlflow.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        result = train(train={"callbacks": [{"name": "mlflow", "timeout": 0.1}]})
+    assert result.steps == 12 and "mlflow.log" in capfd.readouterr().err
 
 
 def read_offline_run(path: Path) -> list[Any]:
