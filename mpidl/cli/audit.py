@@ -14,11 +14,11 @@ from mpidl.cli.arguments import TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
-from mpidl.security.section import site_security
+from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
+    from mpidl.security.audit.chain import Record
     from mpidl.security.audit.folder import Logs
-    from mpidl.security.audit.record import Record
 
 
 class AuditCommand(Command, frozen=True):
@@ -154,7 +154,7 @@ def _chosen(only: Iterable[str], records: list[Record]) -> list[Record]:
     import msgspec
 
     from mpidl.errors import nearest
-    from mpidl.security.audit.record import Record
+    from mpidl.security.audit.chain import Record
 
     names = [one.name for one in msgspec.structs.fields(Record)]
     for text in only:

@@ -13,7 +13,7 @@ from mpidl.cli.arguments import SignerName
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.errors import CheckpointError
 from mpidl.files import write_file
-from mpidl.security.section import site_security
+from mpidl.storage.settings import site_security
 
 
 class BundleCommand(Command, frozen=True):

@@ -25,7 +25,7 @@ import msgspec
 from mpidl.options import Section, check_value, choices_of, documented, fields_of, is_section
 
 if TYPE_CHECKING:
-    from mpidl.security.audit.journal import AuditedCommand
+    from mpidl.storage.journal import AuditedCommand
 
 JsonObject = dict[str, Any]  # what a command has done, for --json; `status` is its exit status
 
@@ -155,7 +155,7 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
     @cached_property
     def audit(self) -> AuditedCommand:
         """Takes what this command does for the audit log."""
-        from mpidl.security.audit.journal import AuditedCommand
+        from mpidl.storage.journal import AuditedCommand
 
         return AuditedCommand()
 

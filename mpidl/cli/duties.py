@@ -52,7 +52,7 @@ def _perform(name: str, command: Command) -> JsonObject | None:
     duty = command.DUTY
     if duty == NOTHING or not (duty.ranks or SECURITY.value):
         return command.run()
-    from mpidl.security.audit.journal import AuditedCommand, audited
+    from mpidl.storage.journal import AuditedCommand, audited
 
     name, _, action = name.partition(" ")
     action = action or getattr(command, "action", "")
@@ -83,7 +83,7 @@ def _perform(name: str, command: Command) -> JsonObject | None:
 def _start(command: str, about: str) -> Context:
     """The ranks. Where one is refused by the others, there is a record of that as well."""
     from mpidl.comm.context import init
-    from mpidl.security.audit.journal import audited
+    from mpidl.storage.journal import audited
 
     try:
         return init()

@@ -12,14 +12,16 @@ from cryptography import x509
 
 from mpidl.errors import ConfigError, SecurityError, nearest
 from mpidl.files import check_folder, reading, writing
-from mpidl.security.authority import authority, browser_root, enrolment, requests, succession
+from mpidl.security.authority import authority, enrolment, requests
+from mpidl.security.authority import authority as browser_root
+from mpidl.security.authority import authority as succession
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import fingerprint
 from mpidl.security.identity.identity import SiteTrust, key_folder, load_identity
-from mpidl.security.identity.key_pair import load_certificates
+from mpidl.security.identity.keystore import load_certificates
 from mpidl.security.identity.names import PURPOSES, RULES, WORD, Purpose, check_kind, check_name
 from mpidl.security.identity.validation import holder
-from mpidl.security.policy.signed_policy import (
+from mpidl.security.policy.access import (
     load_policy,
     policy_file,
     sign_policy,

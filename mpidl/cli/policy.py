@@ -69,12 +69,12 @@ class CheckPolicy(Command, frozen=True):
         else:
             load_extra("cryptography", "checking the policy's signature")
             from mpidl.security.identity.identity import SiteTrust
-            from mpidl.security.policy.signed_policy import load_policy
+            from mpidl.security.policy.access import load_policy
 
             policy = load_policy(SiteTrust.load())
         name = self.object
         if OBJECTS.get(self.right) == "data" and Path(name).is_dir() and name:
-            from mpidl.security.policy.objects import data_object
+            from mpidl.security.policy.policy import data_object
 
             name = data_object(Path(name))
         subject = self._subject(policy.rules.site)
@@ -116,7 +116,7 @@ class SignPolicy(Command, frozen=True):
         check_alone("mpidl policy")
         load_extra("cryptography", "signing a policy")
         from mpidl.security.authority.authority import open_authority
-        from mpidl.security.policy.signed_policy import sign_policy, signature_file
+        from mpidl.security.policy.access import sign_policy, signature_file
 
         with reading(self.file):  # before anybody types a passphrase
             parse_policy(self.file.read_bytes(), str(self.file))

@@ -20,10 +20,10 @@ from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files import reading
 from mpidl.options import Place
 from mpidl.security.sealing.reader import content_sha256
-from mpidl.security.section import AuditConfig
 from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MOST_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import Signatory, TrustedSigners
+from mpidl.storage.settings import AuditConfig
 
 NAME = "provenance.json"
 STATEMENT: Final = "https://in-toto.io/Statement/v1"

@@ -98,7 +98,7 @@ class QueryCommand(Command, frozen=True):
 
 def _connect(args: QueryCommand) -> tuple[Callable[[], InferenceClient], ModelDescription]:
     """How to connect to the server, and what its model takes."""
-    from mpidl.serving.access.login import Login
+    from mpidl.serving.access.tls import Login
     from mpidl.serving.client.folder import FolderClient, find_channel
     from mpidl.serving.client.query import choose_model, find_server
     from mpidl.serving.protocol.endpoint import place_of

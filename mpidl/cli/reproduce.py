@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from mpidl.cli.arguments import Overrides, TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
-from mpidl.security.section import site_security
+from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
     from mpidl.cli.provenance import Provenance
@@ -105,7 +105,7 @@ def _configure(
     provenance: Provenance, args: ReproduceCommand, context: Context
 ) -> tuple[Config, Context]:
     """The configuration within the site's settings, and the ranks as it wants them. Collective."""
-    from mpidl.security.channel.section import open_channel
+    from mpidl.storage.settings import open_channel
 
     site = site_security(context)
     with context.fail_together("reading the configuration"):

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from mpidl.cli.arguments import SignerName
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.security.section import site_security
+from mpidl.storage.settings import site_security
 
 
 class SignCommand(Command, frozen=True):

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from mpidl.cli.arguments import TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.security.section import site_security
+from mpidl.storage.settings import site_security
 
 
 class VerifyCommand(Command, frozen=True):

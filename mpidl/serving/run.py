@@ -23,7 +23,6 @@ from mpidl.comm.signals import SIGNALS
 from mpidl.errors import STOPPED, ConfigError, MpidlError, PlatformError, notice, wrap
 from mpidl.extras import load_extra
 from mpidl.inference.model_group import ModelGroup, read_sizes
-from mpidl.security.audit.journal import AuditedCommand
 from mpidl.serving.access.rules import AccessControl, control_access
 from mpidl.serving.access.tls import refuse_old_tls
 from mpidl.serving.client.rest import Address
@@ -31,7 +30,6 @@ from mpidl.serving.endpoints.channel import serve_files
 from mpidl.serving.endpoints.grpc import make_server
 from mpidl.serving.endpoints.http import Application
 from mpidl.serving.endpoints.http_access import make_protocol
-from mpidl.serving.garbage import settle
 from mpidl.serving.models.repository import Repository
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.server import Server
@@ -45,6 +43,8 @@ from mpidl.serving.workers.transport import (
     answer_messages,
     connect_ranks,
 )
+from mpidl.serving.workers.worker import settle
+from mpidl.storage.journal import AuditedCommand
 
 CONNECTIONS = 4096
 NICENESS = 10  # of ranks that compute: rank 0 goes first where they share processor cores
@@ -275,7 +275,7 @@ async def _listen(
 async def _follow(control: AccessControl, announce: Callable[[str], None]) -> None:
     """Take up renewed roots and certificates, where there are any."""
     if control.tls is not None:
-        from mpidl.serving.access.server_tls import follow_renewals
+        from mpidl.serving.access.secured import follow_renewals
 
         await follow_renewals(control.tls, announce)
 

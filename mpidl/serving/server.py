@@ -19,8 +19,8 @@ from mpidl.serving.models.repository import Repository, Version
 from mpidl.serving.models.table import Inputs
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, TooLarge, Unavailable
 from mpidl.serving.protocol.tensors import BYTES, TensorSpec
+from mpidl.serving.scheduling.batcher import Pending
 from mpidl.serving.scheduling.outliers import CLIENT
-from mpidl.serving.scheduling.queue import Pending
 from mpidl.serving.workers.dispatch import Dispatcher
 
 EXTENSIONS = (

@@ -6,12 +6,9 @@ encrypted files it does none of this, and `cryptography` is not imported. Only t
 and `serving` import `mpidl.security`.
 """
 
-from mpidl.security.audit.journal import Journal
-from mpidl.security.channel.section import check_open, open_channel
-from mpidl.security.sealing.chunks import ChunkCipher
 from mpidl.security.sealing.files import write_sealed, write_stream
 from mpidl.security.sealing.format import MAGIC, ROOM
-from mpidl.security.sealing.keys import SealingKey
+from mpidl.security.sealing.keys import SealingKey, update_names
 from mpidl.security.sealing.reader import (
     NotAuthentic,
     SealedFile,
@@ -23,14 +20,20 @@ from mpidl.security.sealing.reader import (
     requiring,
     unseal_bytes,
 )
-from mpidl.security.sealing.recipients import update_names
-from mpidl.security.sealing.writer import SealedWriter
-from mpidl.security.section import SECURITY_PATHS, SecurityConfig, site_security
+from mpidl.security.sealing.writer import ChunkCipher, SealedWriter
 from mpidl.security.signing.statement import SIGNATURE, signature_path
 from mpidl.storage.access import Access
 from mpidl.storage.contents import decrypted_path, open_output, temporary_file, write_output
+from mpidl.storage.journal import Journal
 from mpidl.storage.operation import Operation, current_operation
 from mpidl.storage.protection import PLAINTEXT, Protection, SealFor, choose_protection
+from mpidl.storage.settings import (
+    SECURITY_PATHS,
+    SecurityConfig,
+    check_open,
+    open_channel,
+    site_security,
+)
 
 __all__ = [
     "MAGIC",

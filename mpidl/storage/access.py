@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.security.sealing.reader import is_sealed, refuse_plain, requiring
-from mpidl.security.section import SecurityConfig, site_security
+from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:
     from mpidl.security.policy.policy import Decision
@@ -101,7 +101,7 @@ class Access:
 
     def _require_path(self, right: str, path: Path) -> None:
         if self._who is not None:
-            from mpidl.security.policy.objects import data_object
+            from mpidl.security.policy.policy import data_object
 
             self.require(right, data_object(path))
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm.startup import launcher
 from mpidl.errors import notice
-from mpidl.security.audit.journal import AuditedCommand, Journal
 from mpidl.security.sealing.keys import EncryptedInput, inputs_since, mark_inputs
-from mpidl.security.section import SecurityConfig, site_security
 from mpidl.storage.access import Access
+from mpidl.storage.journal import AuditedCommand, Journal
+from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:
     from mpidl.security.signing.signer import Signer

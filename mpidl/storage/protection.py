@@ -8,10 +8,16 @@ from functools import partial
 
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
-from mpidl.security.sealing.keys import EncryptedInput, Recipient, SealingKey
-from mpidl.security.sealing.recipients import Skip, resolve_names, revalidate
-from mpidl.security.section import site_security
+from mpidl.security.sealing.keys import (
+    EncryptedInput,
+    Recipient,
+    SealingKey,
+    Skip,
+    resolve_names,
+    revalidate,
+)
 from mpidl.storage.operation import Operation, current_operation
+from mpidl.storage.settings import site_security
 
 REMEDY = (
     "name recipients (--seal-for, or security.seal_for in a run), or ask for unencrypted results "

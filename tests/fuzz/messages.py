@@ -92,9 +92,9 @@ def _json(folder: Path) -> Target:
     return Target(seeds, split)
 
 
-@target("request for a text", "mpidl.serving.endpoints.text_body", "mpidl.serving.endpoints.http")
+@target("request for a text", "mpidl.serving.endpoints.generate", "mpidl.serving.endpoints.http")
 def _text(folder: Path) -> Target:
-    from mpidl.serving.endpoints.text_body import parse_text
+    from mpidl.serving.endpoints.generate import parse_text
 
     body = b'{"text_input": "a", "parameters": {"max_tokens": 3, "stop": ["b"], "top_p": 0.5}}'
     return Target([body], lambda content: parse_text(content, "m", ""))

@@ -49,11 +49,12 @@ for _module, _name in {
     MODULES[f"mpidl.security.{_module}"] = _name
 
 
-@target("former root", "mpidl.security.identity.former")
+@target("former root", "mpidl.security.identity.identity")
 def _former(folder: Path) -> Target:
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from mpidl.security.identity import former, jws
+    from mpidl.security.identity import identity as former
+    from mpidl.security.identity import jws
     from mpidl.security.identity.revocation import Revocations
 
     made = site(folder).authority
@@ -68,10 +69,10 @@ def _former(folder: Path) -> Target:
     return Target([made.root.public_bytes(Encoding.DER)], parse)
 
 
-@target("policy's signature", "mpidl.security.policy.signed_policy")
+@target("policy's signature", "mpidl.security.policy.access")
 def _policy_signature(folder: Path) -> Target:
     from mpidl.security.identity import jws
-    from mpidl.security.policy import signed_policy
+    from mpidl.security.policy import access as signed_policy
 
     made = site(folder)
     path = made.folder / "site" / "policy.toml"
@@ -130,7 +131,7 @@ def _sealed(folder: Path) -> Target:
     return Target([stored.rstrip(b"\0")], parse)
 
 
-@target("audit log", "mpidl.security.audit.record", "mpidl.security.audit.chain")
+@target("audit log", "mpidl.security.audit.chain", "mpidl.security.audit.chain")
 def _audit(folder: Path) -> Target:
     from mpidl.security.audit.chain import check, read_heads, scan
     from mpidl.security.audit.log import AuditLog
@@ -228,10 +229,10 @@ def _seen(folder: Path) -> Target:
     return Target([b'{"policy": 3}'], by_file(path, lambda path: Seen(path, "root")._read()))
 
 
-@target("settings of the site", "mpidl.security.section")
+@target("settings of the site", "mpidl.storage.settings")
 def _section(folder: Path) -> Target:
     from mpidl.environment import SECURITY
-    from mpidl.security.section import site_security
+    from mpidl.storage.settings import site_security
 
     path = folder / "security.toml"
     os.environ[SECURITY.name] = str(path)

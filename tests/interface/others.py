@@ -24,8 +24,8 @@ FILES = {  # kind of file -> its version, and the struct whose fields are its ke
     "sealed file": ("mpidl.security.sealing.format:MAGIC", ""),
     "encrypted ranks": ("mpidl.security.channel.handshake:VERSION", ""),
     "token": ("mpidl.security.policy.tokens:TYPE", ""),
-    "signed policy": ("mpidl.security.policy.signed_policy:TYPE", ""),
-    "former root": ("mpidl.security.identity.former:TYPE", ""),
+    "signed policy": ("mpidl.security.policy.access:TYPE", ""),
+    "former root": ("mpidl.security.identity.identity:TYPE", ""),
 }
 
 

@@ -23,7 +23,7 @@ from mpidl.checkpoint.origin import JobOrigin
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import EMA, RunState
 from mpidl.own.code import is_code
-from mpidl.privacy.accounting import Guarantee
+from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
 
 VERSION = 5  # earlier ones: see mpidl.migrations

@@ -10,8 +10,7 @@ from pathlib import Path
 from mpidl.errors import DataError
 from mpidl.files import reading
 from mpidl.security.audit import chain
-from mpidl.security.audit.chain import HEADS, LOG, LogFinding, ScannedLog
-from mpidl.security.audit.record import Record
+from mpidl.security.audit.chain import HEADS, LOG, LogFinding, Record, ScannedLog
 from mpidl.security.signing.trusted import TrustedSigners
 
 MOST_LOGS = 100_000

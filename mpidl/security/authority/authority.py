@@ -1,7 +1,8 @@
-"""The site's authority: its root key certifies people, services and nodes, and revokes them.
+"""From one root of a site to the next: for a while certificates of both are valid.
 
-Its folder (`.authority` in that of its administrator's keys) is best on a machine without network.
-What others need of it, MPIDL_SITE holds: root.pem, revoked.crl, certificates/.
+The new root signs the certificate of the former one, `former-root.jws` in the site's folder. What
+the former root has certified stays valid until the new one revokes it, by its number, in the list
+that is the only one from now on. The former key signs nothing any more, and is deleted at once.
 """
 
 from __future__ import annotations
@@ -10,21 +11,27 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import (
+    SECP256R1,
+    EllipticCurvePrivateKey,
+    generate_private_key,
+)
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError, nearest
-from mpidl.security.identity import keystore, revocation
-from mpidl.security.identity.certificates import Issuer, dump_chain, make_root
-from mpidl.security.identity.key_pair import load_certificates, load_pair
-from mpidl.security.identity.keystore import site_folder
-from mpidl.security.identity.names import WORD, Name
+from mpidl.security.identity import jws, keystore, revocation
+from mpidl.security.identity.certificates import CertificateTemplate, Issuer, dump_chain, make_root
+from mpidl.security.identity.identity import FILE, TYPE
+from mpidl.security.identity.keystore import Chain, load_certificates, load_pair, site_folder
+from mpidl.security.identity.names import RULES, WORD, Name
 from mpidl.security.identity.validation import check_root, holder
 
 LIST_DAYS = 30  # for which a list of revoked certificates holds, if nothing else is said
@@ -256,3 +263,119 @@ def _read_record(folder: Path) -> RevocationRecord:
             file=path,
             remedy="restore it from a backup, so that nothing revoked becomes valid again",
         ) from error
+
+
+CERTIFICATE, KEY = "browser-root.pem", "browser-root-key.pem"
+
+
+def issue_for_browsers(authority: Authority, wanted: CertificateTemplate) -> Chain:
+    """The certificate of a server that browsers accept, and that of its issuer.
+
+    Args:
+        authority: The site's authority. It gets a root for browsers where it has none yet, or where
+            that one would end before the new certificate.
+        wanted: What the server's certificate is to say.
+
+    Raises:
+        ConfigError: There can be no such certificate.
+        SecurityError: The files of the root for browsers are damaged.
+        OSError: The file system refuses.
+    """
+    issuer = _open(authority, datetime.now(UTC) + wanted.lifetime)
+    root, purposes = issuer.chain[0], RULES["servers"].purposes
+    left = root.not_valid_after_utc - datetime.now(UTC)
+    above = CertificateTemplate(_name(authority), issuer.key.public_key(), purposes, left)
+    return issuer.issue(wanted), authority.issuer.issue(above)
+
+
+def _open(authority: Authority, until: datetime) -> Issuer:
+    """The root for browsers with its key, made anew where it is not valid until a time."""
+    folder = authority.folder
+    if (folder / KEY).exists():
+        places = folder / KEY, folder / CERTIFICATE
+        key, chain = load_pair(*places, EllipticCurvePrivateKey, authority.passphrase)
+        if chain[0].not_valid_after_utc >= until:
+            return Issuer(chain, key)
+    key = generate_private_key(SECP256R1())
+    root = make_root(_name(authority), key, RULES["servers"].usual)
+    keystore.write_private(folder / KEY, keystore.dump_key(key, authority.passphrase))
+    for place in (folder, authority.site):
+        keystore.write_public(place / CERTIFICATE, dump_chain((root,)))
+    return Issuer((root,), key)
+
+
+def _name(authority: Authority) -> Name:
+    """What browsers show in their lists of authorities: the site."""
+    site = authority.name.site
+    return Name(site, "servers", site)
+
+
+def change_passphrase(authority: Authority, passphrase: bytes) -> None:
+    """Encrypt the key of the root for browsers, if there is one, with another passphrase.
+
+    Raises:
+        SecurityError: Its file is damaged.
+        OSError: The file system refuses.
+    """
+    path = authority.folder / KEY
+    if path.exists():
+        key = keystore.load_key(path, authority.passphrase)
+        keystore.write_private(path, keystore.dump_key(key, passphrase))
+
+
+def succeed(
+    opened: Authority,
+    passphrase: bytes,
+    lifetime: timedelta | None = None,
+    list_days: float = LIST_DAYS,
+) -> Authority:
+    """Give a site a new root; certificates of the former one stay valid until `end_former`.
+
+    Args:
+        opened: The authority with the former root.
+        passphrase: Encrypts the new key.
+        lifetime: How long the new root is valid, 20 years at most; None: 10 years.
+        list_days: How many days the list of revoked certificates is valid, 366 at most.
+
+    Raises:
+        ConfigError: The root before the former one is still valid.
+        OSError: The file system refuses.
+    """
+    if (opened.site / FILE).exists():
+        raise ConfigError(
+            "the certificates of an earlier root are still valid",
+            file=opened.site / FILE,
+            remedy="end that first: 'mpidl keys renew-root --end-former'",
+        )
+    check_list_days(list_days)
+    key = Ed25519PrivateKey.generate()
+    root = make_root(opened.name, key, lifetime or RULES["site"].usual)
+    der = opened.root.public_bytes(Encoding.DER)
+    keystore.write_public(opened.folder / "former-root.pem", dump_chain((opened.root,)))
+    keystore.write_private(opened.folder / "root-key.pem", keystore.dump_key(key, passphrase))
+    keystore.write_public(opened.folder / "root.pem", dump_chain((root,)))
+    change_passphrase(opened, passphrase)
+    made = replace(opened, root=root, key=key, passphrase=passphrase)
+    keystore.write_public(opened.site / FILE, jws.sign(TYPE, der, key).encode())
+    keystore.write_public(opened.site / "root.pem", dump_chain((root,)))
+    made.revoke(set(), list_days)
+    return made
+
+
+def end_former(opened: Authority, list_days: float = LIST_DAYS) -> int:
+    """End the former root, and with it all that it has certified.
+
+    Returns:
+        The number of the list of revoked certificates.
+
+    Raises:
+        SecurityError: There is none.
+        OSError: The file system refuses.
+    """
+    path = opened.folder / "former-root.pem"
+    if not path.exists():
+        raise SecurityError("there is no former root", file=path, remedy="see 'mpidl keys show'")
+    number = opened.revoke({load_certificates(path)[0].serial_number}, list_days)
+    for old in (opened.site / FILE, path):
+        old.unlink(missing_ok=True)
+    return number

@@ -17,8 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.security.authority.authority import Authority
-from mpidl.security.authority.browser_root import issue_for_browsers
+from mpidl.security.authority.authority import Authority, issue_for_browsers
 from mpidl.security.authority.requests import (
     KEY_FILES,
     MOST_REQUEST,
@@ -31,7 +30,7 @@ from mpidl.security.authority.requests import (
 )
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer, Key, dump_chain
-from mpidl.security.identity.key_pair import MATCH, Chain, load_certificates, load_pair
+from mpidl.security.identity.keystore import MATCH, Chain, load_certificates, load_pair
 from mpidl.security.identity.names import RULES, Name, Purpose, check_name
 from mpidl.security.identity.validation import TLS, holder
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Literal, Self
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -12,15 +13,58 @@ from msgspec.structs import replace
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, protect
 from mpidl.comm.monitoring.activity import Activity, watched
-from mpidl.environment import CHANNEL
+from mpidl.environment import CHANNEL, JOB_CERTIFICATE
 from mpidl.errors import SecurityError
+from mpidl.extras import load_extra
 from mpidl.options import Place as Setting
 from mpidl.options import Section
 from mpidl.security.channel.comm import NAME, SecureComm
-from mpidl.security.channel.credentials import load_credentials
-from mpidl.security.channel.handshake import MOST_BYTES, SIGNATURE, Handshake, Participant, Secrets
+from mpidl.security.channel.handshake import (
+    MOST_BYTES,
+    SIGNATURE,
+    Credentials,
+    Handshake,
+    Participant,
+    Secrets,
+)
 from mpidl.security.channel.records import KeyLimits
 from mpidl.security.channel.session import Session
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+
+def load_credentials(named: str = "") -> Credentials:
+    """The certificate and key of this job, and whom it believes: the site's root.
+
+    Args:
+        named: A folder, or the name of one in the folder of keys; by default
+            `MPIDL_JOB_CERTIFICATE`.
+
+    Raises:
+        SecurityError: There is none, it is not valid, or others could read the key.
+    """
+    named = named or JOB_CERTIFICATE.value
+    if not named:
+        raise SecurityError(
+            "encrypted ranks need a certificate of the job, and none is named",
+            setting="security.channel.certificate",
+            remedy=f"make one with 'mpidl keys issue --job', and set {JOB_CERTIFICATE.name} to its "
+            "folder",
+        )
+    load_extra("cryptography", "encrypted ranks")
+    from mpidl.security.identity.identity import SiteTrust, load_identity
+    from mpidl.security.signing.signer import find_folder
+
+    own = load_identity(find_folder(named))
+    trust = SiteTrust.load()
+
+    def verify(chain: Sequence[x509.Certificate]) -> str:
+        subject = trust.verify(chain, "job-rank")
+        return f"{subject.site}/{subject.submitter}/{subject.name}"
+
+    return Credentials(own.chain, own.key, verify(own.chain), verify)
+
 
 BOOT = Path("/proc/sys/kernel/random/boot_id")  # names a running Linux kernel
 Scope = Literal["nodes", "all"]

@@ -31,6 +31,38 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.identity.names import ISSUERS, PURPOSES, RULES, Name, Purpose
 
+_ED25519 = bytes.fromhex("300506032b6570")  # RFC 8410: an AlgorithmIdentifier
+_NO_SPARE_BITS = b"\0"
+
+
+def tlv(tag: int, content: bytes) -> bytes:
+    """A value: tag, length, content.
+
+    Args:
+        tag: The type of the value, one byte.
+        content: The encoded value, less than 16 MiB.
+    """
+    count = len(content)
+    if count < 128:
+        return bytes([tag, count]) + content
+    length = count.to_bytes((count.bit_length() + 7) // 8, "big")
+    return bytes([tag, 0x80 | len(length)]) + length + content
+
+
+def integer(number: int) -> bytes:
+    """A whole number that is not negative."""
+    return tlv(2, number.to_bytes(number.bit_length() // 8 + 1, "big"))
+
+
+def signed(content: bytes, signature: bytes) -> bytes:
+    """A certificate or a list: its content, signed with Ed25519, in the one spelling of DER.
+
+    `cryptography` also takes a signature that says to have spare bits, where those are 0: another
+    file with the same signature.
+    """
+    return tlv(0x30, content + _ED25519 + tlv(3, _NO_SPARE_BITS + signature))
+
+
 SKEW = timedelta(minutes=2)  # by which clocks may differ
 MOST_CERTIFICATES = 4  # of a chain in a file
 MOST_BYTES = 32 << 10  # of a file with a chain

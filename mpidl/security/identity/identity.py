@@ -22,7 +22,7 @@ and in that of the site, `~/.config/mpidl/site` or MPIDL_SITE:
     root.pem                       the site's root certificate
     revoked.crl                    its list of revoked certificates
     browser-root.pem               the root that people import into their browsers
-    former-root.jws                the root before, see `mpidl.security.authority.succession`
+    former-root.jws                the root before, see `mpidl.security.authority.authority`
     policy.toml, policy.toml.sig   its policy
     certificates/NAME/             public copies of the certificates of NAME
 """
@@ -35,16 +35,45 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from mpidl.errors import SecurityError
-from mpidl.security.identity import keystore, revocation
-from mpidl.security.identity.certificates import MOST_BYTES, fingerprint, load_chain
-from mpidl.security.identity.former import load_former
-from mpidl.security.identity.key_pair import Chain, load_certificates, load_pair
+from mpidl.security.identity import jws, keystore, revocation
+from mpidl.security.identity.certificates import MALFORMED, MOST_BYTES, fingerprint, load_chain
+from mpidl.security.identity.keystore import Chain, load_certificates, load_pair
 from mpidl.security.identity.names import WORD, Kind, Purpose
+from mpidl.security.identity.revocation import Revocations
 from mpidl.security.identity.subject import Subject
 from mpidl.security.identity.validation import check_path, check_root, holder, is_issued
+
+FILE = "former-root.jws"
+TYPE = "mpidl+former-root"
+
+
+def load_former(
+    folder: Path, root: x509.Certificate, revocations: Revocations
+) -> x509.Certificate | None:
+    """The root before, while what it has certified is still valid.
+
+    Args:
+        revocations: The list that the present root has signed.
+
+    Raises:
+        SecurityError: The root now has not signed it, or it is of another site.
+    """
+    path = folder / FILE
+    if not path.exists():
+        return None
+    message = jws.parse(keystore.read_public(path, jws.MOST_BYTES), TYPE, path)
+    key = root.public_key()
+    assert isinstance(key, Ed25519PublicKey)  # `check_root` has seen to it
+    try:
+        former = x509.load_der_x509_certificate(message.verify(key))
+    except MALFORMED as error:
+        raise jws.malformed(path) from error
+    if check_root(former) != check_root(root):
+        raise jws.malformed(path)
+    return None if former.serial_number in revocations.serials else former
 
 
 @dataclass(frozen=True)

@@ -1,11 +1,4 @@
-"""Files of keys and certificates: who may read and write them, and private keys at rest.
-
-A private key is refused if anybody but its owner could read or replace it; a certificate, a list or
-a policy if anybody but its owner could replace it. Private keys are PKCS #8 in PEM, encrypted with
-AES-256 and a key that scrypt makes of the passphrase (RFC 8018, RFC 7914), as
-`openssl pkcs8 -topk8 -scrypt` writes them: `BestAvailableEncryption` of `cryptography` (version 50)
-stretches a passphrase by 2048 rounds of PBKDF2 only.
-"""
+"""Private keys and the certificates that were made for them, read from their files together."""
 
 from __future__ import annotations
 
@@ -21,7 +14,9 @@ import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import TypeVar
 
+from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -34,7 +29,7 @@ from cryptography.hazmat.primitives.padding import PKCS7
 from mpidl import environment
 from mpidl.errors import SecurityError
 from mpidl.files import publish, read_error
-from mpidl.security.identity.der import integer, tlv
+from mpidl.security.identity.certificates import MOST_BYTES, integer, load_chain, tlv
 
 PrivateKey = Ed25519PrivateKey | X25519PrivateKey | EllipticCurvePrivateKey
 
@@ -310,3 +305,60 @@ def _pem(label: str, content: bytes) -> bytes:
     text = base64.b64encode(content).decode()
     lines = [text[start : start + 64] for start in range(0, len(text), 64)]
     return "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----", ""]).encode()
+
+
+K = TypeVar("K", bound=PrivateKey)
+Chain = tuple[x509.Certificate, ...]
+
+MATCH = "put the certificate there that was made for that key, or have new ones made"
+
+
+def load_certificates(path: Path) -> Chain:
+    """A chain of certificates from its file, not validated.
+
+    Raises:
+        SecurityError: It is none, or others could change it.
+        DataError: It cannot be read.
+    """
+    return load_chain(read_public(path, MOST_BYTES), str(path))
+
+
+def load_pair(
+    key: Path, certificates: Path, kind: type[K], passphrase: bytes | None = None
+) -> tuple[K, Chain]:
+    """A private key and its certificates, which are not validated here (`SiteTrust.verify`).
+
+    Args:
+        certificates: The file of the certificates, that of the key first.
+        kind: The only class of keys that is accepted.
+        passphrase: Decrypts the key; asked for if the key is encrypted and this is None.
+
+    Raises:
+        SecurityError: Others could read the key, the passphrase is wrong, or the first certificate
+            is not that of the key.
+        DataError: A file cannot be read.
+    """
+    chain = load_certificates(certificates)
+    found = load_key(key, passphrase)
+    check_pair(found, chain[0], key)
+    if not isinstance(found, kind):
+        raise mismatch(key)
+    return found, chain
+
+
+def check_pair(key: PrivateKey, certificate: x509.Certificate, where: Path) -> None:
+    """Refuse a private key that its certificate was not made for.
+
+    Args:
+        where: The file of the key, for the message.
+
+    Raises:
+        SecurityError: The certificate has another public key.
+    """
+    if key.public_key() != certificate.public_key():
+        raise mismatch(where)
+
+
+def mismatch(where: Path) -> SecurityError:
+    """The error of a private key whose certificate has another public key."""
+    return SecurityError("is not the key of its certificate", file=where, remedy=MATCH)

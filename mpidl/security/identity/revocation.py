@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID
 
 from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
-from mpidl.security.identity import der
+from mpidl.security.identity import certificates as der
 from mpidl.security.identity.certificates import MALFORMED, SKEW
 from mpidl.security.identity.keystore import make_folder, read_public, write_private
 

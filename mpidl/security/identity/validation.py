@@ -26,8 +26,8 @@ from mpidl.security.identity.certificates import (
     SKEW,
     basic_constraints,
     key_usage,
+    signed,
 )
-from mpidl.security.identity.der import signed
 from mpidl.security.identity.names import PURPOSES, RULES, Name, Purpose, parse_uri
 
 REISSUE = "ask the site's authority for a certificate ('mpidl keys issue')"

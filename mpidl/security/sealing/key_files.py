@@ -57,7 +57,7 @@ def load_public(path: Path) -> X25519PublicKey:
         DataError: It cannot be read.
     """
     crypto("serialization")
-    from mpidl.security.identity.key_pair import load_certificates
+    from mpidl.security.identity.keystore import load_certificates
 
     return public_key(load_certificates(path)[0], path)
 
@@ -108,7 +108,7 @@ def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     """
     crypto("serialization")
     from mpidl.security.identity import identity, keystore
-    from mpidl.security.identity.key_pair import load_certificates
+    from mpidl.security.identity.keystore import load_certificates
 
     is_path = is_certificate_path(name)
     path = Path(name) if is_path else folder / name / CERTIFICATE

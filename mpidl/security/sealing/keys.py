@@ -6,7 +6,7 @@ import hashlib
 import hmac
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
@@ -15,10 +15,17 @@ from threading import Lock, RLock
 from typing import TYPE_CHECKING, Any
 
 from mpidl import environment
-from mpidl.errors import SecurityError
+from mpidl.errors import ExpiredError, MpidlError, SecurityError
 from mpidl.extras import load_extra
-from mpidl.files import read_error
-from mpidl.security.sealing.format import MOST_RECIPIENTS, Header, Wrapped, damaged_file
+from mpidl.files import read_error, reading
+from mpidl.security.sealing.format import (
+    MOST_RECIPIENTS,
+    ROOM,
+    Header,
+    Wrapped,
+    damaged_file,
+    decode_header,
+)
 from mpidl.security.sealing.key_files import (
     ACTIVITY,
     CERTIFICATE,
@@ -26,6 +33,8 @@ from mpidl.security.sealing.key_files import (
     RETIRED,
     append_generation,
     crypto,
+    has_certificate,
+    is_certificate_path,
     load_private,
     load_public,
     load_recipient,
@@ -34,6 +43,71 @@ from mpidl.security.sealing.key_files import (
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+Skip = Callable[[str, str], None]  # called with the name of a recipient and the reason
+
+
+def resolve_names(names: Iterable[str], skip: Skip) -> list[Recipient]:
+    """Return the recipients with these names, without expired and revoked ones.
+
+    Raises:
+        SecurityError: A name is unknown, or its certificate is not trusted.
+    """
+    recipients = []
+    for name in names:
+        try:
+            recipients.append(find_recipient(name))
+        except ExpiredError as error:
+            skip(name, f"the certificate {error.what}")
+    return recipients
+
+
+def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
+    """Return the recipients of an existing file who are still valid.
+
+    A header has names and keys but no certificates. A recipient whose certificate is not available
+    here is kept. A name never grants access by itself: another site may use the same name.
+    """
+    valid, ring = [], keyring()
+    for recipient in recipients:
+        if not has_certificate(recipient.name, ring.folder):
+            valid.append(recipient)
+            continue
+        for current in resolve_names([recipient.name], skip):
+            if current.key == recipient.key or ring.is_rotation(recipient.key, current.key):
+                valid.append(current)
+            else:
+                skip(recipient.name, "that name now has another key")
+    return valid
+
+
+def update_names(names: Sequence[str], path: Path) -> list[str]:
+    """Return the `seal_for` setting stored in an encrypted file, updated by `mpidl rewrap`.
+
+    Recipients that were removed from the file are dropped, and known ones that were added appended.
+    """
+    with reading(path), open(path, "rb") as file:
+        remaining = {
+            item.key: item.name for item in decode_header(file.read(ROOM), path).recipients
+        }
+    kept = []
+    for name in names:
+        if is_certificate_path(name):
+            is_recipient = remaining.pop(_key_of(Path(name)), None) is not None
+        else:
+            is_recipient = name in remaining.values()
+            remaining = {key: other for key, other in remaining.items() if other != name}
+        kept += [name] if is_recipient else []
+    added = [Recipient(name, key) for key, name in remaining.items()]
+    known = [item for item in added if has_certificate(item.name, keyring().folder)]
+    return kept + [item.name for item in revalidate(known, lambda name, reason: None)]
+
+
+def _key_of(certificate: Path) -> bytes:
+    try:
+        return load_public(certificate).public_bytes_raw()
+    except MpidlError:
+        return b""
 
 
 @dataclass(frozen=True)
@@ -224,7 +298,7 @@ class Keyring:
         if key not in self._keys:
             found = load_private(self._paths[key])
             if found.public_key().public_bytes_raw() != key:
-                from mpidl.security.identity.key_pair import mismatch
+                from mpidl.security.identity.keystore import mismatch
 
                 raise mismatch(self._paths[key])
             self._keys[key] = found

@@ -18,8 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from mpidl.environment import JOB_CERTIFICATE, KEYS
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.identity.identity import key_folder
-from mpidl.security.identity.key_pair import check_pair, load_certificates
-from mpidl.security.identity.keystore import load_key
+from mpidl.security.identity.keystore import check_pair, load_certificates, load_key
 from mpidl.security.signing.envelope import Envelope, encode_for_signing
 
 PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey

@@ -18,7 +18,7 @@ from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import ConfigError, DataError, MpidlError, PlatformError, UnreadableError
 from mpidl.files import reading
 from mpidl.inference.inputs.samples import open_raw
-from mpidl.serving.access.login import Login
+from mpidl.serving.access.tls import Login
 from mpidl.serving.client.rest import Client, ModelDescription
 from mpidl.serving.protocol.endpoint import Endpoint, read_endpoint
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec

@@ -16,7 +16,7 @@ import msgspec
 from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
-from mpidl.serving.access.login import Login, PinnedConnection
+from mpidl.serving.access.tls import Login, PinnedConnection
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.protocol.tensors import MOST_AXES, NAMES, TensorSpec, decode_raw, encode_raw
 

@@ -6,21 +6,67 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NoReturn
+from weakref import WeakValueDictionary
 
 from mpidl.errors import wrap
 from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
-from mpidl.serving.endpoints.intake import MessageIntake
 from mpidl.serving.endpoints.json_body import check_input_count, check_parameters, whole_number
 from mpidl.serving.models.describe import schema_as_strings
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, encode_raw
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
+from mpidl.serving.settings import ServerSettings
 from mpidl.serving.wire import SERVICE, load_messages
 
 if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
+
+SHARE = 4  # clients that hold all places at least
+
+
+class MessageIntake:
+    """The places for messages that are being read.
+
+    Args:
+        settings: The section [server] of models.toml. There are as many places as largest requests
+            fit into `max_pending_bytes`.
+    """
+
+    def __init__(self, settings: ServerSettings) -> None:
+        places = max(1, settings.max_pending_bytes // settings.max_request_bytes)
+        self._limit = settings.body_timeout
+        self._places = asyncio.Semaphore(places)
+        self._share = max(1, places // SHARE)
+        self._shares: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._end = load_extra("grpc.aio", "serving over gRPC").EOF
+
+    async def read(self, context: Any, client: str) -> bytes:
+        """The message of a call that has one.
+
+        Args:
+            context: The call's context of gRPC.
+            client: Whose it is: nobody has more than a share of the places.
+
+        Raises:
+            Unavailable: It was not there in time.
+            InvalidRequest: There is none, or it is larger than gRPC takes.
+        """
+        share = self._shares.get(client)
+        if share is None:
+            share = self._shares[client] = asyncio.Semaphore(self._share)
+        try:
+            async with asyncio.timeout(self._limit), share, self._places:
+                data = await context.read()
+        except TimeoutError as error:
+            what = f"the request was not complete within {self._limit:g} s"
+            raise Unavailable(what, where="", setting="server.body_timeout") from error
+        if data is self._end:
+            raise InvalidRequest("the request has no message, or one that is too large")
+        found: bytes = data
+        return found
+
 
 CONTENTS = {
     "BOOL": "bool_contents",

@@ -11,12 +11,17 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE, wrap
 from mpidl.serving.access.rules import sees
+from mpidl.serving.endpoints.generate import (
+    collect_text,
+    format_events,
+    format_piece,
+    parse_text,
+    write,
+)
 from mpidl.serving.endpoints.http_access import admit, check_host, check_origin, get_header
 from mpidl.serving.endpoints.http_answer import HEADER_LENGTH, JSON, Answer, AnswerSender, Send
 from mpidl.serving.endpoints.json_body import check_json, format_response, parse_infer
 from mpidl.serving.endpoints.metrics import format_metrics
-from mpidl.serving.endpoints.text_body import collect_text, format_events, format_piece, parse_text
-from mpidl.serving.endpoints.write import write
 from mpidl.serving.page import HEADERS, read_page_file
 from mpidl.serving.protocol.errors import (
     InvalidRequest,

@@ -12,13 +12,12 @@ from typing import Any
 
 import msgspec
 
+from mpidl import checkpoint as ckpt
 from mpidl.data.admission import Admission
 from mpidl.errors import MpidlError, SecurityError, notice, wrap
 from mpidl.generation.text import BYTES, Coder
 from mpidl.hub import MODEL
-from mpidl.security.audit.journal import AuditedCommand
 from mpidl.serving.models.table import TableInput, list_classes, open_table_input
-from mpidl.serving.models.versions import find_versions, identify
 from mpidl.serving.protocol.errors import NotFound, ServingError, Unavailable
 from mpidl.serving.protocol.messages import (
     Head,
@@ -32,11 +31,48 @@ from mpidl.serving.protocol.messages import (
 from mpidl.serving.scheduling.batcher import Batcher, Worker
 from mpidl.serving.scheduling.outliers import OutlierLimit
 from mpidl.serving.scheduling.stats import ModelStatistics
-from mpidl.serving.settings import ModelSettings, Settings
+from mpidl.serving.settings import VERSION, ModelSettings, Settings
 from mpidl.serving.workers.dispatch import BatchWorkload, Dispatcher
 from mpidl.serving.workers.generation import Generation
 from mpidl.storage import current_operation, is_sealed
+from mpidl.storage.journal import AuditedCommand
 from mpidl.task import InputSpec
+
+
+def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
+    """The versions of a model that its policy chooses: number -> run folder or checkpoint.
+
+    Args:
+        settings: The model's section of models.toml.
+        folder: That paths are relative to.
+
+    Raises:
+        MpidlError: There is none.
+    """
+    root = Path(folder)
+    if settings.versions:
+        found = {number: root / path for number, path in settings.versions.items()}
+    else:
+        path = root / settings.path
+        entries = list(path.iterdir()) if path.is_dir() else []
+        entries = [p for p in entries if p.suffix == ("" if p.is_dir() else ".h5")]
+        found = {p.stem: p for p in entries if VERSION.fullmatch(p.stem)} or {"1": path}
+    order = sorted(found, key=int, reverse=True)
+    if settings.version_policy == "latest":
+        order = order[: settings.num_versions]
+    elif settings.version_policy == "specific":
+        order = [number for number in order if int(number) in settings.specific]
+    if not order:
+        raise NotFound("none of its versions is there that version_policy names")
+    return {number: found[number] for number in order}
+
+
+def identify(path: Path, settings: ModelSettings) -> tuple[Any, ...]:
+    """The checkpoint that a path means now, and what tells it from a later one."""
+    file = ckpt.find(path)
+    stat = file.stat()
+    return (str(file.absolute()), stat.st_ino, stat.st_size, stat.st_mtime_ns, settings)
+
 
 READY, LOADING, UNAVAILABLE = "READY", "LOADING", "UNAVAILABLE"
 UNLOADED = (UNAVAILABLE, "unloaded")

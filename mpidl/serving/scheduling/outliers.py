@@ -13,9 +13,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.security.audit.journal import AuditedCommand
-from mpidl.serving.access.limits import RecentEntries
+from mpidl.serving.access.rules import RecentEntries
 from mpidl.serving.protocol.errors import InvalidRequest
+from mpidl.storage.journal import AuditedCommand
 
 # Who asks, in the task that answers: the name of a subject; "" where nobody is asked
 CLIENT: ContextVar[str] = ContextVar("mpidl.client", default="")

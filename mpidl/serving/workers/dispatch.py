@@ -23,8 +23,7 @@ from mpidl.serving.protocol.messages import (
     unpack_object,
 )
 from mpidl.serving.protocol.tensors import TensorSpec
-from mpidl.serving.scheduling.batcher import BatchScheduler, ModelWorkload, Worker
-from mpidl.serving.scheduling.queue import Pending
+from mpidl.serving.scheduling.batcher import BatchScheduler, ModelWorkload, Pending, Worker
 from mpidl.serving.scheduling.stats import ModelStatistics
 from mpidl.serving.settings import ServerSettings
 from mpidl.serving.workers.transport import Transport

@@ -27,8 +27,7 @@ from mpidl.serving.protocol.messages import (
     pack_object,
     unpack_object,
 )
-from mpidl.serving.scheduling.batcher import Batcher, Worker
-from mpidl.serving.scheduling.queue import Pending
+from mpidl.serving.scheduling.batcher import Batcher, Pending, Worker
 from mpidl.serving.scheduling.stats import ModelStatistics
 from mpidl.serving.settings import ModelSettings
 from mpidl.serving.workers.dispatch import TRIES, BatchWorkload, Dispatcher

@@ -19,9 +19,8 @@ from mpidl.errors import NumericsError
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_global_norm
 from mpidl.parallel.ranks import Division
-from mpidl.privacy.noise import GaussianNoise
 from mpidl.privacy.passes import ClippedPasses, PassSums
-from mpidl.privacy.steps import PrivateSteps
+from mpidl.privacy.steps import GaussianNoise, PrivateSteps
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import TreeSum

@@ -44,7 +44,7 @@ subjects = ["token:viewer"]
 
 def make_serving_site(folder: Path, patch: pytest.MonkeyPatch) -> Site:
     """Create a site with a server identity, a signed policy and two tokens."""
-    from mpidl.security.policy.signed_policy import sign_policy
+    from mpidl.security.policy.access import sign_policy
     from mpidl.security.policy.tokens import make_token
 
     made = make_site(folder, patch)

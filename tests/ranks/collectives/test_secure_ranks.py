@@ -25,7 +25,7 @@ from mpidl.security.channel import encrypted_ranks
 from mpidl.security.channel import messages as sealed_messages
 from mpidl.security.channel.encrypted_ranks import EncryptedRanks
 from mpidl.security.channel.records import KeyLimits
-from mpidl.security.channel.section import ChannelConfig, check_open, open_channel
+from mpidl.storage.settings import ChannelConfig, check_open, open_channel
 from mpidl.sync import (
     AllReduce,
     AsyncGossip,

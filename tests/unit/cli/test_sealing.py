@@ -14,7 +14,7 @@ from mpidl.data.storage.hdf5 import open_file
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM
 from mpidl.security.sealing.reader import is_sealed
-from mpidl.security.section import SecurityConfig
+from mpidl.storage.settings import SecurityConfig
 from tests.unit.cli.test_data_commands import CONFIG, Run, series
 from tests.unit.cli.test_data_commands import mpidl as mpidl
 from tests.unit.security.certified import new_ec, write_key

@@ -12,10 +12,8 @@ from msgspec.structs import replace
 from mpidl.config import load_config
 from mpidl.errors import ConfigError
 from mpidl.options import Place
-from mpidl.privacy.accounting import Guarantee, Mechanism, calibrate
-from mpidl.privacy.noise import GaussianNoise
-from mpidl.privacy.section import PrivacyConfig
-from mpidl.privacy.steps import PrivateSteps, check_resumed, prepare
+from mpidl.privacy.section import Guarantee, Mechanism, PrivacyConfig, calibrate
+from mpidl.privacy.steps import GaussianNoise, PrivateSteps, check_resumed, prepare
 from tests.raising import raises
 
 BASE = Mechanism(clip=1.0, noise=1.0, sampling="poisson", samples=100_000, batch=1000, delta=1e-5)

@@ -21,8 +21,7 @@ from mpidl.nn import (
     Model,
     Residual,
 )
-from mpidl.privacy.norms import can_measure
-from mpidl.privacy.passes import ClippedPasses
+from mpidl.privacy.passes import ClippedPasses, can_measure
 
 
 def tied() -> list[Any]:

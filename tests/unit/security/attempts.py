@@ -24,8 +24,8 @@ from mpidl.security.identity.identity import load_identity, load_published
 from mpidl.security.identity.names import Name
 from mpidl.security.identity.revocation import load_list, make_list
 from mpidl.security.identity.subject import Subject
+from mpidl.security.policy.access import load_policy, sign_policy
 from mpidl.security.policy.policy import parse_policy
-from mpidl.security.policy.signed_policy import load_policy, sign_policy
 from mpidl.security.policy.tokens import TokenVerifier, make_token
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners

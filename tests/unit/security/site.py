@@ -86,7 +86,7 @@ class Site:
         """What somebody who submits jobs can issue with: their chain and key."""
         from mpidl.security.identity import keystore
         from mpidl.security.identity.certificates import Issuer
-        from mpidl.security.identity.key_pair import load_certificates
+        from mpidl.security.identity.keystore import load_certificates
 
         chain = load_certificates(self.keys(name) / "submit-certificate.pem")
         return Issuer(chain, keystore.load_key(self.keys(name) / "submit.pem", PASSPHRASE))
@@ -95,7 +95,7 @@ class Site:
 def load_all(folder: Path, passphrase: bytes | None = PASSPHRASE) -> SimpleNamespace:
     """The identity in a folder, with its keys and certificates for sealing and TLS."""
     from mpidl.security.identity.identity import load_identity
-    from mpidl.security.identity.key_pair import load_pair
+    from mpidl.security.identity.keystore import load_pair
 
     found = SimpleNamespace(**vars(load_identity(folder, passphrase)))
     for use, kind in (("sealing", X25519PrivateKey), ("tls", EllipticCurvePrivateKey)):

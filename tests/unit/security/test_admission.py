@@ -19,9 +19,9 @@ from mpidl.data.admission import Admission, admit_data, check_opened, open_signe
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.options import Place
-from mpidl.security.section import SecurityConfig, site_security
 from mpidl.security.signing.files import sign
 from mpidl.security.signing.signer import load_signer
+from mpidl.storage.settings import SecurityConfig, site_security
 from tests.jobs.conftest import blobs, write
 from tests.unit.security.certified import new_ec, write_key
 

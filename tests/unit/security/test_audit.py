@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from mpidl.errors import SecurityError, UnreadableError
 from mpidl.security.audit import chain
+from mpidl.security.audit.chain import Record, decode, encode
 from mpidl.security.audit.folder import read_logs, trace_history
 from mpidl.security.audit.log import AuditLog
-from mpidl.security.audit.record import Record, decode, encode
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
 from tests.raising import raises

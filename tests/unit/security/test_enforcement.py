@@ -11,9 +11,9 @@ from mpidl.cli.main import main
 from mpidl.data.admission import Admission
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.security.audit.folder import read_logs
-from mpidl.security.policy.signed_policy import sign_policy
-from mpidl.security.section import SecurityConfig
+from mpidl.security.policy.access import sign_policy
 from mpidl.security.signing.trusted import TrustedSigners
+from mpidl.storage.settings import SecurityConfig
 from tests.unit.security.site import Site, write
 
 POLICY = """

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 
 from mpidl.errors import MpidlError
-from mpidl.security.audit.journal import Journal, audited
 from mpidl.security.identity import keystore
 from mpidl.security.identity.subject import Subject
 from mpidl.security.policy.access import SiteFiles
 from mpidl.serving.access.rules import Peer
 from mpidl.serving.access.secured import SecuredAccess
 from mpidl.serving.settings import SecuritySettings
+from mpidl.storage.journal import Journal, audited
 from tests.paths import ROOT
 from tests.unit.security.attacks import ATTACKS
 from tests.unit.security.attempts import GRANT, OTHERS, Attempt, policy

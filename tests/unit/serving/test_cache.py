@@ -9,7 +9,7 @@ from mpidl.generation import Request, Sampling
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import generate
 from mpidl.serving.protocol.messages import TextStart, TextStep
-from mpidl.serving.workers.texts import TextWriter
+from mpidl.serving.workers.worker import TextWriter
 from tests.unit.serving.workers.test_texts import tiny
 
 

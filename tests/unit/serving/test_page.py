@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mpidl.report import BASE
 from mpidl.serving.page import FILES, FOLDER
-from mpidl.serving.scheduling.latency import LIMITS, Histogram
+from mpidl.serving.scheduling.stats import LIMITS, Histogram
 from tests.unit.serving.helpers import Made, with_server
 
 

@@ -14,12 +14,12 @@ import pytest
 from msgspec import structs
 
 from mpidl.comm.context import init
-from mpidl.security.audit.journal import AuditedCommand
 from mpidl.serving.protocol.errors import InvalidRequest, Unavailable
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
 from mpidl.serving.run import _leave
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ServerSettings
+from mpidl.storage.journal import AuditedCommand
 from tests.raising import raises
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, rows_of, settle, sums, until, with_server

@@ -11,7 +11,7 @@ import mpidl
 from mpidl import checkpoint, storage
 from mpidl.cli.main import COMMANDS, main
 from mpidl.data.storage import hdf5
-from mpidl.security.policy.signed_policy import sign_policy
+from mpidl.security.policy.access import sign_policy
 from mpidl.security.sealing import keys, reader
 from mpidl.storage.operation import close_journals
 from tests.unit.security.site import write

@@ -17,9 +17,9 @@ from cryptography.x509.verification import PolicyBuilder, Store
 
 from mpidl.cli.main import main
 from mpidl.errors import SecurityError
-from mpidl.security.authority.browser_root import CERTIFICATE, KEY
+from mpidl.security.authority.authority import CERTIFICATE, KEY
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer
-from mpidl.security.identity.key_pair import Chain, load_certificates, load_pair
+from mpidl.security.identity.keystore import Chain, load_certificates, load_pair
 from mpidl.security.identity.names import Name
 from tests.unit.security.site import PASSPHRASE, Site
 from tests.unit.security.test_commands import Run, mpidl  # noqa: F401 (a fixture)

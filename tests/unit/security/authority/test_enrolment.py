@@ -17,7 +17,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.authority import authority, enrolment, requests
 from mpidl.security.identity import jws
 from mpidl.security.identity.identity import load_published
-from mpidl.security.identity.key_pair import load_certificates
+from mpidl.security.identity.keystore import load_certificates
 from tests.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, flips, retired_keys
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from mpidl.errors import ConfigError, MpidlError, SecurityError
-from mpidl.security.authority import succession
+from mpidl.security.authority import authority as succession
 from mpidl.security.identity import keystore
-from mpidl.security.identity.former import FILE
+from mpidl.security.identity.identity import FILE
 from mpidl.security.identity.validation import check_path
-from mpidl.security.policy.signed_policy import load_policy, sign_policy
+from mpidl.security.policy.access import load_policy, sign_policy
 from mpidl.security.policy.tokens import TokenVerifier, make_token
 from mpidl.security.signing.trusted import TrustedSigners
 from tests.raising import raises
@@ -78,7 +78,7 @@ def test_nobody_else_can_name_a_former_root(own_site: Site) -> None:
     from cryptography.hazmat.primitives.serialization import Encoding
 
     from mpidl.security.identity import jws
-    from mpidl.security.identity.former import TYPE
+    from mpidl.security.identity.identity import TYPE
 
     write(path, jws.sign(TYPE, first.root.public_bytes(Encoding.DER), first.key).encode())
     with raises(SecurityError, match="signature", file=path):

@@ -10,8 +10,7 @@ import pytest
 
 from mpidl.config import build_config
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.security.channel.credentials import load_credentials
-from mpidl.security.channel.encrypted_ranks import EncryptedRanks
+from mpidl.security.channel.encrypted_ranks import EncryptedRanks, load_credentials
 from mpidl.security.channel.session import MemoryPool, Outbox
 from tests.raising import raises
 from tests.unit.security.site import Site

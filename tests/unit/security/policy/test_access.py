@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from mpidl.errors import ConfigError, DataError, SecurityError
-from mpidl.security.policy.access import PAUSE, SiteFiles, open_access
-from mpidl.security.policy.signed_policy import sign_policy
+from mpidl.security.policy.access import PAUSE, SiteFiles, open_access, sign_policy
 from tests.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site
 

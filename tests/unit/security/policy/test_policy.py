@@ -13,9 +13,19 @@ from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.security.identity.subject import Subject
-from mpidl.security.policy.objects import check_object, check_pattern, data_object, matches
-from mpidl.security.policy.policy import MOST_BYTES, OBJECTS, RIGHTS, ROLES, Policy, parse_policy
-from mpidl.security.policy.signed_policy import load_policy, sign_policy, signature_file
+from mpidl.security.policy.access import load_policy, sign_policy, signature_file
+from mpidl.security.policy.policy import (
+    MOST_BYTES,
+    OBJECTS,
+    RIGHTS,
+    ROLES,
+    Policy,
+    check_object,
+    check_pattern,
+    data_object,
+    matches,
+    parse_policy,
+)
 from tests.paths import ROOT
 from tests.raising import raises
 from tests.unit.security.site import Site, flips

@@ -13,9 +13,9 @@ from mpidl.errors import SecurityError
 from mpidl.security.sealing import reader as sealed_file
 from mpidl.security.sealing.files import seal_file
 from mpidl.security.sealing.keys import envelope_for
-from mpidl.security.section import SecurityConfig
 from mpidl.security.signing.files import sign
 from mpidl.security.signing.signer import load_signer
+from mpidl.storage.settings import SecurityConfig
 from tests.jobs.conftest import blobs, write
 from tests.raising import raises
 from tests.unit.security.certified import new_ec, write_key

@@ -252,6 +252,6 @@ def test_commands(
     assert "security.trusted is" in capsys.readouterr().err
     site.write_text("trusted = []\n")
     with pytest.raises(MpidlError, match="one section"):
-        from mpidl.security.section import site_security
+        from mpidl.storage.settings import site_security
 
         site_security()

@@ -18,8 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.security.identity.key_pair import load_certificates
-from mpidl.security.identity.keystore import load_key
+from mpidl.security.identity.keystore import load_certificates, load_key
 from mpidl.security.signing import files as signing
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners

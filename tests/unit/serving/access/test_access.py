@@ -15,8 +15,7 @@ pytest.importorskip("cryptography")
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from mpidl.errors import SecurityError
-from mpidl.security.policy.access import SiteFiles
-from mpidl.security.policy.signed_policy import sign_policy
+from mpidl.security.policy.access import SiteFiles, sign_policy
 from mpidl.security.policy.tokens import make_token
 from mpidl.serving.access import rules as access_module
 from mpidl.serving.access.rules import Peer, control_access

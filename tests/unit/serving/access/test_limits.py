@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.serving.access.limits import Lockout, RateLimit, RecentEntries
+from mpidl.serving.access.rules import Lockout, RateLimit, RecentEntries
 
 
 @given(st.floats(0.1, 100), st.integers(1, 20), st.lists(st.floats(0, 2), min_size=1, max_size=200))

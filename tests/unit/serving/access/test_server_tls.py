@@ -15,9 +15,8 @@ import grpc
 from mpidl.cli.main import main
 from mpidl.errors import MpidlError
 from mpidl.security.identity import keystore
-from mpidl.security.policy.access import SiteFiles
-from mpidl.security.policy.signed_policy import sign_policy
-from mpidl.serving.access.server_tls import ServerTls
+from mpidl.security.policy.access import SiteFiles, sign_policy
+from mpidl.serving.access.secured import ServerTls
 from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
 from tests.unit.security.site import PASSPHRASE, Site, write
 

@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.errors import DataError
-from mpidl.security.audit.journal import AuditedCommand
 from mpidl.serving import run
-from mpidl.serving.models.versions import find_versions
+from mpidl.serving.models.repository import find_versions
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack
 from mpidl.serving.settings import ModelSettings
+from mpidl.storage.journal import AuditedCommand
 from tests.unit.serving.helpers import Made, settle, with_server
 
 

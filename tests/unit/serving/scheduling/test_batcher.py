@@ -10,8 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl.serving.protocol.errors import Unavailable
-from mpidl.serving.scheduling.batcher import Batcher, BatchScheduler, ModelWorkload, Worker
-from mpidl.serving.scheduling.queue import Pending, RequestQueue
+from mpidl.serving.scheduling.batcher import (
+    Batcher,
+    BatchScheduler,
+    ModelWorkload,
+    Pending,
+    RequestQueue,
+    Worker,
+)
 from mpidl.serving.settings import ModelSettings
 
 US = 1000

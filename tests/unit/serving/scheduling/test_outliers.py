@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from mpidl.security.audit.journal import AuditedCommand
 from mpidl.serving.endpoints.metrics import format_metrics
 from mpidl.serving.protocol.errors import InvalidRequest
 from mpidl.serving.scheduling.outliers import OutlierLimit
+from mpidl.storage.journal import AuditedCommand
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, with_server
 

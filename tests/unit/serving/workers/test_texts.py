@@ -22,7 +22,7 @@ from mpidl.generation.engine import generate
 from mpidl.generation.text import Coder
 from mpidl.models import build_layers
 from mpidl.nn import Model
-from mpidl.serving.endpoints.text_body import parse_text
+from mpidl.serving.endpoints.generate import parse_text
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError
 from mpidl.serving.protocol.messages import (
     Buffer,
@@ -34,8 +34,8 @@ from mpidl.serving.protocol.messages import (
     unpack_object,
 )
 from mpidl.serving.server import InferRequest
-from mpidl.serving.workers import texts
-from mpidl.serving.workers.texts import TextWriter
+from mpidl.serving.workers import worker as texts
+from mpidl.serving.workers.worker import TextWriter
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import FakeTransport, Made, settle, until
 
@@ -154,7 +154,7 @@ async def stream(
 def test_long_prompts_are_encoded_beside_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mpidl.serving.endpoints.write.SHORT", 2)
+    monkeypatch.setattr("mpidl.serving.endpoints.generate.SHORT", 2)
 
     async def test(made: Made) -> None:
         version, threads = made.repository.find("m"), []

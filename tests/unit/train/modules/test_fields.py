@@ -57,7 +57,7 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
     from mpidl.inference.export.onnx_file import build_program
-    from mpidl.serving.workers.model import ServedModel
+    from mpidl.serving.workers.worker import ServedModel
 
     path = fit(tmp_path / "run", context, data, name, model={"kernels": kernels})
     predictor = Predictor(path, context)

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from mpidl.config import Config, build_config
 from mpidl.errors import ConfigError, MpidlError, SecurityError
+from mpidl.security.audit.chain import Record
 from mpidl.security.audit.folder import read_logs
-from mpidl.security.audit.record import Record
 from mpidl.security.signing.files import verify
 from mpidl.security.signing.trusted import TrustedSigners
 from mpidl.train.observers.events import Observer, RunStart, StepRecord

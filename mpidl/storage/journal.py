@@ -12,11 +12,11 @@ from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 from mpidl.security.sealing.reader import content_sha256
-from mpidl.security.section import SecurityConfig, site_security
+from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:
+    from mpidl.security.audit.chain import Decision, Value
     from mpidl.security.audit.log import AuditLog
-    from mpidl.security.audit.record import Decision, Value
 
 
 class Journal:
