@@ -90,11 +90,11 @@ class MlflowRun:
 
     def _log_parameters(self, parameters: Mapping[str, Any], logged: Mapping[str, str]) -> None:
         """Log new parameters; MLflow forbids changing one, so a changed value becomes a tag."""
-        texts = {_mlflow_key(name): str(value)[:6000] for name, value in parameters.items()}
-        new = [self._entities.Param(*item) for item in texts.items() if item[0] not in logged]
+        strings = {_mlflow_key(name): str(value)[:6000] for name, value in parameters.items()}
+        new = [self._entities.Param(*item) for item in strings.items() if item[0] not in logged]
         changed = [
             self._entities.RunTag(f"changed.{name}", text)
-            for name, text in texts.items()
+            for name, text in strings.items()
             if logged.get(name, text) != text
         ]
         self._client.log_batch(self.run_id, params=new, tags=changed, synchronous=True)
