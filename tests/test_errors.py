@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.comm.objects import ErrorRecord, pack, unpack
-from mpidl.data.prepare.apart import run_apart
+from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import CollectiveError, DataError, MpidlError, notice, unreadable, wrap
 from mpidl.messages import MessageText, Option
 from tests.raising import raises

@@ -1,7 +1,7 @@
 /* Reads rows of a sealed file straight to where each is wanted: mpidl.security.sealing.format says
    what lies there. Segments are decrypted by OpenSSL's EVP, whose functions the caller finds in the
    library that Python itself uses: nothing is linked, and no header of OpenSSL is needed. Called
-   through mpidl.data.storage.sealed_rows. */
+   through mpidl.data.storage.row_readers. */
 #define _GNU_SOURCE
 #include "mpidl.h"
 #include <errno.h>
@@ -11,7 +11,7 @@ enum { SEGMENT = 16 * 1024, TAG = 16, TOGETHER = 8, PREFIX = 7, NONCE = 12, KEY 
 enum { SET_TAG = 0x11 }; /* EVP_CTRL_AEAD_SET_TAG */
 #define NOT_AUTHENTIC (1ll << 32)
 
-struct evp { /* in the order of mpidl.data.storage.sealed_rows */
+struct evp { /* in the order of mpidl.data.storage.row_readers */
     void *(*new)(void);
     void (*free)(void *);
     const void *(*aes_256_gcm)(void);

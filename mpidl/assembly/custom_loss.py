@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 
 from mpidl.backend import Ops
 from mpidl.config import Config, LossConfig
-from mpidl.data.prepare.validate import check_values
+from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader

@@ -14,8 +14,8 @@ from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.comm.objects import smallest
-from mpidl.data.order.sampler import contiguous_batches
-from mpidl.data.prepare.validate import check_values
+from mpidl.data.loading.sampler import contiguous_batches
+from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError

@@ -16,8 +16,8 @@ from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.meaning import is_cut
 from mpidl.data.schema.missing import refuse_gaps
+from mpidl.data.schema.reference import is_cut
 from mpidl.errors import ConfigError, DataError
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpidl.assembly.inputs import Inputs
-from mpidl.data.prepare.validate import check_values
+from mpidl.data.loading.validate import check_values
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.models.weights.module import find_converted

@@ -16,7 +16,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.config import Config
 from mpidl.config.load import build_config
-from mpidl.data.staging.sources import is_remote
+from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.own.allowed import agreed
 from mpidl.sync import AsynchronousStrategy

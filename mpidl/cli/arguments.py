@@ -269,8 +269,8 @@ class ReadingOptions(OptionGroup, frozen=True):
 
     def for_source(self) -> dict[str, Any]:
         """The keyword arguments of `open_source` that the command line gives."""
-        from mpidl.data.reading.plan import OPEN
-        from mpidl.data.reading.words import read_words
+        from mpidl.data.schema.plan import OPEN
+        from mpidl.data.schema.plan_options import read_words
 
         channels = "first" if self.channels_first else "last" if self.channels_last else None
         plan = read_words(self.words, self.axes, self.missing_value, self.rename)

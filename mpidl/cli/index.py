@@ -107,7 +107,7 @@ def row_range(text: str) -> tuple[int, int | None]:
 
 def _options(args: IndexCommand) -> IndexOptions:
     from mpidl.data.prepare.index import IndexOptions
-    from mpidl.data.reading.words import read_words
+    from mpidl.data.schema.plan_options import read_words
 
     return IndexOptions(
         plan=read_words(missing=args.missing_value or ()),

@@ -17,8 +17,8 @@ from mpidl.errors import ConfigError, MpidlError, notice
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
-    from mpidl.data.prepare.look import FieldGroup
-    from mpidl.data.reading.plan import ReadingPlan
+    from mpidl.data.prepare.inspection import FieldGroup
+    from mpidl.data.schema.plan import ReadingPlan
 
 PLANNED = 10_000  # rows of a large table that tell what its columns are
 COLUMNS = 6  # samples in a picture
@@ -50,7 +50,7 @@ class LookCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Look; needs no MPI launcher."""
-        from mpidl.data.prepare.apart import run_apart
+        from mpidl.data.prepare.isolation import run_apart
         from mpidl.observe.plot import check_plot
 
         if self.picture is not None:
@@ -73,8 +73,7 @@ class LookCommand(Command, frozen=True):
 
 def examine(args: LookCommand) -> dict[str, Any]:
     """What the data hold; draws the picture."""
-    from mpidl.data.prepare.look import scan
-    from mpidl.data.prepare.views import open_parts
+    from mpidl.data.prepare.inspection import open_parts, scan
 
     notes: list[str] = []
     few = max(PLANNED, args.samples) if args.samples and args.write is None else 0
@@ -104,7 +103,7 @@ def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
     """How a part is read: `plan` for --json, `reading` for people."""
     import msgspec
 
-    from mpidl.data.reading.plan_file import describe_plan
+    from mpidl.data.schema.plan_options import describe_plan
 
     return {"plan": msgspec.to_builtins(plan), "reading": describe_plan(plan)}
 
@@ -115,8 +114,8 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
     Raises:
         ConfigError: Nothing is known of it.
     """
-    from mpidl.data.reading.plan import OPEN
-    from mpidl.data.reading.plan_file import write_plan
+    from mpidl.data.schema.plan import OPEN
+    from mpidl.data.schema.plan_options import write_plan
     from mpidl.storage import write_output
 
     plan = OPEN
@@ -135,7 +134,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
 
 def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> bool:
     """Draw samples of the part with the most bytes; whether they could be read."""
-    from mpidl.data.prepare.look import SCAN_BYTES
+    from mpidl.data.prepare.inspection import SCAN_BYTES
     from mpidl.observe.samples import plot_samples
 
     part = max(parts, key=lambda part: part.sample_bytes)

@@ -27,7 +27,7 @@ from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
     from mpidl.data.schema.manifest import Manifest
-    from mpidl.data.series.windows import Windows
+    from mpidl.data.sources.series_windows import Windows
     from mpidl.data.sources.source import Source
 
 SHARD_BYTES, SHARD_SAMPLES, MOST_SHARDS = 256 << 20, 4096, 1024
@@ -87,7 +87,7 @@ class ShardCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Shard. Collective."""
-        from mpidl.data.prepare.likeness import fit_to, load_earlier
+        from mpidl.data.prepare.matching import fit_to, load_earlier
         from mpidl.data.prepare.writer import WriteOptions, write_parts
         from mpidl.observe.progress import Progress
 
@@ -145,7 +145,7 @@ def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -
 
 def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
     from mpidl.data.formats.python_dataset import open_python_dataset
-    from mpidl.data.reading.plan import OPEN, ReadingPlan
+    from mpidl.data.schema.plan import OPEN, ReadingPlan
 
     with given["context"].fail_together("reading the options"):
         arguments = read_dataset_arguments(args.arguments)
@@ -172,8 +172,8 @@ def _default_shards(parts: dict[str, Source], ranks: int) -> int:
 
 def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, Any]:
     """Return the arguments of `open_source` from the command line and the --like dataset."""
-    from mpidl.data.prepare.likeness import options_like
-    from mpidl.data.reading.plan import OPEN, ReadingPlan, SeriesPlan
+    from mpidl.data.prepare.matching import options_like
+    from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 
     given = args.reading.for_source()
     if args.missing == "mean":
@@ -215,7 +215,7 @@ def _given_parts(
 
 def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
     """Return the windows of --frames, else those of the --like dataset, else None."""
-    from mpidl.data.series.windows import Windows
+    from mpidl.data.sources.series_windows import Windows
 
     if args.frames is not None:
         return Windows(args.frames, args.ahead, args.stride)
@@ -232,7 +232,7 @@ def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
 
 def _cut(args: ShardCommand, source: Source, given: dict[str, Any]) -> Source:
     """Cut the source into windows if it is a time series."""
-    from mpidl.data.series.windows import Windows, cut_series
+    from mpidl.data.sources.series_windows import Windows, cut_series
 
     windows = _windows(args, given)
     if windows is None:

@@ -28,7 +28,7 @@ class StageEnvCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Copy and unpack. Collective."""
         from mpidl.data.staging.environment import stage_environment
-        from mpidl.data.staging.section import StageConfig
+        from mpidl.data.storage.locations import StageConfig
 
         context = init()
         prefix = self.environment.absolute()

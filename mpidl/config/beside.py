@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpidl.data.custom.names import is_custom_dataset, names_dataset
-from mpidl.data.staging.sources import is_remote
+from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
 from mpidl.paths import map_settings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from mpidl.data.staging.sources import has_secret
+from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, Rate, Section
 from mpidl.own.allowed import find_code

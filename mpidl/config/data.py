@@ -9,7 +9,7 @@ from msgspec import Meta, field
 from msgspec.structs import replace
 
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
-from mpidl.data.staging.sources import has_secret
+from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError
 from mpidl.options import Place, Positive, Rate, Section
 from mpidl.own.allowed import DATA_CODE_KEYS, find_code, is_agreed

@@ -32,7 +32,7 @@ from mpidl.config.sections import (
 )
 from mpidl.data.custom.names import names_dataset
 from mpidl.data.custom.seeding import seeded_imports
-from mpidl.data.staging.section import StageConfig
+from mpidl.data.storage.locations import StageConfig
 from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError
 from mpidl.fault.section import FaultConfig

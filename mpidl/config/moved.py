@@ -10,7 +10,7 @@ from typing import Any
 
 from mpidl.config.beside import CODE, names_code
 from mpidl.data.admission import manifest_digest
-from mpidl.data.staging.sources import is_remote
+from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.own.code import SUFFIX
 from mpidl.paths import map_settings

@@ -1,7 +1,7 @@
 """Sharded data sets: writing, reading, and the order in which samples are seen."""
 
-from mpidl.data.order.loader import Batch, Loader
-from mpidl.data.order.sampler import LaneSampler
+from mpidl.data.loading.loader import Batch, Loader
+from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard
 from mpidl.data.storage.reader import Reader

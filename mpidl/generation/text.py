@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.data.formats.text import BYTES as AS_BYTES
-from mpidl.data.formats.text import load_tokenizer
-from mpidl.data.schema.meaning import Reference
-from mpidl.data.sources.text_tokens import name_vocabulary
+from mpidl.data.formats.text import load_tokenizer, name_vocabulary
+from mpidl.data.schema.reference import Reference
 from mpidl.errors import ConfigError
 from mpidl.generation.eos import tokenizer_eos_tokens
 

@@ -23,8 +23,8 @@ from mpidl.checkpoint.settings import read_stored_config
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context, init
 from mpidl.data.admission import Admission
-from mpidl.data.reading.plan import OPEN
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.order.poisson import PoissonSampler
-from mpidl.data.order.sampler import LaneSampler
+from mpidl.data.loading.poisson import PoissonSampler
+from mpidl.data.loading.sampler import LaneSampler
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, Forward, Loss, Model
 from mpidl.privacy.passes import ClippedPasses

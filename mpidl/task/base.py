@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.meaning import refuse_other
 from mpidl.data.schema.missing import refuse_gaps
+from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import ConfigError
 from mpidl.former import provide_former_names
 from mpidl.nn import Forward, Loss, LossResult, Model

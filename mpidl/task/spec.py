@@ -9,10 +9,10 @@ from typing import Literal
 
 import msgspec
 
-from mpidl.data.reading.plan import ReadingPlan
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, require_dense
-from mpidl.data.schema.meaning import refuse_other
+from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 
@@ -32,7 +32,7 @@ class FieldSpec(msgspec.Struct, frozen=True):
         mean: One number, or one for each channel (the last axis).
         std: One number, or one for each channel; 1 where there is nothing to scale.
         units: Unit of its values, where the training data say so.
-        reference: What else its numbers refer to, see `mpidl.data.schema.meaning`; None: unknown.
+        reference: What else its numbers refer to, see `mpidl.data.schema.reference`; None: unknown.
         center: Mean of the training data, as in `mean`, where values are not normalized by it.
         columns: Names of its columns, where it comes from a table that has some.
         missing: What stands for missing values, as `mean`; none: they are refused.

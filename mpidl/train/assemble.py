@@ -36,10 +36,10 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
 from mpidl.data import Reader
 from mpidl.data.admission import Admission, readers_of
-from mpidl.data.order.custom import CustomLoader
-from mpidl.data.order.training import Draw, build_sampler
+from mpidl.data.loading.custom import CustomLoader
+from mpidl.data.loading.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.meaning import is_cut
+from mpidl.data.schema.reference import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import notice
 from mpidl.models.summary import say_remarks

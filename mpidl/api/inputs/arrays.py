@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.api.inputs.columns import is_frame, read_frame
 from mpidl.data.schema.field import Arrays
-from mpidl.data.schema.meaning import Reference
+from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.meaning import Reference
+from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 

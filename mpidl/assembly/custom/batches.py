@@ -14,7 +14,7 @@ from mpidl.config import Config, DataConfig
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.custom.dataset import SampleIndices
 from mpidl.data.custom.reader import CustomReader, ReadJob
-from mpidl.data.prepare.validate import check_values
+from mpidl.data.loading.validate import check_values
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
-from mpidl.data.order.members import UNEVEN
+from mpidl.data.loading.training import UNEVEN
 
 LISTED = 50  # classes whose weights are written down
 FLIPPED = ("left", "right")  # words of classes that a mirror exchanges

@@ -11,7 +11,7 @@ import numpy as np
 
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.meaning import is_cut
+from mpidl.data.schema.reference import is_cut
 from mpidl.errors import DataError
 from mpidl.task.spec import Shape, join_shapes
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from mpidl.data.staging.sources import is_remote
+from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
 

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.data.reading.plan import OPEN, ArrayPlan, ReadingPlan, Role
-from mpidl.data.reading.training import UNTRAINED
 from mpidl.data.schema.field import Arrays
-from mpidl.data.schema.meaning import Reference
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
+from mpidl.data.schema.reference import Reference
+from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.labels import (
     doubtful_words,
@@ -20,7 +20,6 @@ from mpidl.data.sources.labels import (
     real_labels,
     without_missing,
 )
-from mpidl.data.sources.parts import plain_field
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
@@ -36,13 +35,13 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     "format",
     "--format",
     {
-        "csv": "mpidl.data.formats.csv:CsvImporter",
+        "csv": "mpidl.data.formats.tabular:CsvImporter",
         "npz": "mpidl.data.formats.numpy_arrays:NpzImporter",
         "npy": "mpidl.data.formats.numpy_arrays:NpyImporter",
         "matlab": "mpidl.data.formats.matlab:MatlabImporter",
-        "hdf5-table": "mpidl.data.formats.hdf5_table:Hdf5TableImporter",
+        "hdf5-table": "mpidl.data.formats.tabular:Hdf5TableImporter",
         "hdf5": "mpidl.data.formats.hdf5:Hdf5Importer",
-        "parquet": "mpidl.data.formats.parquet:ParquetImporter",
+        "parquet": "mpidl.data.formats.tabular:ParquetImporter",
         "netcdf": "mpidl.data.formats.netcdf:NetcdfImporter",
         "zarr": "mpidl.data.formats.zarr:ZarrImporter",
         "webdataset": "mpidl.data.formats.webdataset:WebDatasetImporter",

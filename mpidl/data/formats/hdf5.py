@@ -14,14 +14,14 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.conventions.axes import read_axes, sample_axis
-from mpidl.data.conventions.packing import Packing, note_ignored_marks
 from mpidl.data.formats.hdf5_samples import SUFFIXES, Hdf5Samples, SamplePer, is_variable_length
-from mpidl.data.reading.plan import OPEN, ArrayPlan, ReadingPlan
-from mpidl.data.reading.training import TrainingData
 from mpidl.data.schema.field import Arrays
-from mpidl.data.sources.attributes import is_placeholder
-from mpidl.data.sources.examine import (
+from mpidl.data.schema.packing import Packing, note_ignored_marks
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
+from mpidl.data.sources.array_files import PartOptions, choose_part, divide_names, source_of_arrays
+from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.hdf5_attributes import is_placeholder
+from mpidl.data.sources.hdf5_discovery import (
     NO_NUMBERS,
     ExaminedFile,
     Hdf5Variable,
@@ -31,8 +31,6 @@ from mpidl.data.sources.examine import (
     list_variables,
     remarks,
 )
-from mpidl.data.sources.held_arrays import source_of_arrays
-from mpidl.data.sources.parts import PartOptions, choose_part, divide_names
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
@@ -231,7 +229,7 @@ class _Chosen(NamedTuple):
     Attributes:
         paths: Path of a dataset -> name of its field; empty: all datasets that fit together.
         whole: Samples do not lie along the first axis, so that arrays are read as a whole.
-        parts: Data sets in the file, see `mpidl.data.sources.parts`.
+        parts: Data sets in the file, see `mpidl.data.sources.array_files`.
         others: Datasets of other parts.
         beside: Those that describe others, as times do.
         notes: For people.

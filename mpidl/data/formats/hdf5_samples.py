@@ -14,12 +14,12 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.conventions.axes import read_axes, sample_axis
-from mpidl.data.conventions.packing import Packing
-from mpidl.data.reading.plan import ArrayPlan, ReadingPlan
 from mpidl.data.schema.field import plain_name
-from mpidl.data.sources.attributes import packing_attributes, read_attributes
-from mpidl.data.sources.examine import (
+from mpidl.data.schema.packing import Packing
+from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
+from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.hdf5_attributes import packing_attributes, read_attributes
+from mpidl.data.sources.hdf5_discovery import (
     MEANING,
     Hdf5Variable,
     choose_datasets,

@@ -13,15 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.sources.image_files import (
+from mpidl.data.sources.image_decoding import (
     IMAGE_SUFFIXES,
     ImageOptions,
     ImageReader,
+    Masks,
     SkippedFiles,
     find_images,
     is_hidden,
 )
-from mpidl.data.sources.masks import Masks
 from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.errors import DataError
 from mpidl.extras import load_extra

@@ -14,9 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays
-from mpidl.data.sources.attributes import read_attribute
-from mpidl.data.sources.held_arrays import source_of_arrays
-from mpidl.data.sources.parts import PartOptions, plain_field
+from mpidl.data.sources.array_files import PartOptions, plain_field, source_of_arrays
+from mpidl.data.sources.hdf5_attributes import read_attribute
 from mpidl.data.sources.source import LABEL_NAMES, Importer, Roles, Source, unusable
 from mpidl.data.storage.hdf5 import SIGNATURE, h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError

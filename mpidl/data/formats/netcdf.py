@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.reading.plan import ReadingPlan
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated
 from mpidl.data.sources.variables import (
     ChosenVariables,

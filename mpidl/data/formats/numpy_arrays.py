@@ -8,8 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from mpidl.data.sources.held_arrays import refuse_objects, source_of_arrays
-from mpidl.data.sources.parts import PartOptions
+from mpidl.data.sources.array_files import PartOptions, refuse_objects, source_of_arrays
 from mpidl.data.sources.source import (
     MALFORMED,
     Importer,

@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.conventions.axes import seems_first
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.formats import with_named_roles
-from mpidl.data.reading.plan import OPEN, ReadingPlan
+from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.sources.axes import seems_first
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.labels import real_labels, without_missing
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples

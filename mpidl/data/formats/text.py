@@ -2,24 +2,223 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import hashlib
+import json
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
 
 import numpy as np
 from msgspec import Meta
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
+from mpidl.collectives.engine.node_memory import has_room, map_together
+from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES, Arrays
-from mpidl.data.schema.meaning import Reference
+from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.source import Importer, Roles, Source, together
-from mpidl.data.sources.text_tokens import ByteStream, encode_texts, name_vocabulary
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
+from mpidl.files import reading
 from mpidl.hub import find_file
 from mpidl.options import Section
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
+
+# Bytes that a tokenizer gets at a time, cut behind a line: while it works it needs 170 times that
+PIECE = 1 << 20
+SENT = 1 << 28  # elements of a message
+
+
+class ByteStream:
+    """The bytes of some files, one behind the other; what is asked for is read then."""
+
+    def __init__(self, paths: Sequence[Path]) -> None:
+        self._paths = tuple(paths)
+        self._edges = [0, *accumulate(map(_size, paths))]
+
+    def __len__(self) -> int:
+        return self._edges[-1]
+
+    def read(self, low: int, high: int) -> NDArray[np.uint8]:
+        """The bytes [low, high).
+
+        Raises:
+            DataError: A file is not there any more, or shorter than it was.
+        """
+        found = np.empty(high - low, np.uint8)
+        at = low
+        while at < high:
+            number = bisect_right(self._edges, at) - 1
+            path, first = self._paths[number], self._edges[number]
+            stop = min(high, self._edges[number + 1])
+            with reading(path), path.open("rb") as file:
+                file.seek(at - first)
+                if file.readinto(found[at - low : stop - low].data) < stop - at:
+                    raise _shorter(path)
+            at = stop
+        return found
+
+
+def _size(path: Path) -> int:
+    with reading(path):
+        return path.stat().st_size
+
+
+def _shorter(path: Path) -> DataError:
+    return DataError(
+        "has become shorter while it was read",
+        file=path,
+        remedy="wait until no program writes to it",
+    )
+
+
+def encode_texts(
+    paths: Sequence[Path],
+    tokenizer: Any,
+    dtype: type[np.generic],
+    every: int,
+    context: Context | None,
+) -> tuple[NDArray[Any], NDArray[np.int64]]:
+    """All tokens of some files. Collective if a context is given.
+
+    The ranks of a node divide the work, and have the tokens in the same memory where there is room.
+
+    Args:
+        tokenizer: A `tokenizers.Tokenizer`.
+        dtype: Type of the tokens, with room for the vocabulary.
+        every: Distance in tokens of those whose ends are returned.
+        context: The ranks; None: this process alone.
+
+    Returns:
+        The tokens; and for each `every`-th, from the first on, the byte of all texts where it ends.
+
+    Raises:
+        DataError: A file cannot be read, or is not UTF-8 text; on all ranks.
+    """
+    with _node(context) as node:
+        rank, size = (node.Get_rank(), node.Get_size()) if node else (0, 1)
+        tokens: list[NDArray[Any]] = [np.empty(0, dtype)]
+        ends: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
+        with together(context, "reading texts by a tokenizer"):
+            for path, at, first, raw in _pieces(paths, rank, size):
+                found, stops = _encode(tokenizer, _decode(raw, at, path))
+                tokens.append(found.astype(dtype))
+                ends.append(stops)
+                ends[-1] += first
+        own = np.concatenate(tokens)
+        before = sum(objects.allgather(node, len(own), int)[:rank]) if node else 0
+        borders = np.concatenate(ends)[-before % every :: every]
+        return _join(node, own), _join(node, borders)
+
+
+@contextmanager
+def _node(context: Context | None) -> Iterator[MPITypes.Intracomm | None]:
+    """The ranks of this node; None for one alone. Collective."""
+    if context is None or context.size == 1:
+        yield None
+        return
+    node: Any = context.comm.Split_type(mpi.load().COMM_TYPE_SHARED, context.rank)
+    try:
+        yield node
+    finally:
+        node.Free()
+
+
+def _join(node: MPITypes.Intracomm | None, own: NDArray[Any]) -> NDArray[Any]:
+    """What the ranks of a node have, one behind the other. Collective."""
+    if node is None:
+        return own
+    counts = objects.allgather(node, len(own), int)
+    edges, rank = [0, *accumulate(counts)], node.Get_rank()
+    nbytes = edges[-1] * own.itemsize
+    if nbytes and objects.smallest(node, int(has_room(nbytes))):
+        whole: NDArray[Any] = map_together(node, nbytes)[0].view(own.dtype)
+        whole[edges[rank] : edges[rank + 1]] = own
+        node.Barrier()
+        return whole
+    whole = np.empty(edges[-1], own.dtype)
+    whole[edges[rank] : edges[rank + 1]] = own
+    for root, (low, high) in enumerate(pairwise(edges)):
+        for first in range(low, high, SENT):
+            node.Bcast(whole[first : min(first + SENT, high)], root=root)
+    return whole
+
+
+def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path, int, int, bytes]]:
+    """A share of the texts in pieces of about `PIECE` bytes, the same for any number of ranks.
+
+    Yields:
+        File, where the piece begins in it and in all texts, and its bytes.
+    """
+    sizes = list(map(_size, paths))
+    edges = [0, *accumulate(-(-size // PIECE) for size in sizes)]
+    low, high = (edges[-1] * number // size for number in (rank, rank + 1))
+    before = 0
+    for path, nbytes, first, last in zip(paths, sizes, edges, edges[1:], strict=False):
+        start, stop = max(low, first) - first, min(high, last) - first
+        if start < stop:
+            with reading(path), path.open("rb") as file:
+                places = (min(number * PIECE, nbytes) for number in (start, stop))
+                at, end = (_find_cut(file, place) for place in places)
+                file.seek(at)
+                while at < end:
+                    raw = file.read(PIECE - at % PIECE) + file.readline()
+                    if not raw:
+                        raise _shorter(path)
+                    yield path, at, before + at, raw
+                    at += len(raw)
+        before += nbytes
+
+
+def _find_cut(file: BinaryIO, place: int) -> int:
+    """Behind the first line that ends at `place` or later."""
+    file.seek(place)
+    if place:
+        file.readline()
+    return file.tell()
+
+
+def _decode(piece: bytes, at: int, path: Path) -> str:
+    """Text of the piece that begins at byte `at` of a file; never the whole file as one str."""
+    try:
+        return piece.decode("utf-8")
+    except UnicodeDecodeError as error:
+        raise DataError(
+            f"is not UTF-8 text: {error.reason} at byte {at + error.start}",
+            file=path,
+            remedy="convert it (iconv -f latin1 -t utf-8), or leave out --tokenizer to "
+            "train on bytes",
+        ) from error
+
+
+def _encode(tokenizer: Any, text: str) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Tokens, and the byte of the text where each ends.
+
+    A character of several tokens counts for the first; what a tokenizer skips, such as spaces, for
+    the token behind it.
+    """
+    encoded = tokenizer.encode(text, add_special_tokens=False)
+    codes = np.frombuffer(text.encode("utf-32-le"), np.uint32)
+    widths = 1 + (codes > 0x7F).astype(np.int64) + (codes > 0x7FF) + (codes > 0xFFFF)
+    bytes_before = np.concatenate([[0], np.cumsum(widths)])
+    stops = np.array([stop for _, stop in encoded.offsets], np.int64)
+    ends = bytes_before[np.maximum.accumulate(stops)] if len(stops) else stops
+    return np.array(encoded.ids, np.int64), ends
+
+
+def name_vocabulary(tokenizer: Any) -> str:
+    """A name for what the numbers of tokens mean; the same for copies of a tokenizer's file."""
+    words = sorted(tokenizer.get_vocab().items())
+    digest = hashlib.sha256(json.dumps(words).encode()).hexdigest()
+    return f"{len(words)} tokens, {digest[:16]}"
+
 
 BYTES = "bytes"
 WINDOW = 128

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.sources.image_files import IMAGE_SUFFIXES, ImageOptions, ImageReader
+from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES, ImageOptions, ImageReader
 from mpidl.data.sources.source import MALFORMED, Importer, Roles, Source, unusable
 from mpidl.errors import DataError
 

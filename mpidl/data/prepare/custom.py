@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.custom.reader import CustomReader
+from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, local_segments
-from mpidl.data.prepare.validate import check_values
 from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
 from mpidl.errors import DataError
 

@@ -14,7 +14,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
-from mpidl.data.conventions.axes import of_samples, seems_first
 from mpidl.data.formats import with_named_roles
 from mpidl.data.formats.hdf5_samples import Hdf5Samples, SamplePer
 from mpidl.data.prepare.fields import (
@@ -25,11 +24,12 @@ from mpidl.data.prepare.fields import (
     has_statistics,
     local_segments,
 )
-from mpidl.data.reading.plan import OPEN, ReadingPlan, Role
 from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import MissingValues, with_nan
-from mpidl.data.sources.examine import (
+from mpidl.data.schema.plan import OPEN, ReadingPlan, Role
+from mpidl.data.sources.axes import of_samples, seems_first
+from mpidl.data.sources.hdf5_discovery import (
     ExaminedFile,
     Hdf5Variable,
     absolute_path,

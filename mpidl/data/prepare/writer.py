@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 
 import mpidl
 from mpidl.comm.context import Context
-from mpidl.data.conventions.packing import find_fill
 from mpidl.data.prepare.fields import (
     Note,
     Tally,
@@ -32,8 +31,9 @@ from mpidl.data.prepare.fields import (
 from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import Ragged, offsets_of
-from mpidl.data.series.cut import WrittenSource
+from mpidl.data.sources.series_windows import WrittenSource
 from mpidl.data.sources.source import Source
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.chunks import CHUNK_BYTES

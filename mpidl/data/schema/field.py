@@ -12,10 +12,10 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
-from mpidl.data.conventions.packing import Fill
-from mpidl.data.reading.plan import Role
-from mpidl.data.schema.meaning import LONGEST, Reference, brief
+from mpidl.data.schema.packing import Fill
+from mpidl.data.schema.plan import Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
+from mpidl.data.schema.reference import LONGEST, Reference, brief
 
 MAX_CLASSES = 1 << 20
 MAX_CHANNELS = 4096  # of a field whose channels have statistics of their own
@@ -110,7 +110,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         class_names: Names of the classes, in the order of their numbers.
         statistics: Mean and deviation of a feature that is no token, or of a label of real numbers.
         units: Unit of its values, as the source names it.
-        reference: What else its numbers refer to, see `mpidl.data.schema.meaning`; None: unknown.
+        reference: What else its numbers refer to, see `mpidl.data.schema.reference`; None: unknown.
         extent: Smallest and largest value, where it has statistics.
         absent: Classes that have no sample.
         gaps: Where there are any.

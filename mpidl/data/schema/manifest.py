@@ -13,8 +13,8 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 
 import mpidl
-from mpidl.data.reading.plan import ReadingPlan
 from mpidl.data.schema.field import Count, Field, Statistics, plain_name
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.stored_windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error

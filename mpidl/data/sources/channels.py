@@ -10,7 +10,9 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.conventions.axes import (
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axes, ReadingPlan, TrainingData
+from mpidl.data.sources.axes import (
     SAID,
     arrangement,
     of_samples,
@@ -18,9 +20,6 @@ from mpidl.data.conventions.axes import (
     sample_axis,
     seems_first,
 )
-from mpidl.data.reading.plan import OPEN, ArrayPlan, Axes, ReadingPlan
-from mpidl.data.reading.training import UNTRAINED, TrainingData
-from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 

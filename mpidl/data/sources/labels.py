@@ -13,10 +13,10 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.conventions.packing import Packing
-from mpidl.data.reading.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
-from mpidl.data.reading.words import write_option
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.packing import Packing
+from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import MISSING, Source
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option

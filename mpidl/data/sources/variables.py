@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,7 +13,10 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.conventions.axes import (
+from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
+from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
+from mpidl.data.schema.reference import ASIDE, UNPACKED, Reference
+from mpidl.data.sources.axes import (
     SAID,
     auxiliary,
     find_dimension,
@@ -20,14 +24,67 @@ from mpidl.data.conventions.axes import (
     read_axes,
     sample_axis,
 )
-from mpidl.data.conventions.cf_time import to_seconds
-from mpidl.data.conventions.packing import Marks, Packing, note_ignored_marks
-from mpidl.data.reading.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
-from mpidl.data.schema.meaning import ASIDE, UNPACKED, Reference
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 from mpidl.options import Section
+
+DAY = 86400.0
+_SECONDS = {
+    "microsecond": 1e-6,
+    "millisecond": 1e-3,
+    "msec": 1e-3,
+    "s": 1.0,
+    "sec": 1.0,
+    "second": 1.0,
+    "min": 60.0,
+    "minute": 60.0,
+    "h": 3600.0,
+    "hr": 3600.0,
+    "hour": 3600.0,
+    "d": DAY,
+    "day": DAY,
+    "week": 7 * DAY,
+    "common_year": 365 * DAY,
+    "month": 365.242198781 / 12 * DAY,  # as UDUNITS has it
+    "year": 365.242198781 * DAY,
+}
+_SINCE = re.compile(
+    r"(\w+)\s+since\s+(-?\d{1,4})-(\d{1,2})-(\d{1,2})"
+    r"(?:[T\s]+(\d{1,2}):(\d{1,2})(?::(\d+\.?\d*))?)?"
+)
+_MONTHS = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)  # days before each, in 365
+
+
+def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[np.float64]:
+    """Times as seconds since 1970 in their own calendar; numbers without such units as they are.
+
+    Args:
+        numbers: (n,) of a time coordinate.
+        units: Unit and start, such as "hours since 2000-01-01".
+        calendar: Its name in the conventions; empty: the usual one.
+    """
+    found = _SINCE.match(units.strip())
+    exact = numbers.astype(np.float64)
+    unit = _SECONDS.get(found[1].lower().removesuffix("s") or "s") if found else None
+    if found is None or unit is None:
+        return exact
+    year, month, day = (int(found[place]) for place in (2, 3, 4))
+    clock = [float(found[place] or 0) for place in (5, 6, 7)]
+    start = _days(year, month, day, calendar.lower()) * DAY
+    return start + clock[0] * 3600 + clock[1] * 60 + clock[2] + exact * unit
+
+
+def _days(year: int, month: int, day: int, calendar: str) -> int:
+    """Days from the beginning of 1970 in a calendar."""
+    month = min(max(month, 1), 12)
+    if calendar == "360_day":
+        return (year - 1970) * 360 + (month - 1) * 30 + day - 1
+    if calendar in ("noleap", "365_day"):
+        return (year - 1970) * 365 + _MONTHS[month - 1] + day - 1
+    first = np.datetime64(f"{max(year, 0):04d}-{month:02d}-01", "D")
+    return int(first.astype(np.int64)) + day - 1
+
 
 # Attributes of a variable
 _AGREE = ("units", "standard_name", "cell_methods", "grid_mapping", "calendar", "positive")

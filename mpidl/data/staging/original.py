@@ -10,8 +10,8 @@ import msgspec
 import numpy as np
 
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
-from mpidl.data.staging.sources import FileSource, is_remote, open_file_source
-from mpidl.data.storage.node_copy import CopiedFile, copied_name
+from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
+from mpidl.data.storage.staged_copy import CopiedFile, copied_name
 from mpidl.errors import DataError, UnreadableError
 from mpidl.storage import SIGNATURE
 

@@ -14,14 +14,14 @@ from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import losses
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.staging.garbage import COLLECTOR
-from mpidl.data.staging.holding import CopyTask, Verify
+from mpidl.data.staging.broadcast import PieceExchange
 from mpidl.data.staging.original import Original, describe_original
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.spread import PieceExchange
+from mpidl.data.staging.receiver import CopyTask, Verify
 from mpidl.data.staging.store import Store
-from mpidl.data.storage.node_copy import NodeCopy
+from mpidl.data.storage.gc_control import COLLECTOR
+from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.shard_file import verify_shard
+from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import wrap
 
 _WATCH = 0.2  # seconds between looks at what another job copies

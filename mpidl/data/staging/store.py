@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 
 from mpidl.data.staging.original import Original
-from mpidl.data.storage.node_copy import STATE, CopyDescription, NodeCopy
+from mpidl.data.storage.staged_copy import STATE, CopyDescription, NodeCopy
 from mpidl.errors import DataError, MpidlError, os_remedy
 from mpidl.files import is_own, node_folder, reserve, write_file
 

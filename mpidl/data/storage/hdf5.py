@@ -20,8 +20,7 @@ from mpidl.comm import mpi
 from mpidl.comm.monitoring import losses
 from mpidl.comm.protected import is_protected, unencrypted_comm
 from mpidl.data.schema.field import WHOLE, Part
-from mpidl.data.storage.node_copy import ArrivingFile, arriving
-from mpidl.data.storage.partial import PartialFile
+from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.files import COPY, read_error

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from mpidl.data.schema.field import Arrays, Field, Gaps, Part, Statistics
 from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
-from mpidl.data.schema.meaning import refuse_other
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.reference import refuse_other
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader, with_ragged
 from mpidl.errors import DataError

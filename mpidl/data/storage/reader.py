@@ -22,9 +22,9 @@ from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.native import Indices
-from mpidl.data.storage.node_copy import copied_name, find_copy
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
+from mpidl.data.storage.staged_copy import copied_name, find_copy
 from mpidl.errors import DataError
 from mpidl.files import reading
 from mpidl.storage import current_operation, unseal_bytes

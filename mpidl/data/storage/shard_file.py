@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.ragged import Ragged
-from mpidl.data.storage.direct import DirectRows, RowReader
 from mpidl.data.storage.hdf5 import (
     open_file,
     read_ranges,
@@ -31,9 +30,8 @@ from mpidl.data.storage.hdf5 import (
     uncounted_bytes,
 )
 from mpidl.data.storage.native import Indices, read_rows
-from mpidl.data.storage.node_copy import arriving
-from mpidl.data.storage.partial import PartialRows
-from mpidl.data.storage.sealed_rows import SealedRows
+from mpidl.data.storage.row_readers import DirectRows, RowReader, SealedRows
+from mpidl.data.storage.staged_copy import PartialRows, arriving
 from mpidl.errors import DataError
 from mpidl.files import read_error, reading
 from mpidl.messages import MessageText, Phrase

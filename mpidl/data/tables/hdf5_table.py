@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.data.sources.attributes import DAMAGED, read_attribute
+from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
 from mpidl.data.tables.stored import Share, StoredTable
 from mpidl.errors import DataError, nearest

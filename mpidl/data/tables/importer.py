@@ -74,7 +74,7 @@ def open_apart(
     Raises:
         DataError: See `UnitedTable`.
     """
-    from mpidl.data.tables.united import OwnTable, UnitedTable
+    from mpidl.data.tables.union import OwnTable, UnitedTable
 
     with together(context, "reading the files one by one"):
         parts = [

@@ -14,17 +14,15 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.reading.plan import ColumnPlan
-from mpidl.data.reading.words import FORMS, write_option
 from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.plan import ColumnPlan
+from mpidl.data.schema.plan_options import FORMS, write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.source import Roles, Source, together
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
-from mpidl.data.tables.columns.dates import is_text
-from mpidl.data.tables.columns.day_or_month import prefer_swapped
-from mpidl.data.tables.columns.encode import Encoder, spell
-from mpidl.data.tables.columns.fields import Columns, label_candidates
+from mpidl.data.tables.columns.dates import is_text, prefer_swapped
+from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
 from mpidl.data.tables.columns.layout import Planner, TableLayout, find_comma
 from mpidl.data.tables.columns.names import match_names

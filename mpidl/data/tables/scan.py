@@ -11,10 +11,10 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.data.reading.plan import ColumnPlan
 from mpidl.data.schema.field import MAX_CLASSES
+from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.tables.columns.dates import is_text
-from mpidl.data.tables.columns.encode import Encoder
+from mpidl.data.tables.columns.encoding import Encoder
 from mpidl.data.tables.columns.kinds import is_clock, is_id
 from mpidl.data.tables.columns.numbers import COMMA
 from mpidl.data.tables.columns.profile import Profile, merge

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.data.reading.words import write_option
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.tables.arrays import to_numpy
 from mpidl.data.tables.source import Piece, TableFile, note_names

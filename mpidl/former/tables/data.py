@@ -8,7 +8,7 @@ from typing import Any
 from mpidl.former.rows import Call, Names, renamed_in_third
 
 NAMES: dict[str, Names] = {
-    "mpidl.data.staging.sources": renamed_in_third(
+    "mpidl.data.storage.locations": renamed_in_third(
         Source="FileSource", open_source="open_file_source"
     ),
     "mpidl.data:Field": {"meaning": "role"},

@@ -13,11 +13,11 @@ from mpidl.assembly.evaluate import CheckedReader
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.formats import open_source
-from mpidl.data.reading.training import label_kind, training_options
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.series.windows import Windows, cut_series
+from mpidl.data.schema.plan import label_kind, training_options
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, together
 from mpidl.errors import DataError, notice
 from mpidl.files import reading

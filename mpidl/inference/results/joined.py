@@ -12,7 +12,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.reading.plan import OPEN
+from mpidl.data.schema.plan import OPEN
 from mpidl.data.storage import hdf5
 from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.names import match_names

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.reading.plan import ColumnPlan
-from mpidl.data.series.windows import Windows
+from mpidl.data.schema.plan import ColumnPlan
+from mpidl.data.sources.series_windows import Windows
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError
 from mpidl.inference.inputs.samples import as_trained

@@ -10,7 +10,7 @@ from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
-from mpidl.data.staging.garbage import COLLECTOR
+from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.own.python_state import PythonState
 from mpidl.train.feed.augmentation import AugmentedInputs
 from mpidl.train.step.engine import MicroBatch, StepBatch

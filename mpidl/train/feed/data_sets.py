@@ -10,13 +10,12 @@ from mpidl.config import DataConfig
 from mpidl.config.sections import Split
 from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
 from mpidl.data.custom.reader import CustomReader
-from mpidl.data.order.custom import CustomLoader
-from mpidl.data.order.loader import Loader
-from mpidl.data.order.sampler import LaneSampler
-from mpidl.data.order.training import open_training
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.sources import is_remote
+from mpidl.data.loading.custom import CustomLoader
+from mpidl.data.loading.loader import Loader
+from mpidl.data.loading.sampler import LaneSampler
+from mpidl.data.loading.training import open_training
 from mpidl.data.staging.stage import Staging, stage
+from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError

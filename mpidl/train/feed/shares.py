@@ -1,6 +1,7 @@
 """Shares of the global batch for ranks of unlike speed.
 
-A rank owns lanes of the data (mpidl.data.order.sampler); a slow one gets fewer. Gradients are sums
+A rank owns lanes of the data (mpidl.data.loading.sampler); a slow one gets fewer. Gradients
+are sums
 over samples, divided by the global batch: the result does not depend on who computes them, but for
 rounding.
 """
@@ -19,7 +20,7 @@ import msgspec
 import numpy as np
 
 from mpidl.comm.context import Context
-from mpidl.data.order.strata import apportion
+from mpidl.data.loading.drawing import apportion
 from mpidl.errors import ConfigError
 from mpidl.nn import GradientsReady
 from mpidl.performance.slowness import NodeLoad

@@ -20,9 +20,8 @@ from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases
 from mpidl.comm.protected import is_protected
 from mpidl.config import Config
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.sources import is_remote
 from mpidl.data.staging.stage import close_stagings
+from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.errors import CheckpointError, ConfigError, notice
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.pool import LostRanks

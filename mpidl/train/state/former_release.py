@@ -167,7 +167,7 @@ class FormerRelease:
 
     def _restore_order(self) -> None:
         """Draw the samples as 0.1.0 did, if the run draws each once an epoch, as all did there."""
-        from mpidl.data.order.former_order import FormerSampler
+        from mpidl.data.loading.legacy_sampler import FormerSampler
 
         sampler, manifest = self._feed.sampler, self._feed.loader.reader.manifest
         if type(sampler) is LaneSampler and sampler.strata is None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from mpidl.comm.context import Context
-from mpidl.data.order.members import UNEVEN, count_class_samples
+from mpidl.data.loading.training import UNEVEN, count_class_samples
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
 from mpidl.task import AUTO, Evaluation

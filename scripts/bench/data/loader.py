@@ -33,7 +33,7 @@ import numpy as np
 
 from mpidl.comm.context import init
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.order.sampler import window_steps
+from mpidl.data.loading.sampler import window_steps
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source

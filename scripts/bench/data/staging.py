@@ -22,9 +22,8 @@ import numpy as np
 
 from mpidl.comm.context import Context, init
 from mpidl.data.staging.original import describe_original
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.sources import open_file_source
 from mpidl.data.staging.stage import stage
+from mpidl.data.storage.locations import StageConfig, open_file_source
 from mpidl.observe.table import markdown_table
 
 

@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from mpidl import checkpoint as ckpt
 from mpidl.comm.context import init
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.order.sampler import window_steps
+from mpidl.data.loading.sampler import window_steps
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import open_file

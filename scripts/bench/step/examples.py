@@ -31,7 +31,7 @@ from torch_models import twin
 import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.comm.context import init
 from mpidl.config import Config, load_config
-from mpidl.data.order.sampler import contiguous_batches
+from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.task import Evaluation, Task
 from mpidl.task.rollout import Rollout
 from mpidl.train.assemble import Parts, assemble

@@ -4,11 +4,11 @@ import sys
 from pathlib import Path
 
 from mpidl.cli.main import main
+from mpidl.data.formats import text as text_tokens
 from mpidl.data.prepare import index, writer
-from mpidl.data.sources import text_tokens
 from mpidl.data.tables import scan, stored
 from mpidl.data.tables.text import blocks
-from mpidl.data.tables.text import scan as text_scan
+from mpidl.data.tables.text import table as text_scan
 from tests.jobs.pool import serve
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from tests.jobs.helpers import finish, mpidl, start
 LOST_IN_COPYING = """
 import os, signal, sys
 from mpidl.cli.main import main
-from mpidl.data.staging.sources import LocalSource
+from mpidl.data.storage.locations import LocalSource
 read = LocalSource.read_into
 def die(self, name, offset, out):
     if name.endswith(".h5") and os.environ["OMPI_COMM_WORLD_RANK"] == "0":

@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.order.members import sort_by_class
+from mpidl.data.loading.training import sort_by_class
 from mpidl.errors import DataError
 
 pytestmark = pytest.mark.mpi

@@ -11,9 +11,9 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.formats.python_dataset import open_python_dataset
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.hdf5 import is_parallel
+from mpidl.data.storage.locations import StageConfig
 from tests.unit.data.formats.test_hdf5_samples import assert_stored, molecule, write_groups
 from tests.unit.data.molecules import NAME, assert_samples, shard
 

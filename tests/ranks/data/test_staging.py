@@ -14,9 +14,8 @@ from mpidl.comm.context import Context
 from mpidl.data import Reader
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.sources import LocalSource
 from mpidl.data.staging.stage import Staging, stage
+from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.errors import DataError, MpidlError
 
 pytestmark = pytest.mark.mpi

@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.comm.context import Context
 from mpidl.data.formats import open_source
-from mpidl.data.sources import text_tokens
+from mpidl.data.formats import text as text_tokens
 from mpidl.errors import DataError
 
 pytestmark = pytest.mark.mpi

@@ -10,7 +10,7 @@ import pytest
 from mpidl.api.rendering import python_errors, render_note
 from mpidl.checkpoint.file.loader import _admitting
 from mpidl.comm import objects
-from mpidl.data.series.windows import _with_past
+from mpidl.data.sources.series_windows import _with_past
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.messages import MessageText, Option

@@ -13,7 +13,7 @@ from mpidl.augment import AugmentConfig, Pipeline, Samples, mix_targets
 from mpidl.augment.mixing import CELLS, beta_quantiles
 from mpidl.backend.contract.augment import Drawn
 from mpidl.data import LaneSampler
-from mpidl.data.order.sampler import sample_numbers
+from mpidl.data.loading.sampler import sample_numbers
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import Place
 from tests.raising import raises

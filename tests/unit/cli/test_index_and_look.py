@@ -14,7 +14,7 @@ import pytest
 
 from mpidl.cli.look import BARS, WIDTH, bars
 from mpidl.cli.main import main
-from mpidl.data.sources.examine import NO_NUMBERS
+from mpidl.data.sources.hdf5_discovery import NO_NUMBERS
 from mpidl.data.storage.hdf5 import h5py
 from tests.raising import REMEDY
 from tests.unit.cli.test_data_commands import Run, configure, mpidl, series

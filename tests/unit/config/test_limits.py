@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.cli.arguments import whole
 from mpidl.config import build_config, load_config
-from mpidl.data.order.training import Draw
+from mpidl.data.loading.training import Draw
 from mpidl.errors import ConfigError
 from tests.raising import raises
 

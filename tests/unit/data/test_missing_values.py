@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.formats import open_source
-from mpidl.data.order.loader import Loader
-from mpidl.data.order.sampler import LaneSampler
+from mpidl.data.loading.loader import Loader
+from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest

@@ -13,8 +13,8 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.order.strata import Strata, apportion
-from mpidl.data.order.training import Draw, build_sampler, open_training
+from mpidl.data.loading.drawing import Strata, apportion
+from mpidl.data.loading.training import Draw, build_sampler, open_training
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Shard, new_manifest

@@ -8,9 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.data.reading.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan, SeriesPlan
-from mpidl.data.reading.plan_file import describe_plan, load_plan, write_plan
-from mpidl.data.reading.words import read_words, write_option
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan_options import (
+    describe_plan,
+    load_plan,
+    read_words,
+    write_option,
+    write_plan,
+)
 from mpidl.errors import ConfigError
 from tests.raising import raises
 

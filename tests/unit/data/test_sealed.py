@@ -17,7 +17,7 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import open_file, sealed_of
-from mpidl.data.storage.sealed_rows import SealedRows
+from mpidl.data.storage.row_readers import SealedRows
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys

@@ -10,8 +10,8 @@ import pytest
 
 from mpidl import checkpoint
 from mpidl.collectives.engine.select import TABLE_VERSION, load_table
-from mpidl.data.order.former_order import FormerSampler
-from mpidl.data.order.sampler import sample_numbers
+from mpidl.data.loading.legacy_sampler import FormerSampler
+from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema import manifest
 from mpidl.errors import DataError
 from mpidl.migrations import STEPS

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.data.reading.plan import Role
 from mpidl.data.schema.field import Field
+from mpidl.data.schema.plan import Role
 from mpidl.observe import samples
 from mpidl.observe.samples import plot_samples
 

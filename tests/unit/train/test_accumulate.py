@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives.algorithms.rabenseifner import rabenseifner
 from mpidl.collectives.engine.simulate import simulate
-from mpidl.data.order.sampler import LaneSampler
+from mpidl.data.loading.sampler import LaneSampler
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.sync import RunInfo
 from mpidl.train.step.accumulation import TreeSum

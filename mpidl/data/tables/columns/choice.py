@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from mpidl.data.reading.plan import OPEN, ColumnPlan, Kind
+from mpidl.data.schema.plan import OPEN, ColumnPlan, Kind
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.kinds import is_id

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from mpidl.data.conventions.marks import find_mark
-from mpidl.data.reading.plan import ColumnPlan, Kind
-from mpidl.data.reading.words import write_option
 from mpidl.data.schema.field import MAX_CLASSES
+from mpidl.data.schema.missing import find_mark
+from mpidl.data.schema.plan import ColumnPlan, Kind
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.tables.columns.dates import SERIAL, form_of
 from mpidl.data.tables.columns.numbers import COMMA, POINT
 from mpidl.data.tables.columns.profile import PLAIN, Profile

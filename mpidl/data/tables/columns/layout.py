@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from msgspec import structs
 
-from mpidl.data.conventions.marks import find_mark
-from mpidl.data.reading.plan import ColumnPlan, Role
-from mpidl.data.reading.words import write_option
+from mpidl.data.schema.missing import find_mark
+from mpidl.data.schema.plan import ColumnPlan, Role
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.labels import doubtful_words
 from mpidl.data.sources.source import Roles
 from mpidl.data.tables.columns.choice import ColumnRoles
-from mpidl.data.tables.columns.fields import Fields, check_labels, make_slots
+from mpidl.data.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.data.tables.columns.kinds import (
     MOST,
     Column,

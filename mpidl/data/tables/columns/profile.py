@@ -14,7 +14,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.conventions.marks import are_marks
+from mpidl.data.schema.missing import are_marks
 from mpidl.data.sources.source import MISSING
 from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import find_dates, is_text
@@ -39,7 +39,7 @@ class Profile(msgspec.Struct):
         stamps: Whether all of them are days as 20240131.
         grouped: Those in texts as 411.000, where the point may group thousands.
         pointed: Those in texts with a point that does not.
-        marks: Numbers of `mpidl.data.conventions.marks` at the ends of their range -> cells.
+        marks: Numbers of `mpidl.data.schema.missing` at the ends of their range -> cells.
         values: Different ones, if they are counted.
         texts: Distinct strings -> their counts. Holds at most the `limit` + 1 that sort last, so
             that neither strings nor counts depend on how the rows were partitioned.

@@ -9,13 +9,12 @@ import numpy as np
 import pytest
 
 from mpidl.comm.context import Context
-from mpidl.data.conventions.packing import Packing
 from mpidl.data.formats import open_source
+from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.index import IndexOptions, index_files
-from mpidl.data.prepare.look import scan
-from mpidl.data.prepare.validate import check_values
-from mpidl.data.prepare.views import open_parts
-from mpidl.data.reading.words import read_words
+from mpidl.data.prepare.inspection import open_parts, scan
+from mpidl.data.schema.packing import Packing
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError

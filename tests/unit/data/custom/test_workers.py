@@ -15,8 +15,8 @@ import pytest
 from mpidl.data import LaneSampler
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.reader import CustomReader, ReadJob
-from mpidl.data.custom.transport import receive_result, send_result
-from mpidl.data.order.custom import CustomLoader
+from mpidl.data.custom.workers import receive_result, send_result
+from mpidl.data.loading.custom import CustomLoader
 from mpidl.errors import DataError
 from tests.jobs.helpers import wait_until
 from tests.raising import raises

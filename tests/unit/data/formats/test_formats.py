@@ -15,7 +15,7 @@ from mpidl.cli.main import make_parser
 from mpidl.data.formats import IMPORTERS, detect_format, open_source
 from mpidl.data.formats.idx import read_idx
 from mpidl.data.prepare.fields import infer_fields
-from mpidl.data.reading.words import read_words
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import documented

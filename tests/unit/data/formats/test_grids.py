@@ -13,8 +13,8 @@ import pytest
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.reading.words import read_words
-from mpidl.data.sources.examine import examine
+from mpidl.data.schema.plan_options import read_words
+from mpidl.data.sources.hdf5_discovery import examine
 from mpidl.errors import DataError
 from tests.raising import raises
 

@@ -9,7 +9,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.formats import open_source
-from mpidl.data.reading.training import TrainingData
+from mpidl.data.schema.plan import TrainingData
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.raising import raises

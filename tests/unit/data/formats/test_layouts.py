@@ -13,10 +13,9 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.reading.plan_file import write_plan
-from mpidl.data.reading.words import read_words
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources.parts import divide_names
+from mpidl.data.schema.plan_options import read_words, write_plan
+from mpidl.data.sources.array_files import divide_names
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.raising import raises

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from mpidl.data.conventions.cf_time import to_seconds
 from mpidl.data.formats import open_source
-from mpidl.data.series.order import order_steps
-from mpidl.data.sources.examine import examine
+from mpidl.data.sources.hdf5_discovery import examine
+from mpidl.data.sources.series_order import order_steps
+from mpidl.data.sources.variables import to_seconds
 
 xarray = pytest.importorskip("xarray")
 pytest.importorskip("h5netcdf")

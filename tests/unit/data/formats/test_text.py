@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from mpidl.data import Reader
 from mpidl.data.formats import open_source
-from mpidl.data.prepare.validate import check_values
+from mpidl.data.formats import text as module
+from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources import text_tokens as module
 from mpidl.errors import DataError
 from tests.raising import raises
 

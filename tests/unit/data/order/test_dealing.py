@@ -6,8 +6,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mpidl.data.order.dealing import SlotAllocation
-from mpidl.data.order.strata import Strata
+from mpidl.data.loading.drawing import SlotAllocation, Strata
 
 
 @settings(max_examples=50, deadline=None)

@@ -9,7 +9,7 @@ from contextlib import closing
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.staging.original import describe_original
 from mpidl.data.staging.store import Store
-from mpidl.data.storage.node_copy import NodeCopy
+from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError
 from tests.threads import TIMEOUT, Pause, in_thread
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mpidl.data.order import members
+from mpidl.data.loading import training as members
 
 
 @given(

@@ -7,8 +7,8 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from mpidl.data.order.poisson import PoissonSampler
-from mpidl.data.order.sampler import sample_numbers
+from mpidl.data.loading.poisson import PoissonSampler
+from mpidl.data.loading.sampler import sample_numbers
 
 SAMPLES, BATCH = 1000, 32
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from mpidl.data.order.sampler import LaneSampler, contiguous_batches
+from mpidl.data.loading.sampler import LaneSampler, contiguous_batches
 from mpidl.errors import DataError
 from tests.raising import raises
 

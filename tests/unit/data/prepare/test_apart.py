@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mpidl.data.prepare.apart import run_apart
+from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import ConfigError, DataError, MpidlError, UnreadableError
 from tests.raising import raises
 

@@ -13,9 +13,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from mpidl.data.prepare import look
-from mpidl.data.prepare.look import FieldGroup, FieldValues, choose, scan
-from mpidl.data.prepare.views import open_parts
+from mpidl.data.prepare import inspection as look
+from mpidl.data.prepare.inspection import FieldGroup, FieldValues, choose, open_parts, scan
 from mpidl.data.schema.field import Field
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import MpidlError

@@ -14,9 +14,9 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.field import Part
 from mpidl.data.schema.manifest import load_manifest, parse_manifest
 from mpidl.data.schema.stored_windows import StoredWindows, WindowCutter, runs_of
-from mpidl.data.series import cut
-from mpidl.data.series.windows import Windows, cut_series
+from mpidl.data.sources import series_windows as cut
 from mpidl.data.sources.selection import subset
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, source_from_arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError

@@ -10,10 +10,10 @@ import pytest
 from numpy.typing import NDArray
 
 from mpidl.data.prepare.split import divide_groups, divide_series, read_groups
-from mpidl.data.reading.plan import ColumnPlan, Kind, ReadingPlan, SeriesPlan
-from mpidl.data.series.order import order_steps
-from mpidl.data.series.windows import Windows, cut_series
+from mpidl.data.schema.plan import ColumnPlan, Kind, ReadingPlan, SeriesPlan
 from mpidl.data.sources.selection import subset
+from mpidl.data.sources.series_order import order_steps
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, concatenated, source_from_arrays
 from mpidl.errors import DataError
 from tests.raising import raises

@@ -11,9 +11,9 @@ from mpidl.comm.context import Context
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.split import divide_series
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.reading.plan import ReadingPlan, SeriesPlan
-from mpidl.data.series.windows import Windows, cut_series
+from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
 from mpidl.data.sources.selection import subset
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises

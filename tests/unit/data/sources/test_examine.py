@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.data.sources.examine import check_alike, examine
+from mpidl.data.sources.hdf5_discovery import check_alike, examine
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.raising import raises

@@ -18,8 +18,8 @@ from mpidl.comm.context import init
 from mpidl.comm.startup.own_environment import hold_environment
 from mpidl.data.staging import environment
 from mpidl.data.staging.environment import PACK, stage_environment
-from mpidl.data.staging.section import StageConfig
 from mpidl.data.staging.store import Lock
+from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import MpidlError
 from tests.raising import raises
 

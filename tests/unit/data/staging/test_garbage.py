@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from mpidl.data.staging import garbage
-from mpidl.data.staging.garbage import Collector
+from mpidl.data.storage import gc_control as garbage
+from mpidl.data.storage.gc_control import Collector
 from tests.threads import TIMEOUT
 
 

@@ -17,14 +17,13 @@ import pytest
 from mpidl.comm.monitoring import losses
 from mpidl.data import Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
-from mpidl.data.staging.holding import CopyTask
 from mpidl.data.staging.original import describe_original
-from mpidl.data.staging.section import StageConfig
-from mpidl.data.staging.sources import LocalSource, RemoteSource
+from mpidl.data.staging.receiver import CopyTask
 from mpidl.data.staging.stage import Staging, close_stagings, stage
 from mpidl.data.staging.store import Store
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.data.storage.node_copy import NodeCopy
+from mpidl.data.storage.locations import LocalSource, RemoteSource, StageConfig
+from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
 from mpidl.security.sealing.reader import requiring
 from scripts.netns.file_server import FileServer
@@ -121,7 +120,7 @@ def test_files_are_on_disk_before_they_count(
         copy = NodeCopy(path.parent)
         synced[path.name] = bool(copy.done[copy.numbers[path.name]])
 
-    monkeypatch.setattr("mpidl.data.staging.holding.sync", note)
+    monkeypatch.setattr("mpidl.data.staging.receiver.sync", note)
     begin(folder).wait()
     assert synced == {path.name: False for path in folder.glob("*.h5")}
 

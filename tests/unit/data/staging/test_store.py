@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.data.staging.original import Original
 from mpidl.data.staging.store import GIB, HeldCopy, Lock, Store
-from mpidl.data.storage.node_copy import CopiedFile
+from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises
 
@@ -146,7 +146,7 @@ def test_a_failure_is_known_though_the_disk_is_full(
     held = store.hold(original("x"))
     held.copy.fail(DataError("an earlier one", where="somewhere", remedy="try"))
     held.try_to_fill()
-    monkeypatch.setattr("mpidl.data.storage.node_copy.write_file", refuse)
+    monkeypatch.setattr("mpidl.data.storage.staged_copy.write_file", refuse)
     held.copy.fail(DataError("broken", where="somewhere", remedy="try"))
     with raises(DataError, match="copying.*failed", file=held.copy.folder) as caught:
         held.copy.wait_done(0)

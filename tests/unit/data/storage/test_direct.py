@@ -14,9 +14,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mpidl.data.storage.direct import DirectRows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.native import read_rows
+from mpidl.data.storage.row_readers import DirectRows
 
 X = np.random.default_rng(0).integers(0, 256, (53, 4, 3), dtype=np.uint8)
 

@@ -6,8 +6,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.data.staging.queue import Queue, offer, owners
-from mpidl.data.storage.pieces import PIECE, PieceStream
+from mpidl.data.staging.broadcast import Queue, offer, owners
+from mpidl.data.storage.staged_copy import PIECE, PieceStream
 
 SIZES = st.lists(st.integers(0, 3 * PIECE), min_size=1, max_size=6)
 

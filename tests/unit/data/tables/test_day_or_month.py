@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from mpidl.data.formats import open_source
-from mpidl.data.reading.plan import ReadingPlan, SeriesPlan
-from mpidl.data.reading.words import read_words
-from mpidl.data.tables.columns.day_or_month import prefer_swapped, swap
+from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan_options import read_words
+from mpidl.data.tables.columns.dates import prefer_swapped, swap
 from mpidl.errors import DataError
 from tests.raising import raises
 

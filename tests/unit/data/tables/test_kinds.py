@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from pyarrow import parquet
 
 from mpidl.data.formats import open_source
-from mpidl.data.reading.words import read_words
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.sources.source import Source
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import DataError

@@ -10,9 +10,9 @@ import pytest
 from pyarrow import csv, parquet
 
 from mpidl.data.formats import open_source
-from mpidl.data.reading.words import read_words
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.tables.text import blocks as text_blocks
-from mpidl.data.tables.text import scan as text_scan
+from mpidl.data.tables.text import table as text_scan
 from mpidl.errors import DataError
 from tests.raising import raises
 from tests.unit.data.tables.ranks import on_ranks

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mpidl.data.tables.text import blocks as text_blocks
-from mpidl.data.tables.text import scan as text_scan
+from mpidl.data.tables.text import table as text_scan
 from mpidl.data.tables.text.dialect import SEPARATORS
 from mpidl.data.tables.text.table import open_text
 from mpidl.errors import DataError

@@ -12,7 +12,7 @@ import pytest
 from pyarrow import parquet
 
 from mpidl.data.formats import open_source
-from mpidl.data.reading.words import read_words
+from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.formats import open_tables
-from mpidl.data.reading.plan import ColumnPlan, ReadingPlan
+from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
 from mpidl.inference.results.joined import join_predictions

@@ -1,0 +1,172 @@
+"""HDF5 files that hold tables of named columns, see `mpidl.data.tables.hdf5_table`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from mpidl.comm.context import Context
+from mpidl.data.sources.hdf5_discovery import list_variables
+from mpidl.data.sources.source import Roles
+from mpidl.data.storage.hdf5 import SIGNATURE
+from mpidl.data.tables.importer import TableImporter
+from mpidl.data.tables.source import TableFile
+from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
+from mpidl.data.tables.text.dialect import SEPARATORS
+from mpidl.errors import MpidlError
+from mpidl.options import Place, Section
+from mpidl.registry import NoOptions
+
+_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
+_TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # which may hold tables
+
+
+_MARK = re.compile(r"[\t !#-/:-@\[-`{-~]")  # what may separate columns
+
+
+class CsvImporter(TableImporter):
+    """A table: its columns become one vector "features", the label columns "label"."""
+
+    INPUT = "tables as text with any usual separator, compressed or not, or as a workbook of Excel"
+    SUFFIXES = (".csv", ".csv.gz", ".tsv", ".tsv.gz", ".dat", *WORKBOOKS)
+    SEVERAL_FILES = True
+
+    class Options(Section, frozen=True):
+        """How to read a table.
+
+        Attributes:
+            header: Whether the first line names the columns (default: detected).
+            separator: Between columns: comma, semicolon, tab, space, or a character (default:
+                detected).
+            encoding: Encoding of the text, such as cp1251 (default: UTF-8, or Windows-1252 as Excel
+                writes).
+        """
+
+        header: bool | None = None
+        separator: str | None = None
+        encoding: str | None = None
+
+        def check(self, place: Place) -> None:
+            """See `Section.check`."""
+            if self.separator is not None and not _MARK.fullmatch(_separator(self.separator)):
+                remedy = f"use one of {', '.join(SEPARATORS.values())}, or one character"
+                what = f"{self.separator!r} cannot separate columns"
+                raise place.error(what, "separator", remedy=remedy)
+            try:
+                known = b"a,\n".decode(self.encoding or "utf-8") == "a,\n"
+            except (LookupError, UnicodeDecodeError):
+                known = False
+            if not known:
+                remedy = "use one such as cp1252, latin2, cp1251 or gbk; UTF-16 is detected"
+                what = f"{self.encoding!r} is not an encoding of text"
+                raise place.error(what, "encoding", remedy=remedy)
+
+    @classmethod
+    def accepts(cls, path: Path) -> bool:
+        """See `Importer.accepts`; of other texts those that are tables."""
+        name = path.name.lower()
+        for packed in _PACKED:
+            name = name.removesuffix(packed)
+        if not path.is_file() or name.endswith(cls.SUFFIXES):
+            return path.is_file()
+        from mpidl.data.tables.text.opening import is_table
+
+        return name.endswith(_TEXTS) and is_table(path)
+
+    @classmethod
+    def table(
+        cls, paths: Sequence[Path], roles: Roles, options: Options, context: Context | None
+    ) -> TableFile:
+        """See `TableImporter.table`."""
+        from mpidl.data.tables.columns.choice import is_row
+        from mpidl.data.tables.text.opening import TextHints
+        from mpidl.data.tables.text.table import open_text
+
+        expected = (*roles.labels, *roles.features, *roles.known, *roles.plan.columns)
+        separator = _separator(options.separator or "")
+        said = TextHints(options.header, options.encoding, separator, expected)
+        found = open_text(paths, context, said)
+        if found.named and said.header is None and is_row(found.names, roles):
+            found = open_text(paths, context, structs.replace(said, header=False))
+        if paths[0].suffix.lower() != ".txt":
+            return found
+        note = f"{paths[0].name} holds a table, and is read as one (--format text: as prose)"
+        return replace(found, notes=(note, *found.notes))
+
+
+def _separator(said: str) -> str:
+    """The character that a user means."""
+    return {name: one for one, name in SEPARATORS.items()}.get(said, said.replace("\\t", "\t"))
+
+
+class ParquetImporter(TableImporter):
+    """Columns of numbers become one vector "features", the label columns "label".
+
+    Columns of lists are arrays of their own.
+    """
+
+    INPUT = "Parquet, Arrow or Feather tables with the same columns"
+    SUFFIXES = (".parquet", ".arrow", ".feather")
+    SEVERAL_FILES = True
+
+    @classmethod
+    def table(
+        cls, paths: Sequence[Path], roles: Roles, options: NoOptions, context: Context | None
+    ) -> TableFile:
+        """See `TableImporter.table`."""
+        from mpidl.data.tables.arrow_file import ArrowTable
+
+        return ArrowTable(paths, (0, 1) if context is None else (context.rank, context.size))
+
+
+class TableOptions(Section, frozen=True):
+    """Which table to read.
+
+    Attributes:
+        table: Its path in each file (default: the only one).
+    """
+
+    table: str | None = None
+
+
+class Hdf5TableImporter(TableImporter):
+    """Records of HDF5 and PyTables, and data frames of pandas."""
+
+    INPUT = "HDF5 files with a table of named columns, as of pandas and PyTables"
+    SUFFIXES = (".h5", ".hdf5", ".hdf")
+    SEVERAL_FILES = True
+    Options = TableOptions
+
+    @classmethod
+    def accepts(cls, path: Path) -> bool:
+        """Files with a table, and no arrays beside it."""
+        if not super().accepts(path):
+            return False
+        from mpidl.data.tables.hdf5_table import find_tables
+
+        try:
+            with open(path, "rb") as file:
+                if file.read(len(SIGNATURE)) != SIGNATURE:
+                    return False
+            tables = find_tables(path)
+            arrays = [name for name, one in list_variables(path)[0].items() if not one.coordinate]
+            return bool(tables) and all(
+                any(name.startswith(f"{table}/") or not table for table in tables)
+                for name in arrays
+            )
+        except (MpidlError, OSError):
+            return False  # as the importer of arrays says
+
+    @classmethod
+    def table(
+        cls, paths: Sequence[Path], roles: Roles, options: TableOptions, context: Context | None
+    ) -> TableFile:
+        """See `TableImporter.table`."""
+        from mpidl.data.tables.hdf5_table import Hdf5Table
+
+        share = (0, 1) if context is None else (context.rank, context.size)
+        return Hdf5Table(paths, options.table, share)

@@ -1,0 +1,72 @@
+"""The order of samples that 0.1.0 drew: runs that it has begun keep it to their end.
+
+In the middle of an epoch some samples would else come twice, and others not at all.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+
+import numpy as np
+
+from mpidl.data.loading.sampler import Indices, LaneSampler
+
+
+@dataclass(frozen=True)
+class FormerSampler(LaneSampler):
+    """A sampler whose lanes are shuffled by the generators of NumPy."""
+
+    @classmethod
+    def like(cls, sampler: LaneSampler, sample_bytes: int, window_bytes: int) -> FormerSampler:
+        """A sampler for the same data and ranks.
+
+        Args:
+            sampler: The present sampler; it draws each sample once an epoch.
+            sample_bytes: Bytes of one sample over all fields.
+            window_bytes: `data.window_bytes`, which was for one window: there are three in memory.
+        """
+        known = {field.name: getattr(sampler, field.name) for field in fields(sampler)}
+        if sampler.window is not None:
+            known["window"] = max(1, window_bytes // (sampler.global_batch * sample_bytes))
+        return cls(**known)
+
+    def draw_lanes(self, epoch: int, lanes: Indices) -> _Drawn:
+        """What some lanes draw in one epoch."""
+        return _Drawn(self, epoch, lanes)
+
+
+class _Drawn:
+    """See `mpidl.data.loading.drawing.Drawing`."""
+
+    is_whole = True  # nothing is mixed, and what a window reads follows from its samples
+
+    def __init__(self, order: FormerSampler, epoch: int, lanes: Indices) -> None:
+        self._lanes = [_shuffle(order, epoch, lane) for lane in lanes.tolist()]
+
+    def owned(self) -> Indices:
+        """All samples that these lanes draw in any epoch, ascending."""
+        return np.sort(np.concatenate(self._lanes))
+
+    def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
+        """The samples of the steps [low, high), lane after lane."""
+        parts = [lane[low:high] for lane in self._lanes]
+        samples = np.concatenate(parts)
+        return samples, np.r_[0, np.cumsum([len(part) for part in parts])], np.arange(len(samples))
+
+
+def _shuffle(order: FormerSampler, epoch: int, lane: int) -> Indices:
+    """The samples of a lane in the order of an epoch."""
+    start, stop = order.lane(lane)
+    length, window = stop - start, order.window
+    if not order.shuffle:
+        return np.arange(start, stop)
+    key = np.random.Philox(key=[order.seed, 1], counter=[0, 0, lane, epoch])
+    generator = np.random.Generator(key)
+    if window is None or window >= length:
+        return start + generator.permutation(length)
+    blocks = window * generator.permutation(length // window)
+    parts = [block + generator.permutation(window) for block in blocks]
+    rest = length % window  # a shorter block stays last
+    if rest:
+        parts.append(length - rest + generator.permutation(rest))
+    return start + np.concatenate(parts)

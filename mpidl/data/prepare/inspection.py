@@ -1,0 +1,387 @@
+"""Opens any data for looking at it: data sets, HDF5 and NetCDF-4 files, raw data of any format."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.formats import open_source
+from mpidl.data.formats.tabular import Hdf5TableImporter
+from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.schema.field import Arrays, Field, to_storable
+from mpidl.data.schema.manifest import NAME
+from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.moments import Moments
+from mpidl.data.schema.plan import ReadingPlan, Role
+from mpidl.data.schema.ragged import join_samples, values_of
+from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
+from mpidl.data.sources.source import LABEL_NAMES
+from mpidl.data.storage.chunks import ChunkLayout
+from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_dataset
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import DataError, MpidlError, wrap
+from mpidl.files import reading
+from mpidl.storage import SealedFile, is_sealed
+
+BLOCKS = 256  # parts of the data, evenly spaced, that the scanned samples come from
+SCAN_BYTES = 256 << 20  # that are scanned unless all are asked for
+READ_BYTES = 32 << 20  # in memory at a time
+LARGEST_SAMPLE = 1 << 30  # bytes; larger ones are not read: files may claim anything
+MOST_CLASSES = 20_000  # different labels that are counted
+MOST_COLUMNS = 500  # of a table that are looked at one by one
+Pieces = Sequence[tuple[int, int]]
+
+
+@dataclass(frozen=True)
+class FieldGroup:
+    """Fields of equal length.
+
+    Attributes:
+        samples: Their length.
+        read: Ascending ranges of samples -> the samples, (n, *shape) of each field.
+        layouts: Field -> how it lies in its files, where that is known.
+        slow: Field -> why reading its samples is slow.
+        files: Name of a file -> samples in it.
+        total: Samples in the files, where these are some of them; None: these are all.
+        plan: How the files are read, where they have columns or axes.
+        about: What is no field of its own -> what it is instead.
+    """
+
+    samples: int
+    fields: dict[str, Field]
+    read: Callable[[Pieces], Arrays]
+    layouts: Mapping[str, str] = field(default_factory=dict)
+    slow: Mapping[str, str] = field(default_factory=dict)
+    files: Mapping[str, int] = field(default_factory=dict)
+    plan: ReadingPlan | None = None
+    total: int | None = None
+    about: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def sample_bytes(self) -> int:
+        """Bytes of one sample over all fields."""
+        return max(1, sum(found.sample_bytes for found in self.fields.values()))
+
+
+@dataclass
+class FieldValues:
+    """The values of one field.
+
+    Attributes:
+        moments: Number, mean, deviation and extent of the finite elements, all in one channel.
+        infinite: Number of infinities.
+        classes: Class of a label -> number of elements; None where they are too many, or no whole
+            numbers.
+    """
+
+    moments: Moments = field(default_factory=lambda: Moments.empty(1))
+    nan: int = 0
+    infinite: int = 0
+    classes: dict[int, int] | None = None
+
+    def add(self, array: NDArray[Any]) -> None:
+        """Count the elements of some samples."""
+        flat = array.reshape(-1)
+        if flat.dtype.kind == "f":
+            finite = np.isfinite(flat)
+            nan = int(np.isnan(flat).sum())
+            self.nan += nan
+            self.infinite += flat.size - int(finite.sum()) - nan
+            flat = flat[finite]
+        if flat.size:
+            self._count_classes(flat)
+            self.moments.add(flat)
+
+    def _count_classes(self, flat: NDArray[Any]) -> None:
+        if self.classes is None:
+            return
+        values, counts = np.unique(flat, return_counts=True)
+        if flat.dtype.kind not in "iu" or len(values) > MOST_CLASSES:
+            self.classes = None
+            return
+        for value, count in zip(values.tolist(), counts.tolist(), strict=True):
+            self.classes[value] = self.classes.get(value, 0) + count
+        if len(self.classes) > MOST_CLASSES:
+            self.classes = None
+
+    def summary(self) -> dict[str, Any]:
+        """For people and for --json; numbers that JSON lacks are None."""
+        found = self.moments
+        held = found.smallest, found.mean, found.deviations(), found.largest
+        numbers = {
+            key: float(one[0]) if found.count[0] else math.nan
+            for key, one in zip(("min", "mean", "std", "max"), held, strict=True)
+        }
+        return {
+            **{key: value if math.isfinite(value) else None for key, value in numbers.items()},
+            "nan": self.nan,
+            "infinite": self.infinite,
+        }
+
+
+def choose(samples: int, wanted: int) -> list[tuple[int, int]]:
+    """Ranges of about `wanted` samples in all, evenly spaced over `samples`; all if wanted is 0."""
+    if not 0 < wanted < samples:
+        return [(0, samples)] if samples else []
+    blocks = min(wanted, BLOCKS)
+    pieces = []
+    for index in range(blocks):
+        start, following = index * samples // blocks, (index + 1) * samples // blocks
+        length = (index + 1) * wanted // blocks - index * wanted // blocks
+        pieces.append((start, min(start + length, following)))
+    return pieces
+
+
+def affordable(part: FieldGroup, wanted: int) -> int:
+    """The number of samples to scan: `wanted`, or what `SCAN_BYTES` allow; 0: all."""
+    if wanted == 0 or (part.samples <= wanted and part.samples * part.sample_bytes <= SCAN_BYTES):
+        return 0
+    return max(1, min(wanted, part.samples, SCAN_BYTES // part.sample_bytes))
+
+
+def scan(part: FieldGroup, wanted: int, note: Callable[[str], None]) -> tuple[dict[str, Any], int]:
+    """Look at the samples of a part.
+
+    Args:
+        part: Fields of equal length, and how to read them.
+        wanted: Samples to look at, see `affordable`.
+        note: Told what could not be read.
+
+    Returns:
+        Field -> what it is and holds, for people and for --json; and the samples that were scanned.
+    """
+    values = {
+        name: FieldValues(classes={} if found.role == "label" else None)
+        for name, found in part.fields.items()
+    }
+    columns = {
+        name: [FieldValues() for _ in found.columns[:MOST_COLUMNS]]
+        for name, found in part.fields.items()
+    }
+    scanned = 0
+    try:
+        for pieces in _amounts(part, choose(part.samples, affordable(part, wanted))):
+            for name, array in part.read(pieces).items():
+                values[name].add(values_of(array))
+                for place, column in enumerate(columns[name]):
+                    column.add(array[..., place])
+            scanned += sum(stop - start for start, stop in pieces)
+    except (MpidlError, OSError, MemoryError, ValueError, RuntimeError, KeyError) as error:
+        note(f"reading stopped after {scanned:,} samples: {wrap(error, 'reading samples')}")
+    found = {
+        name: _describe(known, values[name], part, name)
+        | {"columns": _describe_columns(known.columns, columns[name])}
+        for name, known in part.fields.items()
+    }
+    return found, scanned
+
+
+def _amounts(part: FieldGroup, pieces: list[tuple[int, int]]) -> list[list[tuple[int, int]]]:
+    """The pieces in groups that fit in memory."""
+    most = max(1, READ_BYTES // part.sample_bytes)
+    groups: list[list[tuple[int, int]]] = []
+    room = 0
+    for start, stop in pieces:
+        while start < stop:
+            if room == 0:
+                groups.append([])
+                room = most
+            end = min(stop, start + room)
+            groups[-1].append((start, end))
+            room -= end - start
+            start = end
+    return groups
+
+
+def _describe_columns(names: Sequence[str], values: Sequence[FieldValues]) -> dict[str, Any]:
+    """Name of a column -> what it holds; the first ones."""
+    return {name: column.summary() for name, column in zip(names, values, strict=False)}
+
+
+def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) -> dict[str, Any]:
+    found: dict[str, Any] = {
+        "dtype": known.dtype,
+        "shape": list(known.shape),
+        "type": known.type_name if known.ragged or known.encoded else None,
+        "role": part.about.get(name, known.role),
+        **values.summary(),
+        "layout": part.layouts.get(name),
+        "slow": part.slow.get(name),
+    }
+    if values.classes:
+        names = known.class_names or ()
+        found["classes"] = {
+            str(value): {"name": names[value] if 0 <= value < len(names) else None, "count": count}
+            for value, count in sorted(values.classes.items())
+        }
+    return found
+
+
+Note = Callable[[str], None]
+SHOWN_REASONS = 8
+
+
+def open_parts(paths: Sequence[Path], note: Note, **options: Any) -> list[FieldGroup]:
+    """Open data.
+
+    Args:
+        paths: A data set folder, or what `open_source` takes.
+        options: Options of `open_source`.
+
+    Raises:
+        DataError: They cannot be read.
+        ConfigError: An option is impossible.
+    """
+    first = paths[0]
+    if len(paths) == 1 and (first / NAME).is_file():
+        return [_data_set(first)]
+    # what the user says of columns and axes counts in a copy
+    if len(paths) == 1 and not set(options) - {"label", "few"} and _is_hdf5(first):
+        return _hdf5(first, options.get("label") or (), note)
+    source = open_source(paths, missing=True, **options)
+    for text in source.notes:
+        note(text)
+
+    def read(pieces: Pieces) -> Arrays:
+        parts = [source.read(start, stop) for start, stop in pieces]
+        return {name: to_storable(join_samples([part[name] for part in parts])) for name in fields}
+
+    fields = infer_fields(source)
+    return [FieldGroup(source.samples, fields, read, plan=source.plan, total=source.total)]
+
+
+def _is_hdf5(path: Path) -> bool:
+    """Whether it is a file, sealed or not, that begins as HDF5 does, and holds arrays."""
+    if not path.is_file() or Hdf5TableImporter.accepts(path):
+        return False
+    with reading(path), SealedFile(path) if is_sealed(path) else open(path, "rb") as file:
+        return file.read(len(SIGNATURE)) == SIGNATURE
+
+
+def _data_set(folder: Path) -> FieldGroup:
+    reader = Reader(folder, driver="posix", verify=False)
+    manifest = reader.manifest
+    first = manifest.shards[0]
+    layouts, slow = {}, {}
+    with reading(reader.path(0)), open_file(reader.path(0)) as file:
+        for name, field in () if first.groups else manifest.fields.items():
+            path = first.dataset(name) + ("/values" if field.ragged else "")
+            layout = ChunkLayout.of(trusted_dataset(file, path, reader.path(0)))
+            layouts[name] = layout.describe()
+            if layout.is_bad:
+                slow[name] = layout.describe_cost()
+    files = {shard.file: shard.samples for shard in manifest.shards}
+
+    def read(pieces: Pieces) -> Arrays:
+        arrays = reader.read(pieces)
+        dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
+        return arrays | {name: with_nan(arrays[name], field.fill) for name, field in dense.items()}
+
+    return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
+
+
+def _hdf5(path: Path, labels: Sequence[str], note: Note) -> list[FieldGroup]:
+    """A part for each length of the datasets in a file."""
+    variables, left_out = list_variables(path)
+    for name, variable in list(variables.items()):
+        if max(variable.layout.sample_bytes, variable.layout.read_bytes) > LARGEST_SAMPLE:
+            left_out[name] = f"a sample has {variable.layout.sample_bytes:,} bytes"
+            del variables[name]
+    reasons = [f"{name}: {why}" for name, why in left_out.items()]
+    if not variables:
+        shown = "; ".join(reasons[:SHOWN_REASONS]) or "none at all"
+        raise DataError(
+            f"it has no datasets of numbers that can be read: {shown}",
+            file=path,
+            remedy="see it with h5dump -H",
+        )
+    for text in reasons[:SHOWN_REASONS]:
+        note(text)
+    if len(reasons) > SHOWN_REASONS:
+        note(f"{len(reasons) - SHOWN_REASONS:,} more datasets cannot be fields; {PER_SAMPLE}")
+    lengths: dict[int, dict[str, Hdf5Variable]] = {}
+    for name, variable in variables.items():
+        length = 1 if _is_one(variable) else variable.samples
+        lengths.setdefault(length, {})[name] = variable
+    # coordinates alone come last
+    parts = sorted(
+        lengths.items(), key=lambda part: all(var.coordinate for var in part[1].values())
+    )
+    return [_hdf5_part(path, length, held, labels) for length, held in parts]
+
+
+def _is_one(variable: Hdf5Variable) -> bool:
+    """Whether it is a map without time: one sample."""
+    return variable.is_map and not variable.coordinate
+
+
+def _hdf5_part(
+    path: Path, samples: int, variables: dict[str, Hdf5Variable], labels: Sequence[str]
+) -> FieldGroup:
+    """The datasets of a file that have as many samples."""
+    shapes = {
+        name: variable.layout.shape if _is_one(variable) else variable.layout.shape[1:]
+        for name, variable in variables.items()
+    }
+
+    def read(pieces: Pieces) -> Arrays:
+        total = sum(stop - start for start, stop in pieces)
+        arrays = {}
+        with reading(path), open_file(path) as file:
+            for name, variable in variables.items():
+                stored = np.empty((total, *shapes[name]), variable.packing.stored)
+                one = _is_one(variable)
+                ranges = [(0, variable.samples)] if one else pieces
+                rows = stored.reshape(variable.layout.shape) if one else stored
+                read_ranges(trusted_dataset(file, name, path), ranges, rows)
+                arrays[name] = variable.packing.decode(stored)
+        return arrays
+
+    roles = {name: _role(name, variable, labels) for name, variable in variables.items()}
+    empty = {name: np.empty(0, var.packing.stored) for name, var in variables.items()}
+    fields = {
+        name: Field(
+            variable.packing.decode(empty[name]).dtype.name,
+            shapes[name],
+            roles[name],
+            units=variable.units,
+        )
+        for name, variable in variables.items()
+    }
+    layouts = {name: variable.layout for name, variable in variables.items()}
+    return FieldGroup(
+        samples,
+        fields,
+        read,
+        {name: layout.describe() for name, layout in layouts.items()},
+        {name: layout.describe_cost() for name, layout in layouts.items() if layout.is_bad},
+        plan=_plan(variables, roles),
+        about={name: "coordinate" for name, var in variables.items() if var.coordinate},
+    )
+
+
+def _plan(variables: dict[str, Hdf5Variable], roles: dict[str, Role]) -> ReadingPlan | None:
+    """What the axes of datasets are, where the file names them."""
+    arrays = {
+        name: msgspec.structs.replace(variable.plan, role=roles[name], unit=variable.units)
+        for name, variable in variables.items()
+        if variable.plan.axes and not variable.coordinate
+    }
+    return ReadingPlan(arrays=arrays) if arrays else None
+
+
+def _role(name: str, variable: Hdf5Variable, labels: Sequence[str]) -> Role:
+    last = name.rpartition("/")[2]
+    if variable.coordinate and name not in labels and last not in labels:
+        return "other"
+    if name in labels or last in labels or (not labels and last.lower() in LABEL_NAMES):
+        return "label"
+    looks = variable.layout.shape[1:] or "float" in variable.dtype
+    return "feature" if looks else "other"

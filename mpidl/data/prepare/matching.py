@@ -1,0 +1,85 @@
+"""New files as the data set of earlier ones, so that a model is trained on both."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.schema.plan import OPEN, label_kind, training_options
+from mpidl.data.sources.samples import with_variable_axes
+from mpidl.data.sources.source import Source
+from mpidl.errors import DataError
+
+
+def load_earlier(folder: Path) -> Manifest:
+    """The manifest of a data set, or of its part "train".
+
+    Raises:
+        DataError: There is none.
+    """
+    inner = folder / "train"
+    return load_manifest(inner if (inner / NAME).is_file() else folder)
+
+
+def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
+    """The options of `open_source` by which files are read as those of an earlier data set.
+
+    Args:
+        given: What the user says, which counts more.
+    """
+    features, labels = (
+        {name: field for name, field in earlier.fields.items() if field.role == role}
+        for role in ("feature", "label")
+    )
+    kinds = [label_kind(field.classes, field.class_names) for field in labels.values()]
+    given = {"label": (earlier.plan or OPEN).label_columns or tuple(labels), **given}
+    return training_options(features, labels, next(iter(kinds), None), earlier.plan, given)
+
+
+def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
+    """The source with the dtypes and the classes of an earlier data set.
+
+    Raises:
+        DataError: A class is none of those before.
+    """
+    source = with_variable_axes(source, {n: field.axes for n, field in earlier.fields.items()})
+    dense = source.fields.keys() - source.sizes.keys()
+    fields = {name: field for name, field in earlier.fields.items() if name in dense}
+    tables = {}
+    for name, before in fields.items():
+        words = source.fields[name].class_names
+        if words and before.class_names:
+            tables[name] = _numbers(words, before.class_names, where)
+
+    continuous = {
+        name
+        for name, before in fields.items()
+        if np.dtype(before.dtype).kind == "f"
+        and np.dtype(source.fields[name].dtype).kind in "iuf"
+        and not source.fields[name].class_names
+    }
+
+    def change(name: str, array: NDArray[Any], start: int) -> NDArray[Any]:
+        if name in tables:
+            return np.asarray(tables[name][array])
+        return array.astype(fields[name].dtype, copy=False) if name in continuous else array
+
+    names: Any = {name: {"class_names": fields[name].class_names} for name in tables}
+    return source.with_arrays(change).with_metadata(names)
+
+
+def _numbers(words: Sequence[str], before: Sequence[str], where: str) -> NDArray[np.int64]:
+    """The number that each class had before."""
+    if new := [word for word in words if word not in before]:
+        raise DataError(
+            f"the class {new[0]!r} is none of the data set before: {', '.join(before[:20])}",
+            file=where,
+            remedy="correct the word; for a new class, shard the files of both together, and start "
+            "a new run",
+        )
+    return np.array([before.index(word) for word in words], np.int64)

@@ -1,0 +1,299 @@
+"""What the axes of arrays are: by the CF conventions, by usual names, by their sizes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from mpidl.data.schema.plan import ArrayPlan, Axis, ReadingPlan
+from mpidl.errors import DataError
+
+_SAMPLE = """
+    sample samples n batch record records case cases event events image images index idx
+    obs observation observations station stations station_id site sites profile profiles
+    trajectory trajectories member members ensemble realization realisation number run runs
+    ens ensemble_member simulation simulations scene scenes patch patches tile tiles id
+"""
+_TIME = """
+    time times t date dates datetime valid_time reftime forecast_time forecast_period
+    forecast_reference_time initial_time step steps time_counter time_centered ocean_time
+    bry_time frc_time xtime day days month months year years hour hours week time0 time1 time2
+    initial_time0 initial_time0_hours forecast_time0 frame frames
+"""
+_LEVEL = """
+    level levels lev ilev ilevel plev plevel pressure pressure_level isobaric isobaricinhpa
+    isobaric1 isobaric2 isobaric3 air_pressure height heights hgt hybrid hybrid1 model_level
+    model_levels model_level_number modellevel eta_level ht hybrid_ht hybrid_ht_1
+    height_above_ground height_above_ground1 height_above_ground2 depthbelowland
+    depth_below_surface_layer potential_vorticity_surface sigma sigma_level sigma_layer
+    depth depths depth_coord altitude alt deptht depthu depthv depthw nav_lev olevel olev
+    z_t z_w z_w_top z_w_bot z_t_150m z_u lev_p zlev zt zw zl zi st_ocean sw_ocean
+    st_edges_ocean s_rho s_w sc_r sc_w bottom_top bottom_top_stag soil_layers_stag
+    num_metgrid_levels pfull phalf levgrnd levsoi levlak levdcmp nkice nksnow nkbio nlevs
+    siglay siglev nvertlevels nvertlevelsp1 nsoillevels height_2 height_3 generallevel
+    band bands channel channels wavelength wavelengths wavenumber frequency spectral color
+    colour rgb component components feature features variable variables
+"""
+_ROWS = """
+    y lat latitude lats nlat nlats rlat grid_latitude latitude_t latitude_u latitude_v
+    nav_lat south_north south_north_stag eta_rho eta_u eta_v eta_psi yc yh yq yt_ocean yu_ocean
+    yt yu ygrid_0 lat_0 gridlat_0 grid_yt grid_y nj j row rows line lines slat ny ni_lat
+    y_2 lat_rho lsmlat latitude0 scanline scanlines along_track atrack y_grid_t
+"""
+_COLUMNS = """
+    x lon longitude lons nlon nlons rlon grid_longitude longitude_t longitude_u longitude_v
+    nav_lon west_east west_east_stag xi_rho xi_u xi_v xi_psi xc xh xq xt_ocean xu_ocean
+    xt xu xgrid_0 lon_0 gridlon_0 grid_xt grid_x ni i col cols column columns pixel pixels
+    slon nx x_2 lon_rho lsmlon longitude0 ground_pixel across_track xtrack x_grid_t width
+"""
+# All points of a map in one axis
+_CELLS = """
+    ncol ncells ncell cell cells node nodes nmesh2_face nmesh2d_face face faces nele element
+    elements nedges nvertices lndgrid gridcell landpoints land values vertex vertices point
+    points rgrid ncells_2 cell_index mesh_face
+"""
+CELLS = frozenset(_CELLS.split())
+NAMES: dict[str, Axis] = {}
+for _axis, _names in (
+    ("sample", _SAMPLE),
+    ("time", _TIME),
+    ("channel", _LEVEL),
+    ("y", _ROWS),
+    ("x", _COLUMNS),
+):
+    NAMES |= dict.fromkeys(_names.split(), _axis)  # type: ignore[arg-type]
+
+# In the attribute `standard_name` of coordinates; verticals: see `VERTICAL`
+STANDARD: dict[str, Axis] = {
+    "time": "time",
+    "forecast_period": "time",
+    "forecast_reference_time": "time",
+    "latitude": "y",
+    "grid_latitude": "y",
+    "projection_y_coordinate": "y",
+    "projection_y_angular_coordinate": "y",
+    "longitude": "x",
+    "grid_longitude": "x",
+    "projection_x_coordinate": "x",
+    "projection_x_angular_coordinate": "x",
+    "realization": "sample",
+    "air_pressure": "channel",
+    "altitude": "channel",
+    "depth": "channel",
+    "height": "channel",
+    "model_level_number": "channel",
+    "radiation_wavelength": "channel",
+    "sensor_band_central_radiation_wavelength": "channel",
+}
+VERTICAL = ("atmosphere_", "ocean_", "height_above_", "depth_below_", "sea_water_pressure")
+PRESSURE = {"pa", "hpa", "mbar", "millibar", "millibars", "mb", "bar", "dbar", "decibar", "atm"}
+_NORTH = "degrees_north degree_north degree_n degrees_n degreen degreesn"
+_EAST = "degrees_east degree_east degree_e degrees_e degreee degreese"
+DEGREES: dict[str, Axis] = {
+    **dict.fromkeys(_NORTH.split(), "y"),
+    **dict.fromkeys(_EAST.split(), "x"),
+}
+
+
+SAID = "as you say"  # the reason for what a user says
+_LETTERS: dict[str, Axis] = {"T": "time", "Z": "channel", "Y": "y", "X": "x"}
+# name -> (names of its dimensions, attributes), of the variables of a file
+Described = Mapping[str, tuple[tuple[str, ...], Mapping[str, Any]]]
+
+
+@dataclass(frozen=True)
+class Dimension:
+    """One axis of an array, as its file describes it.
+
+    Attributes:
+        name: Name of the axis, maybe of its coordinate variable.
+        attributes: Attributes of its coordinate variable, where there is one.
+    """
+
+    name: str
+    attributes: Mapping[str, Any] = field(default_factory=dict)
+
+
+def recognize(dimension: Dimension) -> tuple[Axis, str] | None:
+    """What an axis is, and what says so; None: nothing does."""
+    said = {key: _text(value) for key, value in dimension.attributes.items()}
+    if axis := _LETTERS.get(said.get("axis", "").upper()):
+        return axis, f"axis = {said['axis']}"
+    standard, units = said.get("standard_name", ""), said.get("units", "")
+    if axis := STANDARD.get(standard):
+        return axis, f"standard_name = {standard}"
+    if standard.startswith(VERTICAL) or "positive" in said or "formula_terms" in said:
+        return "channel", "a vertical coordinate"
+    if " since " in units:
+        return "time", f"units = {units}"
+    if axis := DEGREES.get(units.lower()):
+        return axis, f"units = {units}"
+    if units.lower() in PRESSURE:
+        return "channel", f"units = {units}"
+    name = dimension.name.lower()
+    for known in (name, re.sub(r"_?\d+$", "", name)):
+        if axis := NAMES.get(known):
+            return axis, ""
+    return ("channel", "") if name.startswith("lv_") else None
+
+
+def find_dimension(name: str, variables: Described) -> Dimension:
+    """An axis with what says the most of it.
+
+    That is its coordinate variable; else, for a name that nothing knows, an auxiliary coordinate of
+    time or height along it, or latitudes and longitudes of two dimensions.
+
+    Args:
+        variables: All of the file.
+    """
+    held = variables.get(name)
+    if held is not None and held[0] == (name,):
+        return Dimension(name, held[1])
+    if recognize(Dimension(name)):
+        return Dimension(name)
+    for dimensions, attributes in variables.values():
+        known = recognize(Dimension("", attributes))
+        if known is None or name not in dimensions:
+            continue
+        if known[0] in ("time", "channel") and dimensions == (name,):
+            return Dimension(name, attributes)
+        if known[0] in ("y", "x") and len(dimensions) == 2 and is_coordinate(attributes):
+            return Dimension(name, {"axis": "YX"[dimensions.index(name)]})
+    return Dimension(name)
+
+
+def is_coordinate(attributes: Mapping[str, Any]) -> bool:
+    """Whether a variable says itself that it holds times, latitudes or longitudes."""
+    said = {key: _text(attributes.get(key, "")) for key in ("standard_name", "units")}
+    places = ("time", "latitude", "longitude", "grid_latitude", "grid_longitude")
+    units = said["units"].lower()
+    return said["standard_name"] in places or units in DEGREES or " since " in units
+
+
+def auxiliary(variables: Described) -> set[str]:
+    """Variables that describe others: bounds, areas of cells, latitudes, terms of a height."""
+    found = {name for name, (_, attributes) in variables.items() if is_coordinate(attributes)}
+    for _, attributes in variables.values():
+        for key in ("bounds", "climatology", "grid_mapping", "coordinates", "cell_measures"):
+            words = _text(attributes.get(key, "")).split()
+            found |= {word for word in words if not word.endswith(":")}
+        terms = _text(attributes.get("formula_terms", "")).split()
+        # but not the surface pressure or the height of the sea, which are maps
+        found |= {term for term in terms if len(variables.get(term, ((),))[0]) < 2}
+    return found & set(variables)
+
+
+def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
+    """What the axes of an array are; "other" where nothing says so.
+
+    A vertical axis is one of channels beside whole maps. In a section, as over latitude and depth,
+    it stays where it is.
+    """
+    names = [one.name.lower() for one in dimensions]
+    found = [recognize(one) for one in dimensions]
+    if "width" in names and "height" in names:  # an image, not a height above ground
+        found[names.index("height")] = "y", "beside width"
+    axes: list[Axis] = [one[0] if one else "other" for one in found]
+    whole = {"x", "y"} <= set(axes) or not CELLS.isdisjoint(names)
+    if "time" in axes and "sample" in axes[axes.index("time") :]:
+        axes[axes.index("sample", axes.index("time"))] = "other"
+    levels = [place for place, axis in enumerate(axes) if axis == "channel"]
+    if not whole and not {"x", "y"}.isdisjoint(axes):
+        for place in levels:
+            axes[place] = "other"
+    for place in levels[:-1]:
+        axes[place] = "other"
+    why = ", ".join(
+        f"{one.name}: {axis}{f' ({known[1]})' if known and known[1] else ''}"
+        for one, axis, known in zip(dimensions, axes, found, strict=True)
+    )
+    return ArrayPlan(tuple(axes), why=why[:1000])
+
+
+def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan | None:
+    """What a user says of the axes of an array; None: nothing, or a trained model speaks.
+
+    Args:
+        name: Name of the array.
+        said: By the user, or a model, whose plan gives reasons.
+
+    Raises:
+        DataError: The array has more axes than were named, or fewer.
+    """
+    own = said.array(name)
+    if own.axes and not own.why:
+        if len(own.axes) != axes:
+            raise DataError(
+                f"{name!r} has {axes} axes, and {len(own.axes)} are named: {', '.join(own.axes)}",
+                file=where,
+                column=name,
+                option="--axes",
+                remedy=f"name each of them in --axes {name}=...",
+            )
+        return ArrayPlan(own.axes, why=SAID)
+    return ArrayPlan(said.axes, why=SAID) if said.axes and len(said.axes) == axes else None
+
+
+def sample_axis(axes: Sequence[Axis]) -> int | None:
+    """Which axis numbers the samples: that of samples, of time, or a first one that nothing names.
+
+    None: none does; the array is one sample, as a map without time is.
+    """
+    for axis in ("sample", "time"):
+        if axis in axes:
+            return axes.index(axis)
+    return 0 if axes and axes[0] == "other" else None
+
+
+def of_samples(axes: Sequence[Axis]) -> tuple[Axis, ...]:
+    """The axes of one sample, in the order of the file."""
+    place = sample_axis(axes)
+    return tuple(axis for index, axis in enumerate(axes) if index != place)
+
+
+def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, ...]:
+    """The order in which training takes the axes of a sample: channels last.
+
+    Args:
+        axes: The axes of one sample, in the order of the file.
+        like: The axes of a sample that a model was trained on, in the order of its file, which
+            counts where it has the same axes; "other" may be any.
+
+    Returns:
+        The places of the axes.
+    """
+    usual = tuple(sorted(range(len(axes)), key=lambda place: axes[place] == "channel"))
+    if not like or len(like) != len(axes):
+        return usual
+    wanted = [like[place] for place in arrangement(like)]
+    left, found = list(range(len(axes))), {}
+    for index, axis in enumerate(wanted):
+        place = next((place for place in left if axes[place] == axis), None)
+        if place is not None:
+            found[index] = place
+            left.remove(place)
+    for index in (index for index in range(len(axes)) if index not in found):
+        place = left.pop(0)
+        if "other" not in (axes[place], wanted[index]):
+            return usual
+        found[index] = place
+    return tuple(found[index] for index in range(len(axes)))
+
+
+def seems_first(shape: Sequence[int]) -> bool:
+    """Whether the axis in front of two others seems to be that of channels, steps or levels.
+
+    Args:
+        shape: Shape of a sample with three axes.
+    """
+    first, *plane = shape
+    if first in (1, 3, 4):
+        return min(plane) > 4
+    return first < min(plane) and max(plane) / min(plane) < plane[0] / first
+
+
+def _text(value: Any) -> str:
+    """An attribute in words."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -1,0 +1,519 @@
+"""Finds what can be trained on in HDF5 and NetCDF-4 files of others, for use where they are."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import os
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from mpidl.data.schema.field import FieldMetadata, plain_name
+from mpidl.data.schema.manifest import Shard
+from mpidl.data.schema.packing import Packing
+from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
+from mpidl.data.schema.reference import UNPACKED
+from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
+from mpidl.data.sources.hdf5_attributes import (
+    DAMAGED,
+    describe_group,
+    is_placeholder,
+    packing_attributes,
+    read_attributes,
+    reference_system,
+)
+from mpidl.data.storage.chunks import ChunkLayout
+from mpidl.data.storage.hdf5 import filters, h5py, kind_of, open_file, stored_dtype, trusted_dataset
+from mpidl.errors import DataError, nearest, os_words
+from mpidl.files import reading
+from mpidl.messages import MessageText, Option
+from mpidl.own.python_state import list_names
+
+Variable = TypeVar("Variable")
+# Attributes of CF conventions without which numbers of two files cannot be compared
+MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add_offset", "crs")
+LARGEST_SAMPLE = 1 << 36  # bytes
+MOST_OBJECTS = 10_000  # datasets and groups of a file
+NO_NUMBERS = "it does not hold numbers"
+PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
+SCALAR = "no first axis"
+REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of its plugin"
+
+
+@dataclass(frozen=True)
+class Hdf5Variable:
+    """One dataset of a file.
+
+    Attributes:
+        dtype: NumPy name of the type that it is read as.
+        plan: What its axes are, where the file names them.
+        coordinate: Whether it describes others: an axis, where cells end, latitudes.
+        meaning: Attributes that say what its numbers stand for, see `MEANING`.
+    """
+
+    dtype: str
+    layout: ChunkLayout
+    packing: Packing
+    plan: ArrayPlan = field(default=ArrayPlan())
+    coordinate: bool = False
+    meaning: dict[str, float | str] = field(default_factory=dict)
+
+    @property
+    def is_map(self) -> bool:
+        """Whether its first axis is one of space or channels, and none of samples."""
+        return bool(self.plan.axes) and sample_axis(self.plan.axes) != 0
+
+    @property
+    def samples(self) -> int:
+        """Length of the first axis."""
+        return self.layout.shape[0]
+
+    @property
+    def kind(self) -> tuple[str, tuple[int, ...]]:
+        """What must be equal in all files: dtype, and shape of a sample."""
+        return self.dtype, self.layout.shape[1:]
+
+    @property
+    def units(self) -> str | None:
+        """The unit of its numbers, where the file says so."""
+        return str(self.meaning["units"]) if self.meaning.get("units") else None
+
+    def describe(self, *, packed: bool) -> FieldMetadata:
+        """What is known of the field.
+
+        Args:
+            packed: Whether packed numbers stay as they are stored.
+        """
+        aside = {"units", "grid_mapping", *(() if packed else UNPACKED)}  # the second is a path
+        return {
+            "units": self.units,
+            "reference": {name: one for name, one in self.meaning.items() if name not in aside},
+            "fill": self.packing.fill if packed or self.packing.unpacked is None else None,
+        }
+
+    @property
+    def stands_for(self) -> dict[str, float | str]:
+        """What must be equal in all files, in words."""
+        return {**self.meaning, "missing values": str(self.packing.marks)}
+
+    @property
+    def packed(self) -> bool:
+        """Whether its numbers stand for others."""
+        return not {"scale_factor", "add_offset"}.isdisjoint(self.meaning)
+
+
+@dataclass(frozen=True)
+class ExaminedFile:
+    """What one file holds.
+
+    Attributes:
+        path: Absolute.
+        mtime_ns: When it was modified last.
+        variables: Field -> what it is.
+        paths: Field -> path of its dataset in the file.
+        left_out: Datasets that are no fields, and why.
+    """
+
+    path: Path
+    bytes: int
+    mtime_ns: int
+    variables: dict[str, Hdf5Variable]
+    paths: dict[str, str]
+    left_out: dict[str, str]
+
+    @property
+    def samples(self) -> int:
+        """Samples in the file."""
+        return next(iter(self.variables.values())).samples
+
+    def field(self, name: str) -> str:
+        """The field that a user names by its dataset's name or path."""
+        for key, path in self.paths.items():
+            if name.strip("/") in (path, key, path.rpartition("/")[2]):
+                return key
+        raise DataError(
+            f"has no dataset {name!r} that can be a field",
+            file=self.path,
+            column=name,
+            remedy=nearest(name, self.paths.values()),
+        )
+
+    def called(self, names: Mapping[str, str]) -> ExaminedFile:
+        """With other names of fields.
+
+        Args:
+            names: Path of a dataset -> the name; empty: as it is.
+        """
+        new = {name: names.get(path) or name for name, path in self.paths.items()}
+        return dataclasses.replace(
+            self,
+            variables={new[name]: variable for name, variable in self.variables.items()},
+            paths={new[name]: path for name, path in self.paths.items()},
+        )
+
+    def lacking(self, said: ReadingPlan) -> ExaminedFile:
+        """With what a user calls missing."""
+        found = {
+            name: dataclasses.replace(var, packing=var.packing.lacking(said.missing_in(name)))
+            for name, var in self.variables.items()
+        }
+        return dataclasses.replace(self, variables=found)
+
+    def only(self, names: Sequence[str]) -> ExaminedFile:
+        """With these fields alone."""
+        return dataclasses.replace(
+            self,
+            variables={name: self.variables[name] for name in names},
+            paths={name: self.paths[name] for name in names},
+        )
+
+    def shard(self, low: int, high: int) -> Shard:
+        """The manifest's entry for its rows from `low` to `high`."""
+        shard = Shard(str(self.path), high - low, self.bytes)
+        return replace(shard, mtime_ns=self.mtime_ns, first=low, datasets=self.paths)
+
+
+def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
+    """Look into a file without reading its data.
+
+    Args:
+        wanted: Names of datasets, or their paths in the file; empty: all that fit together.
+
+    Raises:
+        DataError: It cannot be read, lacks what is wanted, or its datasets do not fit together.
+    """
+    path = absolute_path(path)
+    with reading(path):
+        state = path.stat()
+        usable, left_out = list_variables(path)
+        usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
+        chosen = choose_datasets(usable, left_out, wanted or usual, path)
+        maps = {n: var for n, var in usable.items() if var.is_map and not var.coordinate}
+        left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
+        _check_lengths(chosen, maps, path)
+        with open_file(path) as file:
+            for name in chosen:
+                _check_readable(trusted_dataset(file, name, path), path)
+    names = field_names(chosen)
+    return ExaminedFile(
+        path,
+        state.st_size,
+        state.st_mtime_ns,
+        dict(zip(names, chosen.values(), strict=True)),
+        dict(zip(names, chosen, strict=True)),
+        left_out,
+    )
+
+
+def absolute_path(path: Path) -> Path:
+    """Return a path as a manifest stores it. Links are kept, because they may differ on nodes.
+
+    Raises:
+        DataError: It is not UTF-8.
+    """
+    path = Path(os.path.normpath(path.absolute()))
+    if not _writable_in_json(str(path)):
+        raise DataError(
+            "its name is not UTF-8", where=repr(path), file=path, remedy="rename the file"
+        )
+    return path
+
+
+def list_variables(path: Path, group: str = "") -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
+    """Return the numeric datasets of a file or group by path, and why the others are unusable.
+
+    Raises:
+        DataError: The file cannot be read.
+    """
+    with reading(path), open_file(path) as file:
+        known = dict(_walk(file[group] if group else file, path))
+    return (
+        {name: found for name, found in known.items() if isinstance(found, Hdf5Variable)},
+        {name: found for name, found in known.items() if isinstance(found, str)},
+    )
+
+
+def _check_lengths(
+    chosen: Mapping[str, Hdf5Variable], maps: Mapping[str, Hdf5Variable], path: Path
+) -> None:
+    """Refuse datasets that do not have one sample for each of another, or none at all."""
+    whole = [name for name in chosen or maps if name in maps]
+    if whole and len(whole) == len(chosen or maps):
+        raise DataError(
+            f"{whole[0]!r} has no axis of time or samples in front: {maps[whole[0]].plan.why}",
+            file=path,
+            column=whole[0],
+            remedy="if each file is one sample, add --sample-per file; or copy it with 'mpidl "
+            "shard', which takes samples along --dim",
+        )
+    if not chosen:
+        raise DataError(
+            "it has no datasets of numbers that could be fields",
+            file=path,
+            remedy="check the path; see what it holds with h5dump -H; tables of named columns are "
+            "copied by 'mpidl shard'",
+        )
+    lengths = {name: variable.samples for name, variable in chosen.items()}
+    if len(set(lengths.values())) > 1:
+        shown = list_names([f"{name} ({count:,})" for name, count in lengths.items()])
+        raise DataError(
+            "its datasets have different lengths along the first axis, that of the samples: "
+            f"{shown}",
+            file=path,
+            remedy=MessageText(
+                "name those to use with ",
+                Option("--feature"),
+                " and ",
+                Option("--label"),
+                f"; {PER_SAMPLE}",
+            ),
+        )
+
+
+def _writable_in_json(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
+    """All datasets of a file by path: what each is, or why it is none of numbers.
+
+    Only hard links are followed, and no group twice.
+    """
+    groups, seen, count = [("", top)], set(), 0
+    while groups:
+        prefix, group = groups.pop()
+        address = h5py.h5o.get_info(group.id).addr
+        if address in seen:
+            continue
+        seen.add(address)
+        described = describe_group(group)
+        beside = auxiliary(described)
+        for given in group:
+            name = given if isinstance(given, str) else ""  # h5py gives bytes that are no UTF-8
+            path, count = prefix + (name or repr(given)), count + 1
+            if count > MOST_OBJECTS:
+                raise DataError(
+                    f"holds more than {MOST_OBJECTS:,} datasets and groups",
+                    file=file,
+                    remedy=f"join them along their first axis; {PER_SAMPLE}",
+                )
+            if not _writable_in_json(path) or not plain_name(name):
+                yield repr(path), "its name cannot be used"
+            elif not isinstance(group.get(name, getlink=True), h5py.HardLink):
+                yield path, "a link to elsewhere"
+            elif isinstance(item := group[name], h5py.Group):
+                groups.append((f"{path}/", item))
+            elif isinstance(item, h5py.Dataset):
+                try:
+                    if is_placeholder(item):
+                        continue
+                    yield path, _describe(item, name, described, beside)
+                except DAMAGED as error:
+                    yield path, f"cannot be read: {os_words(error)}"
+
+
+def _describe(
+    dataset: Any, name: str, described: Described, beside: Collection[str]
+) -> Hdf5Variable | str:
+    """What a dataset is, or why it cannot be a field.
+
+    Args:
+        dataset: The dataset of h5py.
+        name: Its name in its group.
+        described: All datasets of the group.
+        beside: Those that describe others.
+    """
+    if not dataset.shape:
+        return SCALAR
+    if kind_of(dataset.id) != "numbers":
+        return NO_NUMBERS
+    dtype = stored_dtype(dataset)
+    if dataset.dtype.kind not in "biuf" or dataset.dtype.itemsize > 8:
+        return f"numbers of the type {dtype}"
+    if math.prod(dataset.shape[1:]) == 0 or dataset.ndim > 16:
+        return f"its shape is {dataset.shape}"
+    if math.prod(dataset.shape[1:]) * dataset.dtype.itemsize > LARGEST_SAMPLE:
+        return f"a sample has more than {LARGEST_SAMPLE >> 30} GiB"
+    dimensions = described.get(name, ((), {}))[0]
+    plan = ArrayPlan()
+    if any(dimensions):
+        plan = name_axes([find_dimension(each, described) for each in dimensions])
+    # The NetCDF library says what it fills new cells with; of real numbers nothing else is that
+    unwritten = None if plan.axes and dataset.dtype.kind == "f" else dataset.fillvalue
+    packing = Packing.of(dataset.dtype, packing_attributes(dataset), unwritten=unwritten)
+    is_scale = dataset.ndim == 1 and bool(h5py.h5ds.is_scale(dataset.id))
+    said = read_attributes(dataset, MEANING) | reference_system(dataset)
+    return Hdf5Variable(
+        str(packing.meant.name) if dataset.dtype.kind in "iu" else dtype,
+        ChunkLayout.of(dataset),
+        packing,
+        plan,
+        is_scale or name in beside,
+        said,
+    )
+
+
+def choose_datasets(
+    usable: Mapping[str, Variable],
+    left_out: Mapping[str, str],
+    wanted: Sequence[str],
+    file: Path,
+) -> dict[str, Variable]:
+    """Return the wanted datasets, each named by its path or by a unique last part of it.
+
+    Raises:
+        DataError: A name is missing or ambiguous.
+    """
+    chosen = {}
+    for name in wanted:
+        path = name.strip("/")
+        fitting = [path] if path in usable else [
+            other for other in usable if other.rpartition("/")[2] == path
+        ]  # fmt: skip
+        if len(fitting) > 1:
+            raise DataError(
+                f"several datasets are named {name!r}: {list_names(fitting)}",
+                file=file,
+                column=name,
+                remedy="name one by its path; if each group is one sample, add --sample-per group",
+            )
+        if not fitting:
+            why = f": {left_out[path]}" if path in left_out else ""
+            raise DataError(
+                f"has no dataset {name!r} that can be a field{why}",
+                file=file,
+                column=name,
+                remedy=nearest(name, usable),
+            )
+        chosen[fitting[0]] = usable[fitting[0]]
+    return chosen
+
+
+def field_names(paths: Collection[str]) -> list[str]:
+    """Return the field names: the last part of each path, or all of it where that is not unique."""
+    last = [path.rpartition("/")[2] for path in paths]
+    counts = Counter(last)
+    return [
+        short if counts[short] == 1 else path.replace("/", ".")
+        for short, path in zip(last, paths, strict=True)
+    ]
+
+
+def _check_readable(dataset: Any, file: Path) -> None:
+    """Refuse a dataset whose compression this HDF5 does not know."""
+    for code, name in filters(dataset).items():
+        if not h5py.h5z.filter_avail(code):
+            raise DataError(
+                f"{dataset.name!r} is compressed by filter {code} ({name}), which this HDF5 does "
+                "not have",
+                file=file,
+                column=dataset.name,
+                remedy=f"compress it with another one: {REPACK}",
+            )
+
+
+def check_alike(files: Sequence[ExaminedFile]) -> None:
+    """Refuse files whose fields differ, or that are given twice.
+
+    Raises:
+        DataError: They do; the message names the file that differs from the first.
+    """
+    first = files[0]
+    seen: set[Path] = set()
+    for found in files:
+        if found.path in seen:
+            raise DataError("is given twice", file=found.path, remedy="name each file once")
+        seen.add(found.path)
+        for name in {**first.variables, **found.variables}:
+            ours, other = first.variables.get(name), found.variables.get(name)
+            if ours is None or other is None or ours.kind != other.kind:
+                words = [
+                    "no such field" if var is None else f"{var.dtype}{list(var.kind[1])}"
+                    for var in (other, ours)
+                ]
+                raise DataError(
+                    f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
+                    file=found.path,
+                    column=name,
+                    remedy=MessageText(
+                        "index files of one kind together; name their common fields with ",
+                        Option("--feature"),
+                        " and ",
+                        Option("--label"),
+                        f"; {PER_SAMPLE}",
+                    ),
+                )
+            _check_meaning(name, ours, other, (first.path, found.path))
+
+
+def _check_meaning(
+    name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path]
+) -> None:
+    """Refuse a variable whose numbers stand for other things than those of the first file."""
+    for key in {**ours.stands_for, **other.stands_for}:
+        here, there = other.stands_for.get(key), ours.stands_for.get(key)
+        if here != there:
+            raise DataError(
+                f"{key} of {name!r} is {here!r:.80} here, but {there!r:.80} in {paths[0]}",
+                file=paths[1],
+                column=name,
+                remedy="convert the files to the same units, grid and packing, or index each "
+                "separately",
+            )
+
+
+def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
+    """Return a note if files or groups may be the samples, and nothing names the first axis."""
+    first = files[0]
+    variables = first.variables
+    named = (var.plan.axes or plan.array(name).axes for name, var in variables.items())
+    if plan.axes or any(axes[0] != "other" for axes in named if axes):
+        return []
+    name, variable = next(iter(variables.items()))
+    taken = f"each of the {variable.samples:,} rows of {first.paths[name]!r} is a sample; if each"
+    if max(Counter(path.rpartition("/")[2] for path in first.paths.values()).values()) > 1:
+        return [f"{taken} group is one sample, add --sample-per group (else --sample-per row)"]
+    no_column = all(len(var.layout.shape) > 1 for var in variables.values())
+    if len(files) > 1 and (no_column or SCALAR in first.left_out.values()):
+        return [
+            f"{taken} file is one sample, add --sample-per file (else --sample-per row); 'mpidl "
+            "shard --axes' names the axes"
+        ]
+    return []
+
+
+def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
+    """Return a note if variables that are read in place hold packed numbers."""
+    packed = [name for name, variable in variables.items() if variable.packed]
+    note = (
+        f"{', '.join(packed)}: stored as packed numbers (scale_factor, add_offset), and read as "
+        "they are stored; normalized inputs are the same, but predicted values are not in the "
+        "units of the file"
+    )
+    return [note] if packed else []
+
+
+def remarks(
+    found: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False
+) -> list[str]:
+    """What people should know of the datasets of a file.
+
+    Args:
+        used: Datasets that are left out of it, and used all the same.
+        unpacked: Packed numbers are read as what they stand for.
+    """
+    notes = [] if unpacked else note_packed(found.variables)
+    left = [f"{name} ({why})" for name, why in found.left_out.items() if name not in used]
+    if left:
+        more = f" and {len(left) - 8} others" if len(left) > 8 else ""
+        notes.append(f"cannot be fields: {', '.join(left[:8])}{more}")
+    return notes

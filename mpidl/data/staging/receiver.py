@@ -1,0 +1,194 @@
+"""One data set on one node while it is copied: reads pieces, writes them, checks whole files."""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from mpidl.data.staging.original import Original
+from mpidl.data.staging.store import HeldCopy
+from mpidl.data.storage.locations import Bytes, FileSource, open_file_source
+from mpidl.data.storage.staged_copy import PIECE
+from mpidl.errors import DataError, MpidlError, wrap
+from mpidl.files import sync
+
+T = TypeVar("T")
+
+
+class WorkerThread:
+    """A thread that does what it is given, one after another.
+
+    Those of concurrent.futures refuse work as soon as the interpreter begins to end, while nodes
+    still have to tell each other that they stop.
+
+    Args:
+        name: Name of the thread, for dumps of stacks.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def submit(self, function: Callable[..., T], *args: Any) -> Future[T]:
+        """Call a function later; the future has its result or its error."""
+        future: Future[T] = Future()
+
+        def call() -> None:
+            try:
+                future.set_result(function(*args))
+            except BaseException as error:
+                future.set_exception(error)
+
+        self._work.put(call)
+        return future
+
+    def _run(self) -> None:
+        while (call := self._work.get()) is not None:
+            call()
+
+    def close(self) -> None:
+        """Finish what was given, and end the thread."""
+        self._work.put(None)
+        self._thread.join()
+
+
+Verify = Callable[[int, Path], None]  # number of a file, and where its copy is
+
+
+class CopyTask:
+    """A copy, and where it comes from.
+
+    Only the staging read thread calls `read`. It and the write thread both call `write`, at
+    explicit offsets; a lock ensures that each complete file is queued for the checksum thread once.
+
+    Args:
+        node: The name of this node, for messages.
+        verify: Raises an error where a complete file is not what it should be.
+
+    Attributes:
+        bytes_read: Bytes that were read from the original.
+    """
+
+    def __init__(self, held: HeldCopy, original: Original, node: str, verify: Verify) -> None:
+        self.held = held
+        self.copy = held.copy
+        self.bytes_read = 0
+        self._original = original
+        self._source = open_file_source(original.place)
+        self._copied = open_file_source(str(held.copy.folder))
+        self._copied_names = [file.name for file in original.files]
+        self._node = node
+        self._verify = verify
+        self._checks = WorkerThread("mpidl-checksum")
+        spans = [self.copy.stream.covering(i, 0, f.size) for i, f in enumerate(original.files)]
+        self._first = np.array([first for first, _ in spans], np.int64)
+        self._last = np.array([last for _, last in spans], np.int64)
+        self._queued: set[int] = set()  # files that were handed to the checksum thread
+        self._lock = threading.Lock()
+
+    def start(self) -> None:
+        """Before the first piece: check files that another job has completed, but not checked."""
+        self._queue_complete(np.flatnonzero(self.copy.done == 0).tolist())
+
+    def read(self, first: int, last: int, out: Bytes) -> None:
+        """Fill `out` with the pieces [first, last), from the copy where it has them.
+
+        What comes from the original is written to the copy at once.
+        """
+        present = self.copy.present[first:last] > 0
+        borders = [0, *(np.flatnonzero(np.diff(present)) + 1).tolist(), last - first]
+        for low, high in pairwise(borders):
+            part = out[
+                low * PIECE : low * PIECE + self.copy.stream.length(first + low, first + high)
+            ]
+            if present[low]:
+                self._read_from(self._copied, self._copied_names, first + low, part)
+                continue
+            self._read_from(self._source, self._original.names, first + low, part)
+            self.bytes_read += len(part)
+            self.write(first + low, first + high, part)
+
+    def _read_from(self, source: FileSource, names: Sequence[str], first: int, out: Bytes) -> None:
+        """Fill `out` with pieces from `first` on; names: of the files there."""
+        at, last = 0, first + -(-len(out) // PIECE)
+        for file, offset, length in self.copy.stream.extents(first, last):
+            source.read_into(names[file], offset, out[at : at + length])
+            at += length
+
+    def write(self, first: int, last: int, data: Bytes) -> None:
+        """Put the pieces [first, last) into the copy, those that it lacks."""
+        new = np.flatnonzero(self.copy.present[first:last] == 0) + first
+        if not len(new) or not self.held.fills:
+            return
+        at, extents = 0, list(self.copy.stream.extents(first, last))
+        for file, offset, length in extents:
+            with open(self._path(file), "rb+", buffering=0) as copied:
+                rest = data[at : at + length].data
+                while rest:
+                    count = os.pwrite(copied.fileno(), rest, offset)
+                    rest, offset = rest[count:], offset + count
+            at += length
+        self.copy.present[new] = 1
+        self._queue_complete([extent.file for extent in extents])
+
+    def _queue_complete(self, files: Sequence[int]) -> None:
+        """Queue the checks of those files whose pieces are all present.
+
+        Completeness is read from the shared map, not counted here: another thread or job may have
+        written some of the pieces, or the same ones.
+        """
+        with self._lock:
+            for file in files:
+                pieces = self.copy.present[self._first[file] : self._last[file]]
+                if file not in self._queued and pieces.all():
+                    self._queued.add(file)
+                    self._checks.submit(self._check, file)
+
+    def _path(self, file: int) -> Path:
+        return self.copy.folder / self._original.files[file].name
+
+    # --- whole files ---
+    def _check(self, file: int) -> None:
+        """Compare a complete file with its checksum."""
+        if self.copy.done[file]:  # another job has
+            return
+        path = self._path(file)
+        now, begun = self._original.files[file].mtime_ns, self.copy.about.files[file].mtime_ns
+        try:
+            os.utime(path, ns=(now, now))
+            self._verify(file, path)
+            os.utime(path, ns=(begun, begun))  # readers know it by the time of the first job
+            sync(path)  # what is done is trusted, also after a power failure
+        except Exception as error:
+            first, last = self._first[file], self._last[file]
+            self.copy.present[first:last] = 0  # the next job copies it again
+            self.fail(wrap(error, "checking copies"))
+            return
+        self.copy.done[file] = 1
+
+    def fail(self, error: MpidlError) -> None:
+        """Tell all ranks of this node that the copy will not be completed."""
+        where = error.where
+        if not where.startswith("node "):
+            where = f"node {self._node}, {where}" if where else f"node {self._node}"
+        place = self._original.place
+        what = error.what if place in where else f"{error.what} (copied from {place})"
+        self.copy.fail(
+            DataError(what, where=where, file=error.file, column=error.column, remedy=error.remedy)
+        )
+
+    def close(self) -> None:
+        """Finish the checks, and let others use the copy."""
+        self._checks.close()
+        self._source.close()
+        self._copied.close()
+        self.held.release()

@@ -1,0 +1,206 @@
+"""Where data sets come from: folders of this machine, and what fsspec can read."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any, ClassVar, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.errors import DataError, errno_of, unreadable
+from mpidl.extras import load_extra
+from mpidl.files import read_error
+from mpidl.former import provide_former_names
+from mpidl.options import SET, NotNegativeNumber, Section
+
+
+class StageConfig(Section, frozen=True):
+    """Copies of the data sets on each node, for file systems that many nodes share.
+
+    Attributes:
+        folder: Where copies are kept on each node: "$TMPDIR", "/dev/shm/data", ...; each node
+            expands variables by itself. None: data are read where they are.
+        quota_gib: Most that copies may take there; those that were not used for longest make room.
+            0: as much as is free.
+    """
+
+    NEEDS: ClassVar[dict[str, tuple[str, tuple[object, ...]]]] = {"quota_gib": ("folder", SET)}
+
+    folder: str = ""
+    quota_gib: NotNegativeNumber = 0.0
+
+
+Bytes = NDArray[np.uint8]
+_RANGE = 1 << 20  # bytes of one request; several are under way at once
+
+
+class FileSource(Protocol):
+    """Files below one folder."""
+
+    def stat(self, name: str) -> tuple[int, int]:
+        """Size in bytes and time of modification in nanoseconds (0: unknown) of a file.
+
+        Raises:
+            DataError: There is no such file, or it is out of reach.
+        """
+
+    def read_into(self, name: str, offset: int, out: Bytes) -> None:
+        """Fill `out` with the bytes of a file from `offset` on.
+
+        Raises:
+            DataError: They cannot be read.
+        """
+
+    def close(self) -> None:
+        """Close any file that is kept open between reads."""
+
+
+class LocalSource:
+    """A folder that this node can see.
+
+    Not thread-safe: it keeps the last file open, so only one thread may read through it.
+
+    Args:
+        folder: The folder, on a disk of this node or on one that nodes share.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._open: tuple[str, int] = ("", -1)
+
+    def stat(self, name: str) -> tuple[int, int]:
+        """See `FileSource`."""
+        path = self._folder / name
+        try:
+            found = path.stat()
+        except OSError as error:
+            raise read_error(error, path) from error
+        return found.st_size, found.st_mtime_ns
+
+    def read_into(self, name: str, offset: int, out: Bytes) -> None:
+        """See `FileSource`."""
+        path = self._folder / name
+        try:
+            if self._open[0] != name:
+                self.close()
+                self._open = (name, os.open(path, os.O_RDONLY))
+            view = out.data
+            while view:
+                count = os.preadv(self._open[1], [view], offset)
+                if not count:
+                    raise _too_short(str(path), offset)
+                view, offset = view[count:], offset + count
+        except OSError as error:
+            raise read_error(error, path) from error
+
+    def close(self) -> None:
+        """Close the file that was read last."""
+        if self._open[0]:
+            os.close(self._open[1])
+            self._open = ("", -1)
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class RemoteSource:
+    """A folder of a remote file system or an object store.
+
+    Args:
+        url: "s3://bucket/folder", "https://...", "hdfs://...", "ssh://...": see fsspec.
+
+    Raises:
+        PlatformError: fsspec, or what it needs for this protocol, is not installed.
+        DataError: The URL cannot be used.
+    """
+
+    def __init__(self, url: str) -> None:
+        fsspec = load_extra("fsspec", f"reading {url}")
+        self._url = url.rstrip("/")
+        try:
+            self._files, self._root = fsspec.core.url_to_fs(self._url)
+        except (ImportError, ValueError, OSError) as error:
+            raise self._error("", error) from error
+
+    def stat(self, name: str) -> tuple[int, int]:
+        """See `FileSource`."""
+        try:
+            size = self._files.info(f"{self._root}/{name}")["size"]
+        except Exception as error:  # each protocol has its own
+            raise self._error(name, error) from error
+        if size is None:
+            raise self._error(name, ValueError("the server does not tell its size"))
+        return int(size), 0
+
+    def read_into(self, name: str, offset: int, out: Bytes) -> None:
+        """See `FileSource`."""
+        starts = list(range(offset, offset + len(out), _RANGE))
+        stops = [min(start + _RANGE, offset + len(out)) for start in starts]
+        path = f"{self._root}/{name}"
+        try:
+            parts: list[Any] = self._files.cat_ranges(
+                [path] * len(starts), starts, stops, on_error="raise"
+            )
+        except Exception as error:  # each protocol has its own
+            raise self._error(name, error) from error
+        for start, stop, part in zip(starts, stops, parts, strict=True):
+            if len(part) > stop - start:
+                raise DataError(
+                    "the server sends the whole file, not the part that was asked for",
+                    file=f"{self._url}/{name}",
+                    remedy="use a server that answers range requests, as nginx and Apache do "
+                    "(python -m http.server does not)",
+                )
+            if len(part) < stop - start:
+                raise _too_short(f"{self._url}/{name}", start + len(part))
+            out[start - offset : stop - offset] = np.frombuffer(part, np.uint8)
+
+    def close(self) -> None:
+        """Do nothing: no file stays open between reads."""
+
+    def _error(self, name: str, error: Exception) -> DataError:
+        where, error = f"{self._url}/{name}", _reason(error)
+        if isinstance(error, FileNotFoundError):
+            return DataError("does not exist there", file=where, remedy="check the URL")
+        return unreadable(errno_of(error), where) or DataError(
+            f"cannot be read: {type(error).__name__}: {error}",
+            file=where,
+            remedy="check the URL, your access to it, and that the packages that fsspec needs for "
+            "this protocol are installed",
+        )
+
+
+def _reason(error: Exception) -> Exception:
+    """What is behind an error of fsspec, which calls missing all that a web server refuses."""
+    cause = error.__cause__
+    refused = isinstance(cause, OSError) or getattr(cause, "status", 404) != 404
+    return cause if refused and isinstance(cause, Exception) else error
+
+
+def _too_short(where: str, at: int) -> DataError:
+    return DataError(
+        f"ends at byte {at:,}, before its end when the copy was begun",
+        file=where,
+        remedy="let no program write to it while it is copied, then start again",
+    )
+
+
+def is_remote(place: str) -> bool:
+    """Whether a data set is named by a URL."""
+    return "://" in place
+
+
+def has_secret(place: str) -> bool:
+    """Whether a URL has a password, or a query, which may be a signature."""
+    return re.search(r"://([^/]*:[^/]*@|.*\?)", place) is not None
+
+
+def open_file_source(place: str) -> FileSource:
+    """The files of the folder or URL `place`."""
+    return RemoteSource(place) if is_remote(place) else LocalSource(Path(place))
+
+
+provide_former_names(__name__)

@@ -1,0 +1,273 @@
+"""Reads rows of a sealed file at their offsets in its plaintext.
+
+In C by one call, outside of Python's lock, with the AES-GCM of the OpenSSL that Python itself has
+loaded (for hashlib); where there is none, or no C library, by `mpidl.storage.SealedFile`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.backend.signature import Binder, C, Kernel
+from mpidl.data.schema.field import WHOLE, Part
+from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
+from mpidl.storage import ROOM, NotAuthentic, SealedFile
+
+# The place of one chunk is searched from the first one on: 18 ns a chunk, for each of them
+MOST_CHUNKS = 20_000
+
+
+class RowReader(Protocol):
+    """Reads rows of one file at their offsets, see `mpidl.data.storage.native.read_rows`."""
+
+    def __call__(
+        self,
+        ranges: Indices,
+        offsets: Indices,
+        out: NDArray[np.uint8],
+        place: Indices | None = None,
+        *,
+        chunk_rows: int,
+        threads: int = 1,
+    ) -> None:
+        """Read ranges of rows."""
+
+
+class DirectRows:
+    """The rows of one dataset; made by `make`, where that is possible.
+
+    Thread-safe without a lock: a chunk's offset changes once, from -1 to the value that every
+    thread computes for it, and a thread locates all chunks that it needs before it reads.
+
+    Args:
+        dataset: An h5py dataset.
+        read: Reads rows of its file.
+        rows_per_chunk: Rows that are contiguous in the file.
+        row_bytes: Size of one row.
+        base: Offset of a contiguous dataset, None for a chunked one.
+        block: Bytes of the file that HDF5 does not count in the places of chunks.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        read: RowReader,
+        rows_per_chunk: int,
+        row_bytes: int,
+        base: int | None,
+        block: int = 0,
+    ) -> None:
+        self._id = dataset.id
+        self._read = read
+        self._origin = (0,) * (dataset.ndim - 1)
+        self._rows = rows_per_chunk
+        self._row_bytes = row_bytes
+        self._block = block
+        self._offsets = np.full(-(-len(dataset) // rows_per_chunk), -1 if base is None else base)
+        self._located = base is not None
+
+    @staticmethod
+    def make(
+        dataset: Any, read: RowReader, wanted: np.dtype[Any], block: int = 0
+    ) -> DirectRows | None:
+        """Direct access to a dataset.
+
+        Args:
+            dataset: An h5py dataset.
+            read: Reads rows of its file.
+            wanted: The dtype to read.
+            block: Bytes of the file that HDF5 does not count in the places of chunks.
+
+        Returns:
+            None where HDF5 has to do the work: filters, another byte order, chunks that divide
+            samples or are many, data not stored yet.
+        """
+        row_bytes = dataset.dtype.itemsize * int(np.prod(dataset.shape[1:], dtype=np.int64))
+        if (
+            dataset.dtype != wanted
+            or dataset.id.get_create_plist().get_nfilters()
+            or not dataset.size
+            or not row_bytes
+        ):
+            return None
+        if dataset.chunks is None:
+            base = dataset.id.get_offset()
+            if base is None:
+                return None
+            return DirectRows(dataset, read, len(dataset), row_bytes, base)
+        chunks = -(-len(dataset) // dataset.chunks[0])
+        if dataset.chunks[1:] != dataset.shape[1:] or chunks > MOST_CHUNKS:
+            return None
+        if dataset.id.get_num_chunks() < chunks:
+            return None
+        return DirectRows(dataset, read, dataset.chunks[0], row_bytes, None, block)
+
+    def _locate(self, ranges: Indices) -> None:
+        """Ask HDF5, once for each, where the chunks of row ranges lie in the file."""
+        for start, stop in (ranges // self._rows).tolist():
+            missing = np.flatnonzero(self._offsets[start : stop + 1] < 0) + start
+            for chunk in missing.tolist():
+                corner = (chunk * self._rows, *self._origin)
+                offset = self._id.get_chunk_info_by_coord(corner).byte_offset
+                if offset is None:
+                    raise OSError(f"chunk {chunk} is not stored in the file")
+                self._offsets[chunk] = offset + self._block
+        self._located = bool((self._offsets >= 0).all())
+
+    def read(
+        self,
+        ranges: Sequence[tuple[int, int]],
+        out: NDArray[Any],
+        place: Indices | None = None,
+        threads: int = 1,
+        part: Part = WHOLE,
+    ) -> None:
+        """Read row ranges.
+
+        Args:
+            ranges: (start, stop) of each.
+            out: C-contiguous; takes the rows.
+            place: (n,) the row of `out` that each becomes; None: one after another.
+            threads: Number of threads that read at once, where there are places.
+            part: Which part of each row is read.
+
+        Raises:
+            OSError: The file ends too early, or cannot be read.
+        """
+        flat = np.array(ranges, np.int64).reshape(-1, 2)
+        if not self._located:
+            self._locate(flat)
+        rows, row_bytes = self._rows, self._row_bytes
+        if part != WHOLE:  # rows that are as many times shorter: of each, one is wanted
+            samples = np.concatenate([np.arange(0), *(np.arange(*each) for each in flat)])
+            flat = samples[:, None] * part.total + np.array([part.number, part.number + 1])
+            rows, row_bytes = rows * part.total, row_bytes // part.total
+        table = out.reshape(-1).view(np.uint8).reshape(len(out), row_bytes)
+        self._read(flat, self._offsets, table, place, chunk_rows=rows, threads=threads)
+
+
+PIECE = 4 << 20  # bytes that are decrypted before they are placed
+NOT_AUTHENTIC = 1 << 32
+# In the order of `struct evp` in kernels/cpu/sealed.c
+EVP = (
+    "EVP_CIPHER_CTX_new",
+    "EVP_CIPHER_CTX_free",
+    "EVP_aes_256_gcm",
+    "EVP_DecryptInit_ex",
+    "EVP_DecryptUpdate",
+    "EVP_CIPHER_CTX_ctrl",
+    "EVP_DecryptFinal_ex",
+)
+UNSEAL = Kernel(
+    "sealed",
+    "file:size evp:int64(7) keys:uint8(71) numbers:int64(rewritten) prefixes:uint8(rewritten*7) "
+    "ranges:int64(count*2) offsets:int64(chunks) place:int64?(rows) out:uint8 rewritten:size "
+    "bytes:size room:size count:size chunks:size chunk_rows:size row_bytes:size rows:size "
+    "threads:size",
+    None,
+    (C,),
+)
+
+
+@cache
+def _functions() -> NDArray[np.int64] | None:
+    """(7,) addresses of OpenSSL's functions; None where Python has no OpenSSL to share."""
+    try:
+        import _hashlib
+
+        library = ctypes.CDLL(_hashlib.__file__)  # finds what that module is linked with
+        found = [ctypes.cast(getattr(library, name), ctypes.c_void_p).value for name in EVP]
+    except (ImportError, AttributeError, OSError):
+        return None
+    return np.array(found, np.uint64).view(np.int64)
+
+
+@cache
+def _kernel() -> tuple[Binder, Any] | None:
+    """Bind the C function once: binding modifies it, and other threads may be calling it."""
+    return bind("unseal_rows", UNSEAL)
+
+
+class SealedRows:
+    """Reads rows of an encrypted file, as `mpidl.data.storage.native` does for a plain file.
+
+    Thread-safe: the object is immutable, and scratch buffers belong to a call or to a thread.
+
+    Args:
+        use_c: False: by Python, for tests.
+    """
+
+    def __init__(self, file: SealedFile, *, use_c: bool = True) -> None:
+        self._file = file
+        self._evp = _functions() if use_c else None
+        self._bound = _kernel() if self._evp is not None else None
+        header = file.header
+        keys = file.keys.segments + header.identity + header.prefix
+        self._keys = np.frombuffer(keys, np.uint8)
+        self._numbers = np.array([one.number for one in header.rewritten], np.int64)
+        prefixes = b"".join(one.prefix for one in header.rewritten)
+        self._prefixes = np.frombuffer(prefixes, np.uint8)
+
+    def read_rows(
+        self,
+        ranges: Indices,
+        offsets: Indices,
+        out: NDArray[np.uint8],
+        place: Indices | None = None,
+        *,
+        chunk_rows: int,
+        threads: int = 1,
+    ) -> None:
+        """See `mpidl.data.storage.native.read_rows`."""
+        rows = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
+        if self._call(ranges, offsets, place, out, rows, chunk_rows, threads):
+            return
+        row_bytes, row = out.shape[1], 0
+        most = max(1, PIECE // row_bytes)
+        held = np.empty((min(most, rows), row_bytes), np.uint8)
+        for offset, size in runs(ranges, offsets, chunk_rows, row_bytes):
+            for start in range(0, size // row_bytes, most):
+                count = min(most, size // row_bytes - start)
+                self._file.read_into(held[:count].reshape(-1).data, offset + start * row_bytes)
+                out[slice(row, row + count) if place is None else place[row : row + count]] = held[
+                    :count
+                ]
+                row += count
+
+    def _call(
+        self,
+        ranges: Indices,
+        offsets: Indices,
+        place: Indices | None,
+        out: NDArray[np.uint8],
+        rows: int,
+        chunk_rows: int,
+        threads: int,
+    ) -> bool:
+        """Read by C; False where there is none."""
+        if self._bound is None:
+            return False
+        binder, function = self._bound
+        arrays: tuple[Any, ...] = (
+            self._evp,
+            self._keys,
+            self._numbers,
+            self._prefixes,
+            np.ascontiguousarray(ranges).reshape(-1),
+            offsets,
+            None if place is None else np.ascontiguousarray(place),
+            out,
+        )
+        about = (len(self._numbers), self._file.size, ROOM, len(ranges), len(offsets))
+        counts = (*about, chunk_rows, out.shape[1], rows, threads)
+        found = int(function(*binder.pointers((self._file.descriptor, *arrays, *counts))))
+        if found <= -NOT_AUTHENTIC:
+            raise NotAuthentic(-found - NOT_AUTHENTIC)
+        raise_failed(found)
+        return True
