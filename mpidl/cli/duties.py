@@ -116,6 +116,7 @@ def _ask(duty: Duty, command: Command) -> None:
     if not gate.asks:
         return
     from mpidl.checkpoint import find
+    from mpidl.data.custom.names import names_dataset
 
     needed = not duty.given or bool(_given(command, duty.given))
     if duty.right and needed and not (duty.absent and getattr(command, duty.absent)):
@@ -123,4 +124,5 @@ def _ask(duty: Duty, command: Command) -> None:
     if duty.model:
         gate.require_model(find(getattr(command, duty.model)))
     for path in _given(command, duty.data):
-        gate.require_data(path)
+        # The files that a custom dataset opens are unknown, so its source file stands for them
+        gate.require_data(path.rpartition(":")[0] if names_dataset(path) else path)
