@@ -44,7 +44,7 @@ from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import STATUSES
 from mpidl.former.rows import Call, every_table, names_of
-from mpidl.migrations.releases import FORMATS
+from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
 from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings

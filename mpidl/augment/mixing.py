@@ -1,4 +1,4 @@
-"""What mixup and cutmix have in common: samples and their targets are mixed with partners."""
+"""Boxes of other images."""
 
 from __future__ import annotations
 
@@ -112,3 +112,65 @@ def beta_quantiles(alpha: float) -> NDArray[np.float64]:
     mass = np.r_[0, np.cumsum(density[1:] + density[:-1])]
     low = np.interp(np.linspace(0, 1, CELLS // 2 + 1), mass / mass[-1], t) ** (1 / alpha)
     return np.concatenate([low, 1 - low[-2::-1]])
+
+
+class Mixup(Mixing):
+    """Weighted means of two samples and of their targets (Zhang et al., 2018)."""
+
+    name = "mixup"
+
+    def check(self) -> None:
+        self.refuse_many_classes()
+
+    @property
+    def quantiles(self) -> NDArray[np.int64]:
+        return fixed(beta_quantiles(self.options.alpha))
+
+    def apply(
+        self, ops: Ops, x: Array, other: Array, share: Array, table: Array, drawn: Drawn
+    ) -> None:
+        ops.augment_mixup(x, other, share, table, drawn, self.chance)
+
+
+class Cutmix(Mixing):
+    """A box of an image becomes that of another; targets are mixed by area (Yun et al., 2019).
+
+    Targets that are fields or masks get the same box instead.
+    """
+
+    name = "cutmix"
+
+    class Options(Mixing.Options, frozen=True):
+        """Options of cutmix.
+
+        Attributes:
+            alpha: The area of the box is drawn from Beta(alpha, alpha); what lies beyond the edge
+                of the image is left out.
+            probability: Probability that an image gets a box.
+        """
+
+        alpha: Alpha = 1.0
+        probability: Fraction = 1.0
+
+    def check(self) -> None:
+        self.needs_space((2,), "images (height, width, channels)")
+        if not self.samples.has_field_targets:
+            self.refuse_many_classes()
+
+    @property
+    def quantiles(self) -> NDArray[np.int64]:
+        return fixed(np.sqrt(beta_quantiles(self.options.alpha)))
+
+    def apply(
+        self, ops: Ops, x: Array, other: Array, share: Array, table: Array, drawn: Drawn
+    ) -> None:
+        ops.augment_cutmix(x, other, share, table, drawn, self.chance)
+
+    def mix_fields(self, ops: Ops, y: Array, other: Array, table: Array, drawn: Drawn) -> bool:
+        if not self.samples.has_field_targets:
+            return False
+        shape = (len(y), *self.samples.taken, self.samples.target_channels)
+        share = ops.xp.empty(len(y), y.dtype)
+        pair = y.reshape(shape), other.reshape(shape)
+        ops.augment_cutmix(*pair, share, table, drawn, self.chance)
+        return True

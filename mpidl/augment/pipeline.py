@@ -9,11 +9,9 @@ from typing import Any
 import numpy as np
 
 from mpidl.augment.base import AXES, Moving, Pointwise, Samples
-from mpidl.augment.crop import Crop
+from mpidl.augment.geometric import Crop, Patch, Rotate
 from mpidl.augment.mixing import Mixing
-from mpidl.augment.patch import Patch
 from mpidl.augment.registry import AUGMENTATIONS
-from mpidl.augment.rotate import Rotate
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
 from mpidl.backend.kernels import structs

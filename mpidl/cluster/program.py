@@ -10,10 +10,9 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
-from mpidl.cluster.mpirun import check_mpirun
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers import find_scheduler
-from mpidl.cluster.script import set_arguments
+from mpidl.cluster.script import check_mpirun, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload
 from mpidl.cluster.submit import Note, PlannedJob, new_submission, plan_request, write_job
 from mpidl.cluster.sweep import Settings

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from mpidl.backend.select import backend_name
 from mpidl.cluster.checks import check_fault, check_limits, check_run, check_space
-from mpidl.cluster.mpirun import check_mpirun
 from mpidl.cluster.profile import ClusterConfig, ClusterProfile
 from mpidl.cluster.records import (
     Submission,
@@ -22,14 +21,14 @@ from mpidl.cluster.records import (
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import ask
-from mpidl.cluster.script import Script, render, set_arguments
+from mpidl.cluster.script import Script, check_mpirun, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, size_job
 from mpidl.cluster.sweep import overrides
 from mpidl.config import Config, load_config
 from mpidl.config.beside import check_inputs
 from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.fault.grammar import parse
+from mpidl.fault.injection import parse
 
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from mpidl.compression.compressor import Compressor
+from mpidl.compression import Compressor
 
 
 def add_error_feedback(inner: Compressor) -> Compressor:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from mpidl.backend import ops_for
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
-from mpidl.compression.compressor import Compressor, Layout
+from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite, take_arrays
 from mpidl.optim import RunState
 from mpidl.options import Positive

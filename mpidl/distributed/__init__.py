@@ -13,6 +13,7 @@ long for others ends it too, and names them (MPIDL_WATCHDOG).
 """
 
 from mpidl.distributed.groups import (
+    Handle,
     ProcessGroup,
     add_process_set,
     init,
@@ -20,11 +21,12 @@ from mpidl.distributed.groups import (
     local_rank,
     local_size,
     new_group,
+    poll,
     rank,
     shutdown,
     size,
+    synchronize,
 )
-from mpidl.distributed.handles import Handle, poll, synchronize
 from mpidl.distributed.joining import join
 from mpidl.distributed.objects import (
     all_gather_object,

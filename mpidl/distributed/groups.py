@@ -16,11 +16,43 @@ from mpidl.collectives.safety import checks, watchdog
 from mpidl.comm import context as ranks
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
-from mpidl.distributed.channel import Channel
+from mpidl.distributed.channel import Channel, Handle, Operation
 from mpidl.errors import CollectiveError
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+__all__ = ["Handle", "launch", "poll", "synchronize"]
+
+
+def poll(handle: Handle) -> bool:
+    """Whether the operation is over."""
+    return _handle(handle).done()
+
+
+def synchronize(handle: Handle) -> Any:
+    """Wait for the operation; returns its result."""
+    return _handle(handle).wait()
+
+
+def _handle(handle: Any) -> Handle:
+    if not isinstance(handle, Handle):
+        raise CollectiveError(
+            f"needs a handle, got {type(handle).__name__}",
+            remedy="pass what an operation with async_op=True returns",
+        )
+    return handle
+
+
+def launch(operation: Operation, group: ProcessGroup, async_op: bool) -> Any:
+    """Run an operation now, or hand it to the group's channel.
+
+    Args:
+        operation: Called with the group that it communicates in.
+        async_op: Return a Handle at once; where MPI does not allow threads it is already done.
+    """
+    return group.async_channel().submit(operation) if async_op else operation(group.group())
+
 
 GROUP_TAGS = 32767  # as many does every MPI have
 

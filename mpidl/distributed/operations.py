@@ -15,8 +15,7 @@ from mpidl.comm.device.transport import array_module
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.channel import Reduction, checksum
-from mpidl.distributed.groups import ProcessGroup, resolve_group
-from mpidl.distributed.handles import launch
+from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
 from mpidl.errors import CollectiveError
 from mpidl.former import with_former_arguments

@@ -6,7 +6,7 @@ next such version; `migrate` goes on until the present one. The functions know n
 of mpidl, which changes: a step stays as it is when it has been written. They read files where they
 are and write nothing.
 
-Modules are imported when an old file is met. `mpidl.migrations.releases` tells which release has
+Modules are imported when an old file is met. `mpidl.migrations.opening` tells which release has
 written which version.
 """
 

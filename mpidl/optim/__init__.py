@@ -1,16 +1,9 @@
 """Optimizers over the flat buffer, gradient clipping, loss scaling, and learning-rate schedules."""
 
-from mpidl.optim.adam import Adam, AdamW
-from mpidl.optim.clipping import clip_by_global_norm, squared_norm
-from mpidl.optim.lamb import LAMB
-from mpidl.optim.lars import LARS
-from mpidl.optim.lbfgs import LBFGS
-from mpidl.optim.one_cycle import OneCycle
+from mpidl.optim.algorithms import LAMB, LARS, LBFGS, SGD, Adam, AdamW
+from mpidl.optim.gradients import LossScaler, clip_by_global_norm, squared_norm
+from mpidl.optim.learning_rate import LearningRate, OneCycle, Plateau, Schedule
 from mpidl.optim.optimizer import EMA, Optimizer, ParameterGroup, Parameters, mean_over_parts
-from mpidl.optim.plateau import Plateau
-from mpidl.optim.scaling import LossScaler
-from mpidl.optim.schedules import LearningRate, Schedule
-from mpidl.optim.sgd import SGD
 from mpidl.optim.state import RunState, Stateful
 from mpidl.registry import Registry
 
@@ -18,12 +11,12 @@ OPTIMIZERS: Registry[type[Optimizer]] = Registry(
     "optimizer",
     "optim.name",
     {
-        "sgd": "mpidl.optim.sgd:SGD",
-        "adam": "mpidl.optim.adam:Adam",
-        "adamw": "mpidl.optim.adam:AdamW",
-        "lars": "mpidl.optim.lars:LARS",
-        "lamb": "mpidl.optim.lamb:LAMB",
-        "lbfgs": "mpidl.optim.lbfgs:LBFGS",
+        "sgd": "mpidl.optim.algorithms:SGD",
+        "adam": "mpidl.optim.algorithms:Adam",
+        "adamw": "mpidl.optim.algorithms:AdamW",
+        "lars": "mpidl.optim.algorithms:LARS",
+        "lamb": "mpidl.optim.algorithms:LAMB",
+        "lbfgs": "mpidl.optim.algorithms:LBFGS",
     },
 )
 

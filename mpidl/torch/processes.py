@@ -23,8 +23,7 @@ from mpidl import collectives
 from mpidl import distributed as dist
 from mpidl.comm import context as job
 from mpidl.distributed.arrays import Taken
-from mpidl.distributed.groups import group_of_members, resolve_group
-from mpidl.distributed.handles import launch
+from mpidl.distributed.groups import group_of_members, launch, resolve_group
 from mpidl.errors import CollectiveError, ConfigError
 from mpidl.torch import ranks
 

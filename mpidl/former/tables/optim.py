@@ -11,7 +11,7 @@ def _options(*names: str) -> Names:
 _MOMENTS = _options("beta1", "beta2", "eps", "weight_decay")
 _MOMENTUM = _options("momentum", "nesterov", "weight_decay")
 NAMES: dict[str, Names] = {
-    "mpidl.optim.adam": renamed_in_third(Moments="MomentOptions"),
+    "mpidl.optim.algorithms": renamed_in_third(Moments="MomentOptions"),
     "mpidl.optim:Optimizer": {"rebind": "bind"},
     "mpidl.optim:Adam": _MOMENTS,
     "mpidl.optim:LAMB": {**_MOMENTS, "slots": "tensors"},

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.cluster.mpirun import check_mpirun
+from mpidl.cluster.script import check_mpirun
 from mpidl.errors import ConfigError
 from tests.raising import raises
 

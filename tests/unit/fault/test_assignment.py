@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.fault.assignment import Member, assign_ranks, lost, reassign_ranks
+from mpidl.fault.pool import Member, assign_ranks, lost, reassign_ranks
 
 
 def job(ranks: int, spares: int) -> list[Member]:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
-from mpidl.fault.grammar import KINDS, PLACES, REMEDY, Fault, parse
+from mpidl.fault.injection import KINDS, PLACES, REMEDY, Fault, parse
 from tests.raising import raises
 
 

@@ -11,8 +11,7 @@ import pytest
 
 from mpidl.comm.monitoring import phases
 from mpidl.fault import injection
-from mpidl.fault.grammar import parse
-from mpidl.fault.injection import Injector, SimulatedError
+from mpidl.fault.injection import Injector, SimulatedError, parse
 from tests.raising import raises
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mpidl.comm import mpi
-from mpidl.fault import presence
+from mpidl.fault import survive as presence
 
 
 class Ranks:

@@ -15,8 +15,8 @@ from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema import manifest
 from mpidl.errors import DataError
 from mpidl.migrations import STEPS
+from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
-from mpidl.migrations.releases import FORMATS
 from mpidl.security.sealing.format import MAGIC
 
 

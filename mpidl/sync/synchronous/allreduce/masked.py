@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
-from mpidl.compression.compressor import Compressor, Layout
+from mpidl.compression import Compressor, Layout
 from mpidl.extras import load_extra
 
 INFO = b"mpidl masked sum 1"

@@ -1,9 +1,7 @@
-"""The exchange of compressors that round every element: a reduce-scatter and an all-gather of
-packets.
+"""Gradients as 16-bit floats: half the bytes.
 
-Every rank sends each other one its part, packed; adds what it gets in float32; and packs the sum
-for all (1-bit Adam: Tang et al., 2021). What the first packing leaves out is a residual of the
-sender, what the second one leaves out a residual of the owner of the part.
+The exchange of `mpidl.compression.quantization` with packets of rounded values: the owner of a part
+adds in float32, and keeps what the rounding of the sum leaves out for the next step.
 """
 
 from __future__ import annotations
@@ -21,9 +19,11 @@ from mpidl.backend import ops_for
 from mpidl.collectives import Group, run_rounds
 from mpidl.collectives.algorithms import ring
 from mpidl.collectives.algorithms.pairwise import exchange_pairs
+from mpidl.collectives.engine.reduction import BFLOAT16, FLOAT16
+from mpidl.collectives.safety import checks
 from mpidl.collectives.schedule import NOTHING, Exchange, Round
 from mpidl.comm.device.transport import array_module
-from mpidl.compression.compressor import Compressor, Layout
+from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.optim import RunState
 
@@ -225,3 +225,84 @@ class Quantized(Compressor):
         if held is None:
             held = self._scratch[name, count] = array_module(like).empty(count, dtype)
         return held
+
+
+class Int8(Quantized):
+    """A quarter of the bytes; unbiased. A packet is its scales, then its bytes."""
+
+    bits = 8
+
+    def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
+        """Round stochastically to multiples of the block's scale."""
+        cut = len(x) // self.block * 4
+        ops_for(x).int8_pack(
+            x, self.block, seed, packet[:cut].view(np.float32), packet[cut:].view(np.int8)
+        )
+
+    def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
+        """Bytes times scales."""
+        cut = len(y) // self.block * 4
+        ops_for(y).int8_unpack(
+            packet[:cut].view(np.float32), packet[cut:].view(np.int8), self.block, y, sign
+        )
+
+
+class Sign(Quantized):
+    """1/25 of the bytes; needs error feedback, and a lower learning rate.
+
+    A packet is its scales, then its bits.
+    """
+
+    bits = 1
+    block = 128
+
+    def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
+        """Signs, and the mean magnitude of each block."""
+        cut = len(x) // self.block * 4
+        ops_for(x).sign_pack(x, self.block, packet[:cut].view(np.float32), packet[cut:])
+
+    def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
+        """Plus or minus the scale."""
+        cut = len(y) // self.block * 4
+        ops_for(y).sign_unpack(packet[:cut].view(np.float32), packet[cut:], self.block, y, sign)
+
+
+class Float16(Quantized):
+    """IEEE binary16: 11 bits of precision, up to 65504."""
+
+    bits = 16
+    block = 32
+    dtype: ClassVar[np.dtype[Any]] = FLOAT16
+
+    def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
+        """Two exchanges of rounded values: 2 (P - 1) / P of half the size sent per rank.
+
+        Raises:
+            CollectiveError: The sum is beyond the largest float16; on every rank.
+        """
+        checked = self.dtype == FLOAT16 and values.size
+        peak = float(max(values.max(), -values.min())) if checked else 0.0
+        super().reduce(values, group, key, layout)
+        if checked:
+            checks.refuse_overflowed(values, peak, "sum", group, key)
+
+    def packet_bytes(self, count: int) -> int:
+        """Two bytes for each element; no scales."""
+        return 2 * count
+
+    def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
+        """Round to nearest."""
+        ops_for(x).half_pack(x, packet.view(self.dtype))
+
+    def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
+        """Widen."""
+        ops_for(y).half_unpack(packet.view(self.dtype), y, sign)
+
+    def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
+        drop_nonfinite(residual)
+
+
+class BFloat16(Float16):
+    """bfloat16: 8 bits of precision, the range of float32."""
+
+    dtype = BFLOAT16

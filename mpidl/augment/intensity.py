@@ -1,11 +1,15 @@
-"""Changed colors."""
+"""Squares left out of images."""
 
 from __future__ import annotations
 
-from mpidl.augment.base import Pointwise
+from typing import Annotated
+
+from msgspec import Meta
+
+from mpidl.augment.base import CHANCE, Pointwise
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
-from mpidl.options import Fraction, Place, Section
+from mpidl.options import Fraction, Place, Positive, Section
 
 
 class Jitter(Pointwise):
@@ -51,3 +55,57 @@ class Jitter(Pointwise):
         options = self.options
         spreads = (options.brightness, options.contrast, options.saturation)
         ops.augment_jitter(x, drawn, self.samples.shift, spreads)
+
+
+Std = Annotated[float, Meta(gt=0, le=100)]
+
+
+class Noise(Pointwise):
+    """Adds independent normal numbers to all inputs."""
+
+    name = "noise"
+
+    class Options(Section, frozen=True):
+        """Options of noise.
+
+        Attributes:
+            std: Standard deviation, of inputs after normalization: 0.1 is a tenth of theirs.
+        """
+
+        std: Std = 0.1
+
+    options: Options
+
+    def apply(self, ops: Ops, x: Array, drawn: Drawn) -> None:
+        ops.augment_noise(x, drawn, self.options.std)
+
+
+class Cutout(Pointwise):
+    """Sets a random square to the mean of the inputs (DeVries and Taylor, 2017)."""
+
+    name = "cutout"
+
+    class Options(Section, frozen=True):
+        """Options of cutout.
+
+        Attributes:
+            size: Side of the square in pixels; what lies beyond the edge of the image is left out.
+            probability: Probability that an image gets a square.
+        """
+
+        size: Positive = 8
+        probability: Fraction = 1.0
+
+    options: Options
+
+    def check(self) -> None:
+        self.needs_space((2,), "images (height, width, channels)")
+        if self.options.size > 2 * max(self.samples.taken):
+            raise self.error(
+                f"cuts out squares of {self.options.size} pixels, but images have the shape "
+                f"{self.samples.taken_shape}",
+                "choose a smaller augment.cutout.size",
+            )
+
+    def apply(self, ops: Ops, x: Array, drawn: Drawn) -> None:
+        ops.augment_cutout(x, drawn, self.options.size, round(self.options.probability * CHANCE))

@@ -1,0 +1,228 @@
+"""Mirrored images."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from mpidl.augment.base import AXES, CHANCE, Moving
+from mpidl.backend.kernels import codes
+from mpidl.options import Fraction, NotNegative, Place, Positive, Section
+
+
+class Patch(Moving):
+    """A part of a sample at a random place, and the same part of targets that are fields.
+
+    A model that is convolutional throughout is trained on parts and evaluated on whole samples.
+    """
+
+    name = "patch"
+
+    class Options(Section, frozen=True):
+        """Options of patch.
+
+        Attributes:
+            size: Size of the part along each axis, such as [64, 64].
+        """
+
+        size: tuple[Positive, ...] = (64, 64)
+
+    options: Options
+
+    def check(self) -> None:
+        super().check()
+        self.needs_space((1, 2, 3), "images or fields (size, ..., channels)")
+        size, space = self.options.size, self.samples.space
+        if len(size) != len(space) or any(a > b for a, b in zip(size, space, strict=True)):
+            raise self.error(
+                f"takes parts of {list(size)}, but samples have the shape {self.samples.shape}",
+                f"give {len(space)} number(s) up to {list(space)} as augment.patch.size",
+            )
+
+    def place(self, record: Any) -> None:
+        for axis, size in zip(AXES[-len(self.options.size) :], self.options.size, strict=True):
+            record[f"o{axis}"] = size
+            record[f"spread_{axis}"] = record[axis] - size + 1
+
+
+_EDGES = {"zero": "fill", "mean": "fill", "reflect": "reflect", "edge": "nearest"}
+
+
+class Crop(Moving):
+    """A window of the image's size out of the image with padding around it."""
+
+    name = "crop"
+
+    class Options(Section, frozen=True):
+        """Options of crop.
+
+        Attributes:
+            padding: Pixels on each side.
+            mode: What is beyond the edge: "zero", before normalization; "mean", of all inputs;
+                "reflect", the image mirrored; "edge", its outermost pixels.
+        """
+
+        padding: Positive = 4
+        mode: Literal["zero", "mean", "reflect", "edge"] = "zero"
+
+    options: Options
+
+    def check(self) -> None:
+        super().check()
+        self.needs_space((2,), "images (height, width, channels)")
+        smallest = min(self.samples.space)
+        if self.options.padding >= smallest:
+            raise self.error(
+                f"pads by {self.options.padding} pixels, but images have the shape "
+                f"{self.samples.shape}",
+                f"set augment.crop.padding below {smallest}",
+            )
+        beyond = self.options.mode in ("zero", "mean")
+        if self.samples.has_field_targets and self.samples.targets == "values" and beyond:
+            raise self.error(
+                "pads inputs, but targets are fields, which have no value beyond the edge",
+                'set augment.crop.mode = "reflect" or "edge", or use augment.roll for periodic '
+                "fields",
+            )
+
+    @property
+    def fill(self) -> float:
+        """The normalized value of the padding."""
+        return self.samples.shift if self.options.mode == "zero" else 0.0
+
+    def place(self, record: Any) -> None:
+        for axis in AXES[1:]:
+            record[f"low_{axis}"] = -self.options.padding
+            record[f"spread_{axis}"] = 2 * self.options.padding + 1
+            record[f"edge_{axis}"] = codes("EDGE")[_EDGES[self.options.mode]]
+
+
+class Roll(Moving):
+    """Shifts periodic fields by a random distance; what leaves on one side enters on the other."""
+
+    name = "roll"
+
+    class Options(Section, frozen=True):
+        """Options of roll.
+
+        Attributes:
+            axes: Numbers of the periodic axes of a sample; none given: all of them.
+        """
+
+        axes: tuple[NotNegative, ...] = ()
+
+    options: Options
+
+    def check(self) -> None:
+        super().check()
+        self.needs_space((1, 2, 3), "fields (size, ..., channels)")
+        count = len(self.samples.space)
+        if any(axis >= count for axis in self.options.axes):
+            raise self.error(
+                f"has the axes {list(self.options.axes)}, but fields have {count} "
+                f"(shape {self.samples.shape})",
+                f"number the axes from 0 to {count - 1}",
+            )
+
+    def place(self, record: Any) -> None:
+        count = len(self.samples.space)
+        for number in self.options.axes or range(count):
+            axis = AXES[3 - count + number]
+            record[f"spread_{axis}"] = self.samples.space[number]
+            record[f"edge_{axis}"] = codes("EDGE")["wrap"]
+
+
+Pairs = tuple[tuple[NotNegative, NotNegative], ...]
+
+
+class Rotate(Moving):
+    """Turns and mirrors fields in the plane of their last two axes.
+
+    Components of vectors are exchanged, and change their sign, as the axes do; so the laws of an
+    isotropic system hold for the results too.
+    """
+
+    name = "rotate"
+
+    class Options(Section, frozen=True):
+        """Options of rotate.
+
+        Attributes:
+            turns: By 0, 90, 180 or 270 degrees; fields must be square.
+            reflect: Mirrored along each axis.
+            vectors: Pairs of channels of the input: components of a vector along the last axis but
+                one and along the last axis.
+            target_vectors: Pairs of channels of targets that are fields, as in `vectors`.
+        """
+
+        turns: bool = True
+        reflect: bool = True
+        vectors: Pairs = ()
+        target_vectors: Pairs = ()
+
+        def check(self, place: Place) -> None:
+            """One of the two must be wanted."""
+            if not (self.turns or self.reflect):
+                raise place.error(
+                    f"{place.name('turns')} and {place.name('reflect')} are both false",
+                    "turns",
+                    remedy="set one to true, or remove the augmentation",
+                )
+
+    options: Options
+
+    def check(self) -> None:
+        super().check()
+        samples, options = self.samples, self.options
+        self.needs_space((2, 3), "fields (height, width, channels)")
+        if options.turns and samples.taken[-1] != samples.taken[-2]:
+            raise self.error(
+                f"turns fields that are not square: {samples.taken_shape}",
+                "set augment.rotate.turns = false (mirrored fields only)",
+            )
+        self._check_pairs("vectors", options.vectors, samples.channels)
+        if options.target_vectors and not samples.has_field_targets:
+            raise self.error(
+                f"has target_vectors, but targets of the shape {samples.target_shape} are not "
+                "fields like the inputs",
+                "remove augment.rotate.target_vectors",
+            )
+        if options.target_vectors:
+            self._check_pairs("target_vectors", options.target_vectors, samples.target_channels)
+
+    def _check_pairs(self, key: str, pairs: Pairs, channels: int) -> None:
+        named = [channel for pair in pairs for channel in pair]
+        if len(set(named)) < len(named) or any(channel >= channels for channel in named):
+            raise self.error(
+                f"has {key} = {[list(pair) for pair in pairs]}, but there are {channels} channels",
+                f"name each channel once, from 0 to {channels - 1}",
+            )
+
+    def place(self, record: Any) -> None:
+        record["turn"] = self.options.turns + 2 * self.options.reflect
+
+
+class Flip(Moving):
+    """Mirrors an image. For fields with vectors see rotate, which changes their signs too."""
+
+    name = "flip"
+
+    class Options(Section, frozen=True):
+        """Options of flip.
+
+        Attributes:
+            horizontal: Probability that left and right change places.
+            vertical: Probability that top and bottom change places.
+        """
+
+        horizontal: Fraction = 0.5
+        vertical: Fraction = 0.0
+
+    options: Options
+
+    def check(self) -> None:
+        super().check()
+        self.needs_space((2, 3), "images (height, width, channels)")
+
+    def place(self, record: Any) -> None:
+        record["mirror_h"] = round(self.options.vertical * CHANCE)
+        record["mirror_w"] = round(self.options.horizontal * CHANCE)
