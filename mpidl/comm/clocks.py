@@ -10,8 +10,8 @@ import numpy as np
 
 from mpidl.comm.context import Context
 
-TAG = 77
-TRIES = 50  # messages of a rank: the fastest one counts
+CLOCK_TAG = 77
+CLOCK_TRIES = 50  # messages of a rank: the fastest one counts
 
 
 def clock_offset(
@@ -30,13 +30,13 @@ def clock_offset(
     sent, there = np.zeros(1), np.zeros(1)
     found: list[tuple[float, float]] = []
     for rank in ranks:
-        for _ in range(TRIES):
+        for _ in range(CLOCK_TRIES):
             if context.rank == rank:
                 before = clock()
-                comm.Sendrecv(sent, 0, TAG, there, 0, TAG)
+                comm.Sendrecv(sent, 0, CLOCK_TAG, there, 0, CLOCK_TAG)
                 after = clock()
                 found.append(((before + after) / 2 - float(there[0]), (after - before) / 2))
             elif context.is_root:
-                comm.Recv(there, rank, TAG)
-                comm.Send(np.array([clock()]), rank, TAG)
+                comm.Recv(there, rank, CLOCK_TAG)
+                comm.Send(np.array([clock()]), rank, CLOCK_TAG)
     return min(found, key=lambda one: one[1], default=(0.0, 0.0))

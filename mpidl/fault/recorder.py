@@ -27,7 +27,7 @@ from mpidl.collectives.safety import watchdog
 from mpidl.comm.monitoring import journal, phases
 from mpidl.fault import flight
 from mpidl.fault.flight import AT_ALIVE, AT_COUNT, AT_END, AT_FROZEN, AT_JOURNAL, AT_RING
-from mpidl.fault.stacks import SUFFIX, Stacks
+from mpidl.fault.stacks import STACKS_SUFFIX, Stacks
 from mpidl.files import reserve
 
 _enter: Any = None
@@ -67,7 +67,7 @@ class Recorder:
         now = time.monotonic()
         self.path = flight.path_of(folder, rank)
         self._memory = _map(self.path)
-        self._stacks = Stacks(self.path.with_suffix(SUFFIX))
+        self._stacks = Stacks(self.path.with_suffix(STACKS_SUFFIX))
         node = socket.gethostname().encode()[:63]
         header = (flight.MAGIC, rank, ranks, os.getpid(), wall or time.time(), now, node)
         flight.HEADER.pack_into(self._memory, 0, *header)

@@ -12,7 +12,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-SUFFIX = ".stacks"
+STACKS_SUFFIX = ".stacks"
 MOST = 1 << 20  # bytes that are read
 STDERR = 2
 # The thread that trains was the first, and is listed last; "current" is the one that has crashed
