@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 
 DEFAULT_RANKS = (2,)
 

@@ -38,7 +38,7 @@
 #define PAUSE() ((void)0)
 #endif
 
-enum { MAX_RANKS = 1024 }; /* of a node; as in mpidl.collectives.engine.shared */
+enum { MAX_RANKS = 1024 }; /* of a node; as in mpidl.collectives.shared */
 enum { MAX_LEVELS = 11 };  /* of the tree over so many ranks, and one more */
 enum { BLOCK = 2048 };     /* elements that are reduced at a time */
 enum { YIELDS = 1 << 14 }; /* how often a waiting rank gives its core away before it sleeps */

@@ -18,8 +18,8 @@ from mpidl.api.rendering import python_errors
 from mpidl.api.saved import About, copy_run, look_at, read_records, wait_for_copy
 from mpidl.api.training import Records
 from mpidl.checkpoint.lock.file import check_unlocked
+from mpidl.comm import launcher
 from mpidl.comm.context import current, single_rank
-from mpidl.comm.startup import launcher
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot, plot_run

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import asdict
 
 from mpidl.assembly.own_model import is_module, name_model
-from mpidl.comm.startup.binding import allowed_cores
+from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, OptimConfig, build_config
 from mpidl.config.beside import EXPANDED
 from mpidl.config.moved import WRITER

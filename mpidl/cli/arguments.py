@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self
 from msgspec.structs import FieldInfo
 
 from mpidl.cli.command import Flag, OptionGroup, Positional, describe_argument
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.environment import BACKENDS
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.options import LARGEST, OneOf, documented

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta
 
 from mpidl.cli.command import Flag, OptionGroup, Positional
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.errors import ConfigError, notice
 from mpidl.options import NotNegative
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpidl.cli.command import NOTHING, Command, JsonObject
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 
 if TYPE_CHECKING:
     from mpidl.doctor.finding import Finding

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from mpidl.cli.command import NOTHING, Command, Duty, JsonObject
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError, notice
 from mpidl.files import check_folder, refuse_existing, write_file
@@ -159,7 +159,7 @@ def _name_data(args: InitCommand) -> dict[str, Any]:
 
 
 def _collect_facts(args: InitCommand) -> Facts:
-    from mpidl.comm.startup.binding import allowed_cores
+    from mpidl.comm.binding import allowed_cores
     from mpidl.config.suggest import collect
 
     parts = [collect.find_splits(folder) for folder in args.data]

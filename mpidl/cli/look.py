@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from mpidl.cli.arguments import Plaintext, ReadingOptions, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError, notice
 from mpidl.options import NotNegative

@@ -21,8 +21,8 @@ import mpidl
 from mpidl.cli.command import Command, describe_command
 from mpidl.cli.completion import SHELLS, PrintCompletion
 from mpidl.cli.duties import perform
-from mpidl.comm.startup import allocation, launcher
-from mpidl.comm.startup.own_environment import hold_environment
+from mpidl.comm import launcher
+from mpidl.comm.context import hold_environment
 from mpidl.errors import MpidlError, highlight_error, nearest, notice, print_traceback, wrap
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         name, command = parse(argv)
         hold_environment()
-        allocation.set_parallel(name in PARALLEL_COMMANDS)
+        launcher.set_parallel(name in PARALLEL_COMMANDS)
         result = perform(name, command)
     except MpidlError as error:
         return _fail(error)

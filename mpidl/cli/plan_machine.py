@@ -83,7 +83,7 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
 
 def _measure_core() -> float:
     """Speed of one core of this machine, in 10^9 operations a second."""
-    from mpidl.comm.startup.binding import limit_blas_threads
+    from mpidl.comm.binding import limit_blas_threads
     from mpidl.performance.measure import measure_gflops
 
     limit_blas_threads(1)

@@ -26,7 +26,7 @@ class TuneCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Measure. Collective."""
         from mpidl.collectives import get_group
-        from mpidl.collectives.engine.select import layout_key, table_path
+        from mpidl.collectives.dispatch import layout_key, table_path
         from mpidl.performance import tune
 
         context = init()

@@ -12,8 +12,7 @@ from pathlib import Path
 
 from mpidl.cluster.schedulers import JobRequest, Scheduler
 from mpidl.cluster.schedulers.base import answer
-from mpidl.comm import mpi
-from mpidl.comm.startup import vendor
+from mpidl.comm import mpi, vendor
 from mpidl.errors import ConfigError, PlatformError
 
 MARK = "mpidl asks for mpirun"  # lines of the setup may print too

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.environment import SAVED
 from mpidl.errors import STOPPED
 

@@ -14,25 +14,190 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy import ndarray
+from numpy.typing import DTypeLike, NDArray
 
-from mpidl.collectives.algorithms import ALL_GATHER, ALL_REDUCE, pairwise, ring, tree
+from mpidl.collectives import checks, ring
+from mpidl.collectives.algorithms import ALL_GATHER, ALL_REDUCE, pairwise, tree
 from mpidl.collectives.algorithms.hierarchical import all_gather_on_node, reduce_scatter_on_node
 from mpidl.collectives.algorithms.native import native
 from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
 from mpidl.collectives.dispatch import algorithm_for, goes_by_nccl, run, run_by_nccl, tag_of_call
-from mpidl.collectives.engine.execute import execute
-from mpidl.collectives.engine.reduction import is_half
-from mpidl.collectives.engine.shared import FAST
+from mpidl.collectives.execute import execute
 from mpidl.collectives.group import Group, get_group
-from mpidl.collectives.safety import checks
-from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range
-from mpidl.comm.device.transport import array_module, host_view, is_device
+from mpidl.collectives.reduction import is_half
+from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
+from mpidl.collectives.shared import FAST
+from mpidl.comm import mpi, transport
 from mpidl.comm.monitoring.activity import CollectiveCall
 from mpidl.comm.monitoring.journal import signature
+from mpidl.comm.protected import unencrypted_comm
+from mpidl.comm.transport import array_module, host_view, is_device
 from mpidl.errors import CollectiveError
+from mpidl.former import with_former_arguments
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+
+@with_former_arguments
+def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
+    """Send an array to another rank; returns once it may be changed.
+
+    Args:
+        buffer: (n,) array.
+        dest: Rank that receives.
+        tag: 0 or more; the receiver's has to be the same.
+    """
+    group = get_group(comm)
+    checks.buffer(buffer, "send", "", writable=False)
+    wire_tag = _peer_tag(dest, tag, group, "send")
+    with group.during("send", buffer, f"to {dest}"), host_view(buffer, group.gpu_aware) as host:
+        for start, stop in segments((0, host.size), transport.MOST):
+            group.comm.Send(_as_wire(host[start:stop]), dest, wire_tag)
+
+
+def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
+    """Receive an array from another rank.
+
+    Args:
+        buffer: (n,) array to receive into.
+        source: Rank that sends.
+        tag: Tag that the sender gives.
+
+    Raises:
+        CollectiveError: The message has another length.
+    """
+    group = get_group(comm)
+    checks.buffer(buffer, "recv", "")
+    wire_tag = _peer_tag(source, tag, group, "recv")
+    with group.during("recv", buffer, f"from {source}"), host_view(buffer, group.gpu_aware) as host:
+        for start, stop in segments((0, host.size), transport.MOST):
+            _receive(host[start:stop], source, group, wire_tag)
+
+
+def _peer_tag(peer: int, tag: int, group: Group, what: str) -> int:
+    """The MPI tag of a message to or from another rank, after checks."""
+    checks.peer(peer, group, what)
+    if peer == group.rank:
+        raise CollectiveError(
+            f"{what} with rank {peer}, which is this rank itself", remedy="copy the array instead"
+        )
+    return checks.wire_tag(tag, what)
+
+
+def _receive(host: Any, source: int, group: Group, tag: int) -> None:
+    MPI = mpi.load()
+    status = MPI.Status()
+    group.comm.Probe(source, tag, status)
+    length = status.Get_count(MPI.BYTE)
+    if length != host.nbytes:
+        raise CollectiveError(
+            f"rank {source} sent {length} bytes, but {host.nbytes} "
+            f"({host.size} x {host.dtype}) are expected",
+            where=f"rank {group.rank}",
+            remedy="make both buffers equal in length and dtype",
+        )
+    group.comm.Recv(_as_wire(host), source, tag)
+
+
+def _as_wire(buffer: Any) -> Any:
+    """As integers where MPI has no such floats."""
+    return buffer.view(np.uint16) if is_half(buffer.dtype) else buffer
+
+
+# What uses windows, and what does the same by messages
+ENCRYPTED = (
+    "set sync.strategy = gossip, parameter_server or another one that sends messages, or encrypt "
+    "between nodes only, with all ranks of the window on one node"
+)
+
+
+class Window:
+    """Memory of every rank of a communicator that all of them read and change, without its owner.
+
+    One epoch of access spans the life of the window. Operations are atomic by element: an element
+    is read or changed whole, several of them may be older and newer.
+
+    Args:
+        comm: Communicator of the ranks; making a window is collective.
+        count: Number of elements of this rank's memory, which starts as zeros; may be 0.
+        dtype: Data type of the elements, the same on all ranks.
+        shared: Whether all ranks are on one node and can map the memory (`shared_memory`).
+    """
+
+    def __init__(
+        self, comm: MPITypes.Intracomm, count: int, dtype: DTypeLike, *, shared: bool = False
+    ) -> None:
+        MPI = mpi.load()
+        comm = unencrypted_comm(comm, "one-sided access to memory", ENCRYPTED)
+        self.comm = comm
+        self.dtype = np.dtype(dtype)
+        allocate = MPI.Win.Allocate_shared if shared else MPI.Win.Allocate
+        self.win = allocate(count * self.dtype.itemsize, self.dtype.itemsize, MPI.INFO_NULL, comm)
+        if count:
+            np.frombuffer(self.win.tomemory(), self.dtype)[...] = 0
+        comm.Barrier()
+        self.win.Lock_all()
+        self._open = True
+        mpi.before_finalize(self.free)
+
+    def shared_memory(self, rank: int) -> NDArray[Any]:
+        """The memory of `rank` itself, (count,); of a window made with `shared`."""
+        memory, _ = self.win.Shared_query(rank)
+        return np.frombuffer(memory, self.dtype)
+
+    def get(self, rank: int, out: NDArray[Any], offset: int = 0) -> None:
+        """Read the memory of `rank` from element `offset` on into `out` (n,)."""
+        MPI = mpi.load()
+        # Get_accumulate with NO_OP: atomic by element where a Get is not
+        for start, stop in segments((0, out.size), transport.MOST):
+            self.win.Get_accumulate(
+                np.empty(0, self.dtype),
+                out[start:stop],
+                rank,
+                (offset + start, stop - start),
+                MPI.NO_OP,
+            )
+        self.win.Flush(rank)
+
+    def accumulate(self, rank: int, values: NDArray[Any], offset: int = 0) -> None:
+        """Add `values` (n,) to the memory of `rank` from element `offset` on."""
+        MPI = mpi.load()
+        values = np.ascontiguousarray(values, self.dtype)
+        for start, stop in segments((0, values.size), transport.MOST):
+            target = (offset + start, stop - start)
+            self.win.Accumulate(values[start:stop], rank, target, MPI.SUM)
+        self.win.Flush(rank)
+
+    def fetch_and_add(self, rank: int, offset: int = 0, increment: int = 1) -> int:
+        """Add to one integer of `rank`; returns its value before."""
+        before = np.zeros(1, self.dtype)
+        increments = np.array([increment], self.dtype)
+        self.win.Fetch_and_op(increments, before, rank, offset, mpi.load().SUM)
+        self.win.Flush(rank)
+        return int(before[0])
+
+    def fetch(self, rank: int, offset: int = 0) -> int:
+        """One integer of `rank`."""
+        return self.fetch_and_add(rank, offset, 0)
+
+    def reset(self, rank: int, offset: int = 0) -> None:
+        """Set one integer of `rank` to 0; no other rank may access it meanwhile."""
+        self.fetch_and_add(rank, offset, -self.fetch(rank, offset))
+
+    def replace(self, rank: int, values: NDArray[Any]) -> None:
+        """Set the memory of `rank` to `values` (n,); no other rank may access it meanwhile."""
+        current = np.empty_like(values)
+        self.get(rank, current)
+        self.accumulate(rank, values - current)
+
+    def free(self) -> None:
+        """Release the memory. Collective."""
+        if self._open:
+            self._open = False
+            self.win.Unlock_all()
+            self.win.Free()
+
 
 try:
     from mpidl._kernels.fast_shared import all_reduce as _fast_all_reduce

@@ -14,8 +14,8 @@ from mpidl.backend.select import (
     join,
     settle,
 )
+from mpidl.comm import launcher
 from mpidl.comm.context import Context
-from mpidl.comm.startup import launcher
 
 # The GPU of this process. Ranks that go on without lost ones keep theirs, where their memory is;
 # and the GPU of a lost one may be the reason for the loss.

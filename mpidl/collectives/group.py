@@ -2,28 +2,92 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpidl.collectives.engine.node_memory import FOLDER, has_room
-from mpidl.collectives.engine.plans import PlanCache, Scratch
-from mpidl.collectives.engine.route import Route, choose_route, reads_devices
-from mpidl.collectives.engine.shared import BYTES, SharedNode
+from mpidl.collectives.device import Route, choose_route, reads_devices
+from mpidl.collectives.schedule import Algorithm, Exchange, Round
+from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import mpi, objects
 from mpidl.comm.device import gpu_aware
-from mpidl.comm.device.queued import DeviceQueue
-from mpidl.comm.device.transport import has_device
 from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import Activity, CollectiveCall, watched
+from mpidl.comm.monitoring.activity import Activity, CollectiveCall, DeviceQueue, watched
 from mpidl.comm.protected import Protected, clone, is_protected
+from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GUARD
 from mpidl.errors import CollectiveError, notice
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+PLANS = 256  # that are kept
+LONGEST = 64  # rounds of a plan that is kept
+
+
+class Plan(list[Round]):
+    """The whole schedule of one rank.
+
+    Attributes:
+        exchanges_only: Whether all rounds are exchanges.
+    """
+
+    def __init__(self, rounds: Iterable[Round]) -> None:
+        super().__init__(rounds)
+        self.exchanges_only = all(type(step) is Exchange for step in self)
+
+
+class PlanCache:
+    """The short schedules of one rank: writing one takes longer than a small message.
+
+    Args:
+        size: The number of ranks.
+    """
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank = rank
+        self.size = size
+        self._plans: dict[tuple[Algorithm, int], Plan] = {}
+
+    def __call__(self, algorithm: Algorithm, length: int) -> Iterable[Round]:
+        """This rank's rounds for `length` elements; those of a long schedule one by one."""
+        key = (algorithm, length)
+        held = self._plans.get(key)
+        if held is not None:
+            return held
+        schedule = algorithm(self.rank, self.size, length)
+        plan = Plan(islice(schedule, LONGEST + 1))
+        if len(plan) > LONGEST:
+            return chain(plan, schedule)
+        if len(self._plans) >= PLANS:
+            self._plans.clear()
+        self._plans[key] = plan
+        return plan
+
+
+class Scratch:
+    """Reused memory."""
+
+    def __init__(self) -> None:
+        self._held: dict[tuple[Any, ...], Any] = {}
+
+    def __call__(self, like: Any, count: int, turn: int) -> Any:
+        """An array of `count` elements, undefined.
+
+        Args:
+            like: An array of the wanted dtype and kind of memory.
+            count: Number of elements.
+            turn: 0 or 1: two of them can be in use at a time.
+        """
+        key = (like.dtype.num, type(like), turn)
+        held = self._held.get(key)
+        if held is None or held.size < count:
+            held = self._held[key] = array_module(like).empty(count, like.dtype)
+        return held[:count]
+
 
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
 _keyval: int | None = None

@@ -2,31 +2,158 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import sys
+import time
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
-from mpidl.comm import mpi, objects
-from mpidl.comm.channels import CHANNELS
+import numpy as np
+
+from mpidl.comm import binding, launcher, mpi, objects
+from mpidl.comm.binding import Cores
 from mpidl.comm.monitoring.activity import Activity, watched
+from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
 from mpidl.comm.objects import ErrorRecord
-from mpidl.comm.startup import allocation, binding, launcher
-from mpidl.comm.startup.arrival import meet
-from mpidl.comm.startup.binding import Cores
-from mpidl.comm.startup.own_environment import hold_environment
-from mpidl.comm.startup.patience import ABORT_LIMIT, ends_process, set_limit
+from mpidl.comm.protected import CHANNELS
 from mpidl.environment import CHANNEL
-from mpidl.errors import ConfigError, MpidlError, SecurityError, notice, print_traceback, wrap
+from mpidl.errors import LOST, ConfigError, MpidlError, SecurityError, notice, print_traceback, wrap
 from mpidl.former import with_former_names
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
     from numpy.typing import NDArray
+
+
+@cache
+def hold_environment(prefix: str = sys.prefix) -> None:
+    """Share the lock on the copy that this process runs from, if it is one, until it ends.
+
+    Args:
+        prefix: Folder of the Python environment (`sys.prefix`).
+    """
+    with suppress(OSError):  # no copy
+        using = os.open(f"{Path(prefix).parent}.use", os.O_RDWR | os.O_CLOEXEC)
+        fcntl.flock(using, fcntl.LOCK_SH)
+
+
+CALLERS = 2  # ranks that know of all others
+PAUSE = 0.005  # seconds between two looks
+NAMED = 20  # ranks in a message
+
+
+class _Meeting:
+    """Who has come, by collectives that are begun and not waited for.
+
+    The first two ranks get a byte of each rank as it comes, and each rank one of them.
+    """
+
+    def __init__(self, comm: MPITypes.Intracomm) -> None:
+        MPI, size, rank = mpi.load(), comm.Get_size(), comm.Get_rank()
+        layout = [1] * size, list(range(size)), MPI.BYTE
+        self.rank = rank
+        self._one, self._came = np.ones(size, np.uint8), np.zeros(size, np.uint8)
+        self._called = np.zeros((CALLERS, 1), np.uint8)
+        self._requests = []
+        for caller in range(min(CALLERS, size)):
+            calling = (self._one, *layout) if rank == caller else None
+            told = (self._came, *layout) if rank == caller else None
+            self._requests += [
+                comm.Iscatterv(calling, self._called[caller], root=caller),
+                comm.Igatherv(self._one[:1], told, root=caller),
+            ]
+        self._requests.append(comm.Ibarrier())
+
+    def is_complete(self) -> bool:
+        """Whether all ranks have come."""
+        return bool(mpi.load().Request.Testall(self._requests))
+
+    @property
+    def missing(self) -> list[int]:
+        """Who has not come, as far as this rank knows."""
+        known = self._came if self.rank < CALLERS else self._called
+        return [int(rank) for rank in np.flatnonzero(known == 0)]
+
+    @property
+    def knows_best(self) -> bool:
+        """Whether no rank has come that knows more."""
+        return not self._called[: min(self.rank, CALLERS)].any()
+
+
+def meet(comm: MPITypes.Intracomm, limit: float) -> None:
+    """Return once all ranks have come.
+
+    Args:
+        limit: Seconds after which it is said who has not come; after `PATIENCE` times as many the
+            job ends. 0: never.
+    """
+    if comm.Get_size() == 1 or not limit:
+        return
+    meeting, begun, said = _Meeting(comm), time.monotonic(), False
+    while not meeting.is_complete():
+        waited = time.monotonic() - begun
+        if waited > limit and not said:
+            said = True
+            if meeting.knows_best and meeting.rank <= CALLERS:
+                _say_missing(comm, meeting.missing, limit, "warning")
+        if waited > PATIENCE * limit and meeting.knows_best:
+            _say_missing(comm, meeting.missing, PATIENCE * limit, "error")
+            with ends_process(ABORT_LIMIT):
+                comm.Abort(LOST)
+        time.sleep(0 if waited < PAUSE else PAUSE)
+
+
+def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kind: str) -> None:
+    MPI, size = mpi.load(), comm.Get_size()
+    world = MPI.Group.Translate_ranks(comm.Get_group(), missing, MPI.COMM_WORLD.Get_group())
+    part = size < MPI.COMM_WORLD.Get_size()
+    names = [
+        f"{one} (rank {there} of the job)" if part else str(one)
+        for one, there in zip(missing[:NAMED], world[:NAMED], strict=True)
+    ]
+    more = f" and {len(missing) - NAMED} others" if len(missing) > NAMED else ""
+    who = f"rank{'s' * (len(missing) > 1)} {', '.join(names)}{more} of {size}"
+    notice(f"init {say_waiting(limit, who, kind)}", f"{kind} on rank {comm.Get_rank()}")
+
+
+CLOCK_TAG = 77
+CLOCK_TRIES = 50  # messages of a rank: the fastest one counts
+
+
+def clock_offset(
+    context: Context, ranks: Iterable[int], clock: Callable[[], float] = time.time
+) -> tuple[float, float]:
+    """How far the clock of this rank is ahead of that of rank 0, and the error. Collective.
+
+    Args:
+        ranks: Those that ask rank 0, one after another; it is none of them.
+        clock: Gives seconds.
+
+    Returns:
+        Both in seconds; zeros on ranks that do not ask.
+    """
+    comm: Any = context.comm
+    sent, there = np.zeros(1), np.zeros(1)
+    found: list[tuple[float, float]] = []
+    for rank in ranks:
+        for _ in range(CLOCK_TRIES):
+            if context.rank == rank:
+                before = clock()
+                comm.Sendrecv(sent, 0, CLOCK_TAG, there, 0, CLOCK_TAG)
+                after = clock()
+                found.append(((before + after) / 2 - float(there[0]), (after - before) / 2))
+            elif context.is_root:
+                comm.Recv(there, rank, CLOCK_TAG)
+                comm.Send(np.array([clock()]), rank, CLOCK_TAG)
+    return min(found, key=lambda one: one[1], default=(0.0, 0.0))
+
 
 T = TypeVar("T")
 HEAD_START = 2.0  # seconds in which all ranks come to their end with an error that all have
@@ -180,7 +307,7 @@ def init(comm: MPITypes.Intracomm | None = None, *, patience: float | None = Non
     """Initialize MPI once and describe this rank. Collective at the first call.
 
     Processor cores and BLAS threads are divided among the ranks of a node (see
-    mpidl.comm.startup.binding). Later calls without `comm` return the context of the first one, and
+    mpidl.comm.binding). Later calls without `comm` return the context of the first one, and
     wait for nobody.
 
     Args:
@@ -202,7 +329,7 @@ def init(comm: MPITypes.Intracomm | None = None, *, patience: float | None = Non
     if context.is_root and (problem := context.cores.problem()):
         notice(str(problem))
     is_first_and_single = _context is None and mpi.load().COMM_WORLD.Get_size() == 1
-    if is_first_and_single and (warning := allocation.missing_launcher_warning()):
+    if is_first_and_single and (warning := launcher.missing_launcher_warning()):
         notice(warning, "warning", framed=True)
     if _context is None or comm is None:
         _context = context

@@ -8,19 +8,173 @@ libmpi in addition to the one that mpi4py uses. Loading must not initialize MPI:
 from __future__ import annotations
 
 import atexit
+import ctypes
+import faulthandler
 import math
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from mpidl.comm.startup.mpi_init import init_thread
-from mpidl.errors import PlatformError
+from mpidl.comm import launcher
+from mpidl.environment import RANK_VARIABLES, WATCHDOG
+from mpidl.errors import LOST, ConfigError, PlatformError, notice
+
+DEFAULT_LIMIT = 300.0  # seconds that ranks wait for each other
+PATIENCE = 10  # times the limit after which a start is given up: a late rank may still come
+ABORT_LIMIT = 10.0  # seconds that MPI has to end the job
+LONGEST = 1e6  # seconds; more than faulthandler takes is no limit anyway
+
+
+def time_limit(given: Any, where: str) -> float:
+    """Seconds that ranks wait for each other, as somebody has written them.
+
+    Raises:
+        ConfigError: That is no number of seconds.
+    """
+    try:
+        limit = float(given)
+    except (TypeError, ValueError):
+        limit = math.nan
+    if not 0 <= limit <= threading.TIMEOUT_MAX:
+        raise ConfigError(
+            f"{given!r} is no time limit",
+            where=where,
+            remedy="give seconds, or 0 to turn the watchdog off",
+        )
+    return limit
+
+
+def set_limit(limit: float | None) -> float:
+    """The limit that is given, else MPIDL_WATCHDOG, else 300 seconds; 0: for ever."""
+    if limit is not None:
+        return time_limit(limit, "watchdog_seconds")
+    return time_limit(WATCHDOG.value or DEFAULT_LIMIT, WATCHDOG.name)
+
+
+@contextmanager
+def ends_process(limit: float) -> Iterator[None]:
+    """End this process, with its stack, if the block lasts longer than `limit` seconds."""
+    faulthandler.dump_traceback_later(min(limit, LONGEST), exit=True, file=2)
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def say_waiting(limit: float, who: str, kind: str) -> str:
+    """Whom a start waits for, and what to do.
+
+    Args:
+        limit: Seconds that this rank has waited.
+        who: The missing ranks.
+        kind: "warning", or "error" where the job ends now.
+    """
+    later = "the job ends" if kind == "error" else f"the job ends after {PATIENCE * limit:g} s"
+    return (
+        f"has waited for over {limit:g} s for {who}; {later}\n"
+        "  what to do: look at what those ranks do, and at their last messages; let all ranks call "
+        "init, or give it a communicator of those that come (init(comm)); where they come later, "
+        f"set a longer limit ({WATCHDOG.name}, in seconds; 0: none)"
+    )
+
+
+MARK = "mpidl-init"  # at most 15 characters
+# The same for all ranks of a job; MPICH and Intel MPI have none
+JOB_VARIABLES = ("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_STEP_ID")
+
+
+def init_thread(mpi: Any, limit: float) -> None:
+    """Initialize MPI at THREAD_MULTIPLE, where it is granted.
+
+    mpi4py keeps Python's lock while it does, so no thread could say what this one waits for: the
+    library is called without it.
+
+    Args:
+        mpi: The module `mpi4py.MPI`.
+        limit: Seconds after which ranks that have not come are named, as in
+            `mpidl.comm.context.meet`.
+    """
+    function = _find(mpi)
+    if function is None or not limit or launcher.size() == 1:
+        mpi.Init_thread(mpi.THREAD_MULTIPLE)
+        return
+    begun = threading.Event()
+    threading.Thread(target=_watch, args=(begun, limit), daemon=True).start()
+    granted = ctypes.c_int()
+    try:
+        status = function(None, None, ctypes.c_int(mpi.THREAD_MULTIPLE), ctypes.byref(granted))
+    finally:
+        begun.set()
+    if status:
+        raise mpi.Exception(status)
+    for comm in (mpi.COMM_SELF, mpi.COMM_WORLD):  # as mpi4py does: errors become exceptions
+        comm.Set_errhandler(mpi.ERRORS_RETURN)
+
+
+def _find(mpi: Any) -> Any:
+    """MPI_Init_thread of the library that mpi4py uses; None where it cannot be called by itself."""
+    try:
+        return ctypes.CDLL(mpi.__file__).MPI_Init_thread
+    except (OSError, AttributeError):
+        return None
+
+
+def _watch(begun: threading.Event, limit: float) -> None:
+    """Say for whom MPI waits; later end this process, and with it the job."""
+    with suppress(OSError):  # no Linux
+        Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text(MARK)
+    if begun.wait(limit):
+        return
+    _report(limit, "warning")
+    if begun.wait((PATIENCE - 1) * limit):
+        return
+    _report(PATIENCE * limit, "error")
+    time.sleep(1.0)  # the others say what they know, too
+    os._exit(LOST)
+
+
+def _report(limit: float, kind: str) -> None:
+    """The first rank of a node speaks for it; where none is missing there, rank 0 only."""
+    own = launcher.rank()
+    here = {own: True} | neighbors()
+    absent = sorted(rank for rank, waits in here.items() if not waits)
+    if own != min(rank for rank, waits in here.items() if waits) or (own and not absent):
+        return
+    who = f"rank{'s' * (len(absent) > 1)} {', '.join(map(str, absent))}"
+    if not absent:
+        who = f"ranks of other nodes (the {len(here)} of this one have come)"
+    notice(f"MPI_Init {say_waiting(limit, who, kind)}", f"{kind} on rank {own}")
+
+
+def neighbors() -> dict[int, bool]:
+    """The ranks of this job on this node, and whether each waits in MPI_Init, as this one does.
+
+    Where no variable names the job, they are the processes with the same parent: the launcher.
+    """
+    job = {name: os.environ[name] for name in JOB_VARIABLES if name in os.environ}
+    found: dict[int, bool] = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has ended, or belongs to somebody else
+            if not job and f"\nPPid:\t{os.getppid()}\n" not in (process / "status").read_text():
+                continue
+            pairs = (
+                one.partition("=")
+                for one in (process / "environ").read_text("utf-8", "replace").split("\0")
+            )
+            variables = {name: value for name, _, value in pairs}
+            rank = next((variables[n] for n in RANK_VARIABLES if n in variables), "")
+            if rank.isdecimal() and job.items() <= variables.items():
+                names = [task.read_text().strip() for task in process.glob("task/*/comm")]
+                found[int(rank)] = found.get(int(rank), False) or MARK in names
+    return found
+
 
 # Process-wide as MPI is: a library that failed to load is not tried again, and MPI ends once.
 _failure: Exception | None = None

@@ -10,9 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.comm import mpi
 from mpidl.errors import SecurityError
+from mpidl.registry import Registry
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+CHANNELS: Registry[Any] = Registry(
+    "channel",
+    "security.channel",
+    {"tls-like": "mpidl.security.channel.encrypted_ranks:EncryptedRanks"},
+)
 
 
 class Protected:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.device.transport import array_module, is_device
+from mpidl.comm.transport import array_module, is_device
 from mpidl.optim import RunState
 
 

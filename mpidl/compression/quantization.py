@@ -16,13 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import ops_for
-from mpidl.collectives import Group, run_rounds
-from mpidl.collectives.algorithms import ring
+from mpidl.collectives import Group, checks, ring, run_rounds
 from mpidl.collectives.algorithms.pairwise import exchange_pairs
-from mpidl.collectives.engine.reduction import BFLOAT16, FLOAT16
-from mpidl.collectives.safety import checks
+from mpidl.collectives.reduction import BFLOAT16, FLOAT16
 from mpidl.collectives.schedule import NOTHING, Exchange, Round
-from mpidl.comm.device.transport import array_module
+from mpidl.comm.transport import array_module
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.optim import RunState

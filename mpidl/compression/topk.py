@@ -12,7 +12,7 @@ from mpidl.backend import ops_for
 from mpidl.backend.contract.compress import STEP_LIMIT
 from mpidl.collectives import Group, all_gather
 from mpidl.collectives.schedule import segments
-from mpidl.comm.device import transport
+from mpidl.comm import transport
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite, take_arrays
 from mpidl.optim import RunState

@@ -11,8 +11,8 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from mpidl.collectives.safety import checks
-from mpidl.comm.device.transport import array_module, is_device
+from mpidl.collectives import checks
+from mpidl.comm.transport import array_module, is_device
 from mpidl.errors import CollectiveError
 
 CPU, PINNED, MANAGED = 1, 3, 13  # devices of DLPack whose memory the host reads

@@ -22,9 +22,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
-from mpidl.collectives.engine.reduction import FLOAT16, NUMBERS, OP_CODES
+from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
-from mpidl.comm.device.streams import ThreadDevice
+from mpidl.comm.transport import ThreadDevice
 from mpidl.distributed.arrays import Taken
 from mpidl.errors import CollectiveError, MpidlError, notice, wrap
 

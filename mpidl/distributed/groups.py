@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpidl.collectives import Group
-from mpidl.collectives.safety import checks, watchdog
+from mpidl.collectives import Group, checks, watchdog
 from mpidl.comm import context as ranks
 from mpidl.comm import mpi
 from mpidl.comm.context import Context

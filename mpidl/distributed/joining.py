@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.collectives import Group, all_reduce
-from mpidl.collectives.engine.reduction import CODES, MEAN, NUMBERS, OP_CODES
-from mpidl.collectives.safety import checks
+from mpidl.collectives import Group, all_reduce, checks
+from mpidl.collectives.reduction import CODES, MEAN, NUMBERS, OP_CODES
 from mpidl.distributed.groups import ProcessGroup, world
 from mpidl.errors import CollectiveError
 

@@ -9,11 +9,9 @@ from typing import Any
 import numpy as np
 
 from mpidl import collectives
-from mpidl.collectives import Group
-from mpidl.collectives.safety import checks
+from mpidl.collectives import Group, checks
 from mpidl.collectives.schedule import segments
-from mpidl.comm import objects
-from mpidl.comm.device import transport
+from mpidl.comm import objects, transport
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed import values
 from mpidl.distributed.arrays import Taken, taken_for_copy

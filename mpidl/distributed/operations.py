@@ -8,11 +8,10 @@ from typing import Any
 import numpy as np
 
 from mpidl import collectives
-from mpidl.collectives import Group
-from mpidl.collectives.safety import checks
+from mpidl.collectives import Group, checks
 from mpidl.comm import objects
-from mpidl.comm.device.transport import array_module
 from mpidl.comm.objects import ErrorRecord
+from mpidl.comm.transport import array_module
 from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group

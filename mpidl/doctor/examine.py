@@ -16,7 +16,7 @@ import mpidl
 from mpidl.backend import kernels
 from mpidl.backend.numpy_ops import find_way
 from mpidl.backend.select import find_problem
-from mpidl.comm.startup import binding, launcher, vendor
+from mpidl.comm import binding, launcher, vendor
 from mpidl.doctor.finding import Finding
 from mpidl.doctor.probe import PROBE_SECONDS, run_probe
 from mpidl.extras import EXTRAS, pip_install

@@ -14,7 +14,7 @@ from typing import Any
 
 from mpidl.comm import mpi
 from mpidl.comm.device import gpu_aware
-from mpidl.comm.startup.vendor import MpiVersion
+from mpidl.comm.vendor import MpiVersion
 from mpidl.environment import outside_job
 
 PROBE_SECONDS = 60

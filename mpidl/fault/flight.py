@@ -204,7 +204,7 @@ def read(path: Path) -> Flight:
         reason=_text(reason),
         causes=tuple(one for one in causes if 0 <= one < ranks) if end in ENDS else (),
         signals=tuple(data[SIZE:]),
-        stack=stacks.read(path.with_suffix(stacks.STACKS_SUFFIX)),
+        stack=stacks.read_stack(path.with_suffix(stacks.STACKS_SUFFIX)),
         memory=COUNT.unpack_from(data, AT_MEMORY)[0],
         totals=_totals(data),
     )

@@ -16,7 +16,7 @@ from typing import Literal
 
 import msgspec
 
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.errors import UNDECODABLE

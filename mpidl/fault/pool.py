@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, renew
 from mpidl.comm.monitoring import losses

@@ -23,7 +23,7 @@ from time import monotonic
 from types import FrameType
 from typing import Any
 
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.comm.monitoring import journal, phases
 from mpidl.fault import flight
 from mpidl.fault.flight import AT_ALIVE, AT_COUNT, AT_END, AT_FROZEN, AT_JOURNAL, AT_RING

@@ -69,7 +69,7 @@ class Stacks:
             self._file.close()
 
 
-def read(path: Path) -> Stack:
+def read_stack(path: Path) -> Stack:
     """What is in the file of a rank; nothing where there is none."""
     try:
         with path.open("rb") as file:

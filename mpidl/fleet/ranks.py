@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Ops
+from mpidl.collectives import watchdog
 from mpidl.collectives.backend import create_ops_together
-from mpidl.collectives.safety import watchdog
 from mpidl.comm import context as ranks
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig

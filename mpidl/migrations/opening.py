@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import mpidl
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.errors import MpidlError, notice
 from mpidl.migrations import Tree, is_old, migrate
 

@@ -2,8 +2,8 @@
 
 from mpidl.optim.algorithms import LAMB, LARS, LBFGS, SGD, Adam, AdamW
 from mpidl.optim.gradients import LossScaler, clip_by_global_norm, squared_norm
-from mpidl.optim.learning_rate import LearningRate, OneCycle, Plateau, Schedule
 from mpidl.optim.optimizer import EMA, Optimizer, ParameterGroup, Parameters, mean_over_parts
+from mpidl.optim.schedules import LearningRate, OneCycle, Plateau, Schedule
 from mpidl.optim.state import RunState, Stateful
 from mpidl.registry import Registry
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from mpidl.backend import Array, Ops
 from mpidl.collectives import Group
-from mpidl.collectives.engine.reduction import is_half
+from mpidl.collectives.reduction import is_half
 
 TAG = 3
 

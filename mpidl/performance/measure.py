@@ -15,8 +15,7 @@ import numpy as np
 from mpidl.collectives import all_reduce
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.group import Group
-from mpidl.comm import mpi, objects
-from mpidl.comm.startup import binding
+from mpidl.comm import binding, mpi, objects
 from mpidl.performance.machine import Machine
 
 TAG = 9001

@@ -11,7 +11,7 @@ import numpy as np
 
 import mpidl
 from mpidl.collectives import all_reduce
-from mpidl.collectives.engine.select import TABLE_VERSION, load_table
+from mpidl.collectives.dispatch import TABLE_VERSION, load_table
 from mpidl.collectives.group import Group
 from mpidl.files import write_file
 from mpidl.performance.measure import time_interleaved, usable_algorithms

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.errors import notice
 from mpidl.security.sealing.keys import EncryptedInput, inputs_since, mark_inputs
 from mpidl.storage.access import Access

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.comm.channels import CHANNELS
 from mpidl.comm.context import Context
+from mpidl.comm.protected import CHANNELS
 from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra

@@ -11,7 +11,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import objects
-from mpidl.comm.device.transport import is_device
+from mpidl.comm.transport import is_device
 from mpidl.errors import NumericsError
 
 # A prime, so that the rows of a weight matrix do not line up with the columns of the checksum.

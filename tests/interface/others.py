@@ -20,7 +20,7 @@ FILES = {  # kind of file -> its version, and the struct whose fields are its ke
     "manifest.json field": ("", "mpidl.data.schema.manifest:Field"),
     "manifest.json shard": ("", "mpidl.data.schema.manifest:Shard"),
     "checkpoint": ("mpidl.checkpoint:VERSION", "mpidl.checkpoint.file.format:Meta"),
-    "tune.json": ("mpidl.collectives.engine.select:TABLE_VERSION", ""),
+    "tune.json": ("mpidl.collectives.dispatch:TABLE_VERSION", ""),
     "sealed file": ("mpidl.security.sealing.format:MAGIC", ""),
     "encrypted ranks": ("mpidl.security.channel.handshake:VERSION", ""),
     "token": ("mpidl.security.policy.tokens:TYPE", ""),

@@ -212,8 +212,7 @@ def redirect(number: int, path: Path) -> None:
 
 def serve(folder: Path, main: Callable[[list[str]], int]) -> None:
     """Run commands until there are no more."""
-    from mpidl.comm import context
-    from mpidl.comm.startup import launcher
+    from mpidl.comm import context, launcher
 
     # `mpidl serve` lowers the priority of its workers, which would starve them in later commands
     os.nice = lambda increment: 0

@@ -34,8 +34,8 @@ from mpidl.checkpoint.file.format import (
 )
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
 from mpidl.collectives.schedule import segments
+from mpidl.comm import transport
 from mpidl.comm.context import Context
-from mpidl.comm.device import transport
 from mpidl.data.storage import hdf5
 from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
 from mpidl.files import reading

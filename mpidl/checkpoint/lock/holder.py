@@ -12,7 +12,7 @@ from typing import Annotated, Self
 
 import msgspec
 
-from mpidl.comm.startup import allocation
+from mpidl.comm import launcher
 from mpidl.errors import UNDECODABLE, as_unicode
 
 Name = Annotated[str, msgspec.Meta(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
@@ -58,8 +58,8 @@ class LockHolder(msgspec.Struct, frozen=True):
             launch=launch,
             host=as_unicode(socket.gethostname()),
             pid=os.getpid(),
-            job=allocation.job_id(),
-            restarts=allocation.restart_count(),
+            job=launcher.job_id(),
+            restarts=launcher.restart_count(),
             boot_id=_boot_id(),
             pid_namespace=_pid_namespace(),
             start_time=_start_time(os.getpid()) or 0,
@@ -87,7 +87,7 @@ class LockHolder(msgspec.Struct, frozen=True):
         Args:
             directory: Resolved path of the directory that contains the lock file.
         """
-        if self.job == allocation.job_id() and self.restarts < allocation.restart_count():
+        if self.job == launcher.job_id() and self.restarts < launcher.restart_count():
             return False  # this job before it was requeued
         # Either alone can differ for one directory: by mount point, or on FUSE file systems.
         if self.path != as_unicode(str(directory)) and self.inode != directory.stat().st_ino:

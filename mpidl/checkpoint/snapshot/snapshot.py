@@ -19,7 +19,7 @@ from mpidl.backend import Array
 from mpidl.checkpoint.file.format import Meta
 from mpidl.collectives.schedule import segments
 from mpidl.comm.context import Context
-from mpidl.comm.device.transport import is_device
+from mpidl.comm.transport import is_device
 from mpidl.errors import CheckpointError
 from mpidl.nn.slab import ParameterPart
 

@@ -23,7 +23,7 @@ from mpidl.checkpoint.file.reader import damaged
 from mpidl.checkpoint.snapshot.snapshot import Contents, Snapshot
 from mpidl.checkpoint.stores.complete import SnapshotKey, find_holders, load_complete
 from mpidl.checkpoint.stores.partner import PartnerStore
-from mpidl.collectives.engine.node_memory import FOLDER
+from mpidl.collectives.shared import FOLDER
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.errors import CollectiveError, ConfigError, notice

@@ -23,7 +23,7 @@ from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, ask, clock
 from mpidl.cluster.script import Script, render_head
-from mpidl.comm.startup.launcher import srun_types
+from mpidl.comm.launcher import srun_types
 from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, PlatformError
 

@@ -22,9 +22,8 @@ from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Remark, Repo
 from mpidl.cluster.probe.folders import look_at_folders
 from mpidl.cluster.probe.versions import find_libraries
 from mpidl.cluster.schedulers.base import answer
-from mpidl.comm.clocks import clock_offset
-from mpidl.comm.context import Context, init
-from mpidl.comm.startup.binding import allowed_cores
+from mpidl.comm.binding import allowed_cores
+from mpidl.comm.context import Context, clock_offset, init
 from mpidl.doctor.examine import check_blas, check_gpu, check_kernels
 from mpidl.errors import PlatformError
 from mpidl.files import write_file

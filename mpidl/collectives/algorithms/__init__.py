@@ -10,7 +10,7 @@ ALL_REDUCE: Registry[AllReduceAlgorithm] = Registry(
     "all-reduce algorithm",
     "sync.algorithm",
     {
-        "ring": "mpidl.collectives.algorithms.ring:RING",
+        "ring": "mpidl.collectives.ring:RING",
         "rabenseifner": "mpidl.collectives.algorithms.rabenseifner:RABENSEIFNER",
         "doubling": "mpidl.collectives.algorithms.recursive_doubling:RECURSIVE_DOUBLING",
         "tree": "mpidl.collectives.algorithms.tree:TREE",
@@ -25,7 +25,7 @@ ALL_GATHER: Registry[Algorithm] = Registry(
     "all-gather algorithm",
     "algorithm",
     {
-        "ring": "mpidl.collectives.algorithms.ring:ring_all_gather",
+        "ring": "mpidl.collectives.ring:ring_all_gather",
         "bruck": "mpidl.collectives.algorithms.pairwise:bruck",
     },
 )

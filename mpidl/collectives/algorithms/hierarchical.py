@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from mpidl.collectives.algorithms.rabenseifner import rabenseifner
-from mpidl.collectives.algorithms.ring import ring
+from mpidl.collectives.ring import ring
 from mpidl.collectives.schedule import (
     Algorithm,
     AllReduceAlgorithm,

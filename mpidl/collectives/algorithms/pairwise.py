@@ -5,7 +5,7 @@ All-to-all, direct reduce-scatter and the all-reduce made of it, Bruck's all-gat
 
 from __future__ import annotations
 
-from mpidl.collectives.algorithms.ring import ring_all_gather
+from mpidl.collectives.ring import ring_all_gather
 from mpidl.collectives.schedule import (
     Exchange,
     Schedule,

@@ -30,13 +30,13 @@ def any_size(rank: int, size: int, length: int, core_algorithm: Algorithm) -> Sc
 
 def rabenseifner(rank: int, size: int, length: int) -> Schedule:
     """All-reduce of `length` elements over `size` ranks."""
-    yield from any_size(rank, size, length, _core)
+    yield from any_size(rank, size, length, _halve_and_double)
 
 
 RABENSEIFNER = anywhere(rabenseifner)
 
 
-def _core(rank: int, size: int, length: int) -> Schedule:
+def _halve_and_double(rank: int, size: int, length: int) -> Schedule:
     """Among a power of two of ranks."""
     low, high = 0, length
     halves = []

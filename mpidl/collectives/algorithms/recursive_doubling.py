@@ -12,13 +12,13 @@ from mpidl.collectives.schedule import Exchange, Schedule, anywhere
 
 def recursive_doubling(rank: int, size: int, length: int) -> Schedule:
     """All-reduce in ceil(log2 P) rounds; two more where P is not a power of two."""
-    yield from any_size(rank, size, length, _core)
+    yield from any_size(rank, size, length, _exchange_and_add)
 
 
 RECURSIVE_DOUBLING = anywhere(recursive_doubling)
 
 
-def _core(rank: int, size: int, length: int) -> Schedule:
+def _exchange_and_add(rank: int, size: int, length: int) -> Schedule:
     distance = 1
     while distance < size:
         yield Exchange(rank ^ distance, (0, length), rank ^ distance, (0, length), True)

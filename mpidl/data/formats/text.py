@@ -16,7 +16,7 @@ from msgspec import Meta
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from mpidl.collectives.engine.node_memory import has_room, map_together
+from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES, Arrays

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.collectives.engine.node_memory import has_room, map_together
+from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.drawing import Strata, apportion

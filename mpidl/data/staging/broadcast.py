@@ -19,9 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives import all_reduce
-from mpidl.collectives.algorithms.ring import ring_all_gather
-from mpidl.collectives.engine.execute import execute
+from mpidl.collectives.execute import execute
 from mpidl.collectives.group import Group
+from mpidl.collectives.ring import ring_all_gather
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
 from mpidl.data.staging.receiver import CopyTask, WorkerThread

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.collectives.window import Window
+from mpidl.collectives.api import Window
 from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 

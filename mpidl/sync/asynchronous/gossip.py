@@ -7,7 +7,7 @@ from typing import Any, Literal
 import numpy as np
 
 from mpidl.collectives import all_reduce
-from mpidl.collectives.window import Window
+from mpidl.collectives.api import Window
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.options import Positive, Section

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce, broadcast
-from mpidl.collectives.window import Window
+from mpidl.collectives.api import Window
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mpidl.collectives.window import Window
+from mpidl.collectives.api import Window
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.comm.device.transport import host_view
+from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section

@@ -20,9 +20,8 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.comm.clocks import clock_offset
-from mpidl.comm.context import Context
-from mpidl.comm.monitoring import journal, phases, spans
+from mpidl.comm.context import Context, clock_offset
+from mpidl.comm.monitoring import journal, phases
 from mpidl.comm.monitoring.activity import numbers_in_world
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
@@ -105,8 +104,8 @@ class TraceObserver(Observer):
         known = self._known = journal.latest.journal
         self._copied = known.place[journal.COUNT] if known is not None else 0
         phases.listen(self._note)
-        spans.listen(self._add_span)
-        spans.on_round = self._rounds.extend
+        journal.listen(self._add_span)
+        journal.on_round = self._rounds.extend
 
     def _note(self, phase: str, step: int) -> None:
         """A phase begins: on the thread that trains."""
@@ -150,8 +149,8 @@ class TraceObserver(Observer):
             if journal.latest.journal is not None:
                 self._copy(journal.latest.journal)
             phases.forget(self._note)
-            spans.listen(None)
-            spans.on_round = None
+            journal.listen(None)
+            journal.on_round = None
 
     def close(self) -> None:
         """Stop recording."""
@@ -221,16 +220,16 @@ class TraceObserver(Observer):
         own = world[self._context.rank]
         same: Counter[tuple[object, ...]] = Counter()
 
-        def flow(one: spans.RoundTimes, source: int, dest: int) -> int:
+        def flow(one: journal.RoundTimes, source: int, dest: int) -> int:
             """The number of a message on both sides: MPI keeps the order between two ranks."""
             name = (one.ranks, one.number, source, dest)
             same[name] += 1
             words = repr((name, same[name])).encode()
             return int.from_bytes(blake2b(words, digest_size=8).digest(), "little")
 
-        count = len(spans.RoundTimes._fields)
+        count = len(journal.RoundTimes._fields)
         fields = (self._rounds[place::count] for place in range(count))
-        for one in map(spans.RoundTimes._make, zip(*fields, strict=True)):
+        for one in map(journal.RoundTimes._make, zip(*fields, strict=True)):
             if one.dest >= 0:
                 name = f"to rank {world.index(one.dest)}"
                 sent = flow(one, own, one.dest)

@@ -14,7 +14,7 @@ from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.stores.complete import SnapshotKey
 from mpidl.checkpoint.stores.partner import PartnerStore, hand_over
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases

@@ -19,7 +19,7 @@ import numpy as np
 
 import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.collectives import Group, all_reduce
-from mpidl.collectives.algorithms.ring import ring
+from mpidl.collectives.ring import ring
 from mpidl.comm.context import init
 from mpidl.compression import create
 from mpidl.observe.table import markdown_table

@@ -70,7 +70,7 @@ def alone(folder: Path, rank: int, count: int) -> Ranks:
     import cupy
     from cupy.cuda import nccl
 
-    from mpidl.collectives.engine.device import DeviceCollectives
+    from mpidl.collectives.device import DeviceCollectives
     from mpidl.comm.device.nccl import Communicator, version_of
 
     cupy.cuda.Device(rank).use()

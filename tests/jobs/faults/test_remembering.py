@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.checkpoint import read_checkpoint
-from mpidl.collectives.engine.node_memory import FOLDER
+from mpidl.collectives.shared import FOLDER
 from tests.hosts import Hosts
 from tests.jobs.helpers import Job, finish, mpidl, resumed_step, start
 

@@ -94,7 +94,7 @@ def test_all_reduce_in_groups(context: Any, algorithm: str) -> None:
 
 @pytest.mark.ranks(2, 3, 4)
 def test_floats_come_out_bit_equal_on_all_ranks_and_in_tree_order(context: Any) -> None:
-    from mpidl.collectives.engine.reduction import tree_reduce
+    from mpidl.collectives.reduction import tree_reduce
 
     parts = [
         np.random.default_rng(rank).standard_normal(20_001).astype(np.float32)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.comm.clocks import clock_offset
+from mpidl.comm.context import clock_offset
 from mpidl.errors import DataError, MpidlError
 
 pytestmark = pytest.mark.mpi

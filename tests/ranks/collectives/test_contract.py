@@ -245,8 +245,8 @@ def test_ranks_with_another_root_are_told(context: Any, group: Group, what: str)
 
 def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
     """A message with the tag that an all-reduce uses waits while one goes on."""
-    from mpidl.collectives.engine.execute import message_tag
-    from mpidl.collectives.engine.reduction import NUMBERS, call_hash
+    from mpidl.collectives.execute import message_tag
+    from mpidl.collectives.reduction import NUMBERS, call_hash
     from mpidl.comm.monitoring.activity import CollectiveCall
 
     x, number = np.ones(3), NUMBERS[np.dtype(np.float64).num]

@@ -14,8 +14,7 @@ from mpidl import collectives
 from mpidl.collectives import Group
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.schedule import block_range
-from mpidl.comm import mpi
-from mpidl.comm.device import transport
+from mpidl.comm import mpi, transport
 from mpidl.compression import create
 
 pytestmark = pytest.mark.mpi

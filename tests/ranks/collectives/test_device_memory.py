@@ -14,9 +14,9 @@ import pytest
 
 from mpidl import collectives
 from mpidl.collectives import Group, all_reduce
-from mpidl.collectives.engine.reduction import tree_reduce
+from mpidl.collectives.reduction import tree_reduce
 from mpidl.collectives.schedule import block_range
-from mpidl.comm.device import transport
+from mpidl.comm import transport
 from mpidl.errors import CollectiveError
 from tests.ranks.gpus import fresh_gpus
 

@@ -11,8 +11,8 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from mpidl.collectives import Group, algorithms, all_reduce, api, point_to_point
-from mpidl.collectives.window import Window
+from mpidl.collectives import Group, algorithms, all_reduce, api
+from mpidl.collectives.api import Window
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, init
 from mpidl.comm.protected import is_protected
@@ -190,7 +190,7 @@ def test_messages_between_two_ranks(secure: Context) -> None:
         request = group.comm.Isend(outgoing, right, 3)
         outgoing[:] = 255  # what travels is sealed already
         incoming = np.empty(length, np.uint8)
-        point_to_point.recv(incoming, left, comm=group, tag=3)
+        api.recv(incoming, left, comm=group, tag=3)
         request.Wait()
         assert (incoming == left).all()
     # several under way, completed in another order
@@ -256,10 +256,10 @@ def test_probing_and_messages_of_anybody(secure: Context) -> None:
 def test_a_message_of_another_length_is_told(secure: Context) -> None:
     group = Group(secure.comm, name="lengths")
     if secure.rank == 1:
-        point_to_point.send(np.zeros(1500, np.uint8), 0, comm=group)
+        api.send(np.zeros(1500, np.uint8), 0, comm=group)
     if secure.rank == 0:
         with pytest.raises(CollectiveError, match=r"1500 bytes.* 8\b"):
-            point_to_point.recv(np.zeros(1), 1, comm=group)
+            api.recv(np.zeros(1), 1, comm=group)
         group.comm.Recv(np.zeros(1500, np.uint8), 1, 128 - 128)
     group.free()
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.collectives.window import Window
-from mpidl.comm.device import transport
+from mpidl.collectives.api import Window
+from mpidl.comm import transport
 from mpidl.optim import RunState
 from tests.ranks.collectives.test_counts import refusing
 from tests.unit.checkpoint.test_checkpoint import meta, read_own

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.compression import COMPRESSORS
 from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset

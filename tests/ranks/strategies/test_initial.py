@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.collectives.engine.shared import SharedNode
+from mpidl.collectives.shared import SharedNode
 from mpidl.errors import MpidlError
 from mpidl.models import build_layers
 from mpidl.nn import Model

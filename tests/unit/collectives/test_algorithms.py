@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.engine.plans import LONGEST, PLANS, Plan, PlanCache
+from mpidl.collectives.group import LONGEST, PLANS, Plan, PlanCache
 from mpidl.collectives.schedule import AllReduceAlgorithm, all_reduce_bytes
 from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine

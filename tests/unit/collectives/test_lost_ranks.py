@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.backend.kernels import load_library
-from mpidl.collectives.engine import shared
+from mpidl.collectives import shared
 from mpidl.comm import mpi
 from mpidl.comm.monitoring import losses
 from mpidl.errors import RankLostError

@@ -21,10 +21,10 @@ from mpidl.collectives.algorithms.hierarchical import (
 )
 from mpidl.collectives.algorithms.rabenseifner import rabenseifner
 from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
-from mpidl.collectives.algorithms.ring import reduce_scatter, ring
-from mpidl.collectives.engine.reduction import OPERATIONS, tree_reduce
-from mpidl.collectives.engine.simulate import simulate
+from mpidl.collectives.reduction import OPERATIONS, tree_reduce
+from mpidl.collectives.ring import reduce_scatter, ring
 from mpidl.collectives.schedule import Exchange, Round, block_range
+from mpidl.collectives.simulate import simulate
 from mpidl.errors import CollectiveError
 
 DTYPES = [

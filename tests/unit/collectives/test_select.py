@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mpidl.collectives.engine.select import choose
+from mpidl.collectives.dispatch import choose
 
 
 def test_the_choice() -> None:

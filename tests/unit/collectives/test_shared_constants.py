@@ -7,7 +7,7 @@ import re
 import pytest
 
 from mpidl.backend.kernels import kernel_folder
-from mpidl.collectives.engine import shared
+from mpidl.collectives import shared
 
 SOURCE = (kernel_folder() / "cpu" / "shared.c").read_text()
 

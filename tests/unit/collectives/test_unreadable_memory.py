@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from mpidl.backend.kernels import load_library
-from mpidl.collectives.engine import shared
+from mpidl.collectives import shared
 
 BYTES = 4096
 

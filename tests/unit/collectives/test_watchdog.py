@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mpidl.collectives.safety import watchdog
+from mpidl.collectives import watchdog
 from mpidl.comm import mpi
 from mpidl.comm.monitoring.activity import Activity, CollectiveCall
 

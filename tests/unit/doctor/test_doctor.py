@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.comm.startup.vendor import MpiVersion
+from mpidl.comm.vendor import MpiVersion
 from mpidl.doctor.examine import check_hdf5, check_launcher, check_mpi, check_mpirun
 
 

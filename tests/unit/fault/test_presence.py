@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mpidl.comm import mpi
-from mpidl.fault import survive as presence
+from mpidl.fault import survive
 
 
 class Ranks:
@@ -32,10 +32,10 @@ class Ranks:
 def test_only_ranks_that_do_not_answer_are_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[Any] = []
     comm: Any = Ranks()
-    presence.PresenceCheck(comm, [1, 2, 3], ended.append).look()
+    survive.PresenceCheck(comm, [1, 2, 3], ended.append).look()
     assert comm.told == [1, 2] and not ended  # there is time to answer
-    monkeypatch.setattr(presence, "GRACE", -1.0)
-    called = presence.PresenceCheck(comm, [1, 2, 3], ended.append)
+    monkeypatch.setattr(survive, "GRACE", -1.0)
+    called = survive.PresenceCheck(comm, [1, 2, 3], ended.append)
     called.look()
     called.look()
     assert ended == [[2]]

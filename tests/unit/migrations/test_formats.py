@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint
-from mpidl.collectives.engine.select import TABLE_VERSION, load_table
+from mpidl.collectives.dispatch import TABLE_VERSION, load_table
 from mpidl.data.loading.legacy_sampler import FormerSampler
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema import manifest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 
-from mpidl.collectives.engine.execute import LARGE
+from mpidl.collectives.execute import LARGE
 from mpidl.collectives.schedule import Algorithm, Exchange
 from mpidl.performance.cost import leaves_node
 from mpidl.performance.machine import Machine

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mpidl.collectives.engine.select import load_table
+from mpidl.collectives.dispatch import load_table
 from mpidl.performance.tune import fastest_by_size, save_table
 
 

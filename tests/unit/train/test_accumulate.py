@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives.algorithms.rabenseifner import rabenseifner
-from mpidl.collectives.engine.simulate import simulate
+from mpidl.collectives.simulate import simulate
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.sync import RunInfo

@@ -9,7 +9,7 @@ import numpy as np
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
-from mpidl.collectives.window import Window
+from mpidl.collectives.api import Window
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.options import Positive, Section

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mpidl.collectives import Group
-from mpidl.comm.device.transport import host_view
+from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters
 from mpidl.sync.asynchronous.parameter_server.messages import TAG, RequestKind, ServerMessage
 

@@ -13,9 +13,8 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
-from mpidl.comm.device.streams import SideStream, mark
-from mpidl.comm.device.transport import array_module, host_view
 from mpidl.comm.thread import CommunicationThread
+from mpidl.comm.transport import SideStream, array_module, host_view, mark
 from mpidl.compression import Compressor
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters

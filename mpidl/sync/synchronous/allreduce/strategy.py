@@ -8,9 +8,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
-from mpidl.collectives import all_reduce
+from mpidl.collectives import all_reduce, checks
 from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.safety import checks
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.compression import Compressor

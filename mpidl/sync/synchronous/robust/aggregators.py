@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.comm.device.transport import array_module
+from mpidl.comm.transport import array_module
 from mpidl.registry import Registry
 
 COLUMNS = 1 << 14  # of a block that stays in the cache

@@ -12,8 +12,7 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import all_gather, all_reduce, reduce_scatter
 from mpidl.comm.context import Context
-from mpidl.comm.device.streams import SideStream, follow
-from mpidl.comm.device.transport import is_device
+from mpidl.comm.transport import SideStream, follow, is_device
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.options import MebiBytes, Section

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.comm.device import transport
+from mpidl.comm import transport
 from tests.standin import fake_cupy
 
 

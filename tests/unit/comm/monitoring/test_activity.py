@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mpidl.collectives.engine.reduction import call_hash
+from mpidl.collectives.reduction import call_hash
 from mpidl.comm import mpi
 from mpidl.comm.monitoring.activity import Activity, CollectiveCall, activities
 

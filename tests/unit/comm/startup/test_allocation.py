@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from mpidl.comm.startup import allocation
+from mpidl.comm import launcher
 
 BATCH_SCRIPT = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "16", "SLURM_PROCID": "0"}
 LSF = {"LSB_JOBID": "7", "LSB_DJOB_NUMPROC": "16"}
@@ -14,11 +14,11 @@ LSF = {"LSB_JOBID": "7", "LSB_DJOB_NUMPROC": "16"}
 def warning_in(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "nodes").write_text("node1\n" * 8 + "node2\n" * 8)
-    monkeypatch.setattr(allocation, "_is_parallel", True)
+    monkeypatch.setattr(launcher, "_is_parallel", True)
 
     def warning(variables):
         monkeypatch.setattr(os, "environ", variables)
-        return allocation.missing_launcher_warning()
+        return launcher.missing_launcher_warning()
 
     return warning
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from mpidl.comm.startup import binding
-from mpidl.comm.startup.binding import Cores, divide_cores
+from mpidl.comm import binding
+from mpidl.comm.binding import Cores, divide_cores
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.errors import PlatformError
 from tests.raising import raises
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mpidl.comm.startup.vendor import MpiVersion, advise, read_launcher
+from mpidl.comm.vendor import MpiVersion, advise, read_launcher
 
 SAID = {
     "mpirun (Open MPI) 5.0.11\n": ("Open MPI 5.0.11", True),

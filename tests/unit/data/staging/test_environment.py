@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from mpidl.comm.context import init
-from mpidl.comm.startup.own_environment import hold_environment
+from mpidl.comm.context import hold_environment, init
 from mpidl.data.staging import environment
 from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.store import Lock

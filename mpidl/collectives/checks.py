@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
-from mpidl.collectives.engine.reduction import FLOAT16, MEAN, NUMBERS, OP_CODES, call_hash, is_half
-from mpidl.collectives.engine.shared import disagreement
+from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, OP_CODES, call_hash, is_half
+from mpidl.collectives.shared import disagreement
 from mpidl.comm import mpi, objects
-from mpidl.comm.device.transport import array_module
+from mpidl.comm.transport import array_module
 from mpidl.errors import CollectiveError, SecurityError, nearest
 
 if TYPE_CHECKING:

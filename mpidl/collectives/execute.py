@@ -12,14 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.collectives.engine.plans import Plan
-from mpidl.collectives.engine.reduction import MEAN, OPERATIONS, Reducer, is_half
-from mpidl.collectives.group import Group
-from mpidl.collectives.safety.checks import FIRST_TAG, TAGS
+from mpidl.collectives.checks import FIRST_TAG, TAGS
+from mpidl.collectives.group import Group, Plan
+from mpidl.collectives.reduction import MEAN, OPERATIONS, Reducer, is_half
 from mpidl.collectives.schedule import Exchange, Native, Range, Round, Shared, pair_ranges, segments
-from mpidl.comm import mpi
-from mpidl.comm.device import transport
-from mpidl.comm.monitoring import spans
+from mpidl.comm import mpi, transport
+from mpidl.comm.monitoring import journal
 from mpidl.comm.monitoring.journal import AWAITED, PEER, ROUND, latest
 
 EAGER = 20  # tests of a large message before the first sleep
@@ -56,8 +54,8 @@ def execute(
     small = buffer.nbytes < LARGE and not is_half(buffer.dtype) and type(buffer) is np.ndarray
     if small and isinstance(schedule, Plan) and schedule.exchanges_only:
         _small(schedule, buffer, group, OPERATIONS[op], tag)
-    elif spans.on_round is not None:
-        _Timed(buffer, group, op, tag, spans.on_round).run(schedule)
+    elif journal.on_round is not None:
+        _Timed(buffer, group, op, tag, journal.on_round).run(schedule)
     else:
         _Execution(buffer, group, op, tag).run(schedule)
 
@@ -68,7 +66,7 @@ def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int
     nobody = group.nobody
     scratch = group.scratch(buffer, buffer.size, 0)
     entry, world, itemsize = latest.entry, group.world, buffer.itemsize
-    tell, begun, arrived = spans.on_round, 0, 0
+    tell, begun, arrived = journal.on_round, 0, 0
     for number, (dest, (low, high), source, (start, stop), reduce) in enumerate(rounds, 1):
         entry[ROUND] = number
         if high == low:
@@ -225,7 +223,7 @@ class _Timed(_Execution):
         group: Group,
         op: str,
         tag: int,
-        tell: spans.RoundListener,
+        tell: journal.RoundListener,
     ) -> None:
         super().__init__(buffer, group, op, tag)
         self._tell = tell

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
+import resource
+import shutil
+import tempfile
 from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.kernels import load_library
-from mpidl.collectives.engine.node_memory import has_room, map_together
-from mpidl.collectives.engine.reduction import (
+from mpidl.collectives.reduction import (
     CODES,
     MEAN,
     NUMBERS,
@@ -21,14 +26,100 @@ from mpidl.collectives.engine.reduction import (
     is_half,
     tree_reduce,
 )
-from mpidl.comm import objects, progress
+from mpidl.comm import binding, mpi, objects
 from mpidl.comm.monitoring import losses
 from mpidl.comm.monitoring.journal import signature
-from mpidl.comm.startup import binding
-from mpidl.errors import CollectiveError
+from mpidl.errors import CollectiveError, os_remedy
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+
+class Poll(ctypes.Structure):
+    """A call of `MPI_Iprobe` that finds nothing; as `mpi_poll` of shared.c."""
+
+    _fields_ = [
+        ("iprobe", ctypes.c_void_p),
+        ("comm", ctypes.c_void_p),
+        ("source", ctypes.c_int),
+        ("tag", ctypes.c_int),
+    ]
+
+
+@cache
+def _mpi_poll() -> Poll | None:
+    """The call, for all kernels of this process; None where MPI's functions cannot be found.
+
+    From C, so that nobody waits for Python's lock.
+    """
+    MPI = mpi.load()
+    try:
+        function = ctypes.CDLL(MPI.__file__).MPI_Iprobe
+    except (AttributeError, OSError):  # linked into Python itself
+        return None
+    address = ctypes.cast(function, ctypes.c_void_p).value
+    return Poll(address, MPI.COMM_SELF.handle, MPI.ANY_SOURCE, MPI.ANY_TAG)
+
+
+_SHARED = Path("/dev/shm")
+FOLDER = _SHARED if _SHARED.is_dir() else Path(tempfile.gettempdir())
+
+
+def has_room(nbytes: int) -> bool:
+    """Whether this process may make such a file. Writing to memory that is not there kills it."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    free = shutil.disk_usage(FOLDER).free
+    return nbytes <= (free if limit == resource.RLIM_INFINITY else min(free, limit))
+
+
+def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8]]:
+    """Zeroed memory of each rank, mapped by all. Collective among the ranks of a node.
+
+    Args:
+        comm: The ranks of the node.
+        nbytes: Size of each rank's part in bytes.
+
+    Returns:
+        (nbytes,) of each rank, in rank order.
+
+    Raises:
+        CollectiveError: A rank cannot map it; on all ranks.
+    """
+    rank, size = comm.Get_rank(), comm.Get_size()
+    path, problem = "", 0
+    if rank == 0:
+        descriptor, path = tempfile.mkstemp(prefix="mpidl-", dir=FOLDER)
+        os.close(descriptor)
+    try:
+        path = objects.bcast(comm, path, str)
+        memory = None
+        try:
+            memory = _map(path, size * nbytes)
+        except OSError as error:
+            problem = error.errno or 1
+        worst = int(objects.largest(comm, problem))
+    finally:
+        if rank == 0:
+            Path(path).unlink()
+    if worst or memory is None:
+        raise CollectiveError(
+            f"the ranks of a node cannot share memory: {os.strerror(worst)}",
+            file=FOLDER,
+            remedy=os_remedy(worst),
+            agreed=True,
+        )
+    return [memory[index * nbytes : (index + 1) * nbytes] for index in range(size)]
+
+
+def _map(path: str, nbytes: int) -> NDArray[np.uint8]:
+    """Map a file of this size; its pages are where they are first written."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        os.ftruncate(descriptor, nbytes)
+        return np.frombuffer(mmap.mmap(descriptor, nbytes), np.uint8)
+    finally:
+        os.close(descriptor)
+
 
 LINES = 4096  # bytes of a rank's control line, with room
 SLOT = 1 << 18  # bytes of each of its two slots
@@ -113,7 +204,7 @@ class SharedNode:
             pointers(*addresses),
             pointers(*(address + LINES for address in addresses)),
         )
-        poll = progress.poll()
+        poll = _mpi_poll()
         self._scratch: NDArray[Any] = np.zeros(self.size * SEGMENT, np.uint8)
         allowed = objects.allgather(self.comm, binding.allowed_cores(), tuple[int, ...])
         crowded = self.size > len(set().union(*allowed))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from mpidl.comm.startup import launcher
+from mpidl.comm import launcher
 from mpidl.environment import BIND
 from mpidl.errors import PlatformError
 

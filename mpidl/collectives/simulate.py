@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.collectives.engine.reduction import Reducer, tree_reduce
+from mpidl.collectives.reduction import Reducer, tree_reduce
 from mpidl.collectives.schedule import Algorithm, Exchange, Native, Round, Shared, block_range
 from mpidl.errors import CollectiveError
 

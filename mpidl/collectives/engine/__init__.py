@@ -1,1 +1,0 @@
-"""What gives schedules a meaning: execution, simulation, selection."""

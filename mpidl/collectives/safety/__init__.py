@@ -1,1 +1,0 @@
-"""Refuses what cannot work, and names ranks that never arrive."""
