@@ -23,6 +23,7 @@ from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
 
 if TYPE_CHECKING:
+    from mpidl.config import Config
     from mpidl.config.suggest import Facts, Suggestion
 
 
@@ -131,7 +132,9 @@ def _write_custom(args: InitCommand) -> JsonObject:
     name = run_name(Path(args.model.rpartition(":")[2].lower()), args.out)
     model = build_step_model(config.model, NumpyOps())
     has_optimizers = step_layer(model).has_optimizers
-    blocks = suggest_custom(data, args.model, name, ranks, has_optimizers=has_optimizers)
+    blocks = suggest_custom(
+        data, args.model, name, ranks, _count_samples(config), has_optimizers=has_optimizers
+    )
     command = f"mpirun -n {ranks} mpidl train {shlex.quote(str(args.out))}"
     text = write_toml(blocks, (f"Train: {command}", "See docs/how-to/custom-training.md."))
     write_file(args.out, text.encode())
@@ -140,6 +143,22 @@ def _write_custom(args: InitCommand) -> JsonObject:
     about = {"task": "custom", "model": args.model, "parameters": model.parameters.count}
     files = {"out": str(args.out), "settings": tomllib.loads(text), "notes": []}
     return about | files | {"ranks": ranks, "command": command}
+
+
+def _count_samples(config: Config) -> int:
+    """Return the length of the training data, or 0 if its class needs arguments."""
+    from mpidl.assembly.datasets import open_split
+    from mpidl.data.schema.manifest import load_manifest
+
+    if "train" not in config.data.custom_splits:
+        return sum(load_manifest(folder).samples for folder in config.data.folders)
+    try:
+        return len(open_split(config, "train"))
+    except ConfigError as error:
+        if error.setting != "data.train_args":
+            raise
+        notice(f"{error.what}; add data.train_args to the file")
+        return 0
 
 
 def _name_data(args: InitCommand) -> dict[str, Any]:

@@ -38,6 +38,7 @@ bench loader 600 python scripts/bench/data/loader.py
 bench train-step 3600 bash -c 'for model in mlp cnn resnet18 gpt; do
     mpirun -n 2 python scripts/bench/step/train_step.py --model "$model" || exit
 done'
+ranks 2 custom-steps 3600 python scripts/bench/custom_steps.py
 bench first-step 600 python scripts/bench/first_step.py
 bench products 300 python scripts/bench/kernels/products.py
 bench zero 900 bash -c 'for ranks in 2 8 16; do

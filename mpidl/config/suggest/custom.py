@@ -5,19 +5,26 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.config.suggest.facts import Block, Setting
+from mpidl.config.suggest.facts import Block, Setting, power_below
 
 GLOBAL_BATCH = 32
 
 
 def suggest_custom(
-    data: Mapping[str, Any], model: str, name: str, ranks: int, *, has_optimizers: bool
+    data: Mapping[str, Any],
+    model: str,
+    name: str,
+    ranks: int,
+    samples: int,
+    *,
+    has_optimizers: bool,
 ) -> list[Block]:
     """Return the sections of a custom step, with its most used settings as comments.
 
     Args:
         data: The settings "train", and "validation" and "test" if there are such datasets.
         name: Name of the run.
+        samples: Length of the training data; 0 if it is unknown.
         has_optimizers: The module defines `configure_optimizers`.
     """
     roles = {
@@ -38,10 +45,11 @@ def suggest_custom(
         Setting("clip_norm", 1.0, "gradient clipping", False),
         Setting("ema", 0.999, "evaluate and predict with a moving average of the weights", False),
     )
+    batch = min(GLOBAL_BATCH, power_below(samples or GLOBAL_BATCH))
     parts = max(4, 1 << (ranks - 1).bit_length())
     train = (
         Setting("epochs", 10, "passes over the training data"),
-        Setting("global_batch", max(GLOBAL_BATCH, parts), "samples of a step over all ranks"),
+        Setting("global_batch", max(batch, parts), "samples of a step over all ranks"),
         Setting(
             "micro_batches", parts, f"1 to {parts} ranks, as powers of two, give the same bits"
         ),

@@ -1,0 +1,1 @@
+"""Commands on runs with custom steps and datasets."""
