@@ -136,7 +136,7 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
     """Say how a run has ended. Collective."""
     trainer.close()
     say = partial(_say, trainer.context)
-    say(_describe_result(result, trainer.output))
+    say(_describe_result(result, trainer.output, trainer.parts.task.spec.task))
     report = trainer.parts.strategy.report()
     if figures := describe_report(report):
         say(f"{trainer.config.sync.strategy}: {figures}")
@@ -193,7 +193,7 @@ def _describe_channel(channel: str) -> str:
     return f"; {words[channel]} encrypted" if channel in words else ""
 
 
-def _describe_result(result: RunResult, output: Path) -> str:
+def _describe_result(result: RunResult, output: Path, task: str) -> str:
     from mpidl.observe.progress import write_rate
 
     test = "" if result.test is None else f"{result.test.describe()}\n"
@@ -211,16 +211,17 @@ def _describe_result(result: RunResult, output: Path) -> str:
         f"{result.quality.samples:,} samples; {result.seconds:.1f} s, "
         f"{write_rate(result.samples_per_second)} samples/s\n"
         f"{test}{_describe_privacy(result)}"
-        f"checkpoint: {result.checkpoint}{shown}{_next(result, output)}"
+        f"checkpoint: {result.checkpoint}{shown}{_next(result, output, task)}"
     )
 
 
-def _next(result: RunResult, output: Path) -> str:
+def _next(result: RunResult, output: Path, task: str) -> str:
     """What people do with their first trained model."""
     others = (path for path in output.parent.glob("*/config.json") if path.parent != output)
     if result.stopped or next(others, None) is not None:
         return ""
-    return f"\nnext: mpidl predict {shlex.quote(str(output))} NEW_DATA --out predictions.csv"
+    suffix = "h5" if task == "custom" else "csv"  # a table cannot hold outputs of variable size
+    return f"\nnext: mpidl predict {shlex.quote(str(output))} NEW_DATA --out predictions.{suffix}"
 
 
 def _describe_privacy(result: RunResult) -> str:

@@ -3,13 +3,45 @@
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+)
+from mpidl.serving.workers.model import ServedModel
 
+import mpidl
 from mpidl.cluster.checks import check_run
 from mpidl.config import load_config
 from mpidl.errors import ConfigError, DataError
+from mpidl.inference.predict import Predictor
 from mpidl.report.runs import read_run_settings
 from mpidl.report.status import _total_samples
 from tests.raising import raises
+from tests.unit.inference.custom.conftest import CONFIG
+from tests.unit.security.certified import new_ec
+
+LIGHTNING = """
+import lightning, torch
+
+class Lit(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.head = torch.nn.Linear(1, 1)
+
+    def training_step(self, batch, batch_idx):
+        x = batch["energy"][:, None]
+        loss = ((self.head(x) - 2 * x) ** 2).mean() / (1 + self.current_epoch)
+        self.log("train_loss", loss)
+        return loss
+
+    def predict_step(self, batch, batch_idx):
+        return {"batch": torch.full_like(batch["energy"], batch_idx)}
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 0.1)
+"""
 
 
 @pytest.mark.parametrize("model", ["Energy", pytest.param("Alternating", marks=pytest.mark.full)])
@@ -33,3 +65,51 @@ def test_submit_checks_datasets_and_settings():
         check("data.train_args.sizes=3")
     with raises(ConfigError, setting="loss.name"):
         check("loss.name=mse")
+
+
+@pytest.mark.full
+def test_lightning_module_is_checked_and_predicts(command):
+    pytest.importorskip("lightning")
+    Path("lit.py").write_text(LIGHTNING)
+    Path("run.toml").write_text(CONFIG.replace('name = "adam"\nlr = 0.01\n', ""))
+    settings = "run.toml --set model.name=lit.py:Lit"
+    checks = command(f"check {settings}")["checks"]
+    assert [name for name in checks if checks[name]["status"] != "passed"] == ["ranks"]
+    command(f"train {settings}")
+    run = mpidl.load("run")
+    assert command("evaluate run")["loss"] == min(run.metrics["loss"])
+    assert run.predict("data.py:Clouds")["batch"].tolist() == [index // 2 for index in range(22)]
+
+
+@pytest.mark.full
+def test_run_of_fit_keeps_its_collate_function(command):
+    from tests.unit.inference.custom.jobs import Clouds, collate
+
+    run = mpidl.fit(
+        Clouds(40), model="job.py:Energy", epochs=1, data={"collate": collate}, output="fitted"
+    )
+    assert [len(rows) for rows in run.predict(Clouds(5))["forces"]] == [1, 2, 3, 4, 1]
+    assert run.evaluate(Clouds(5))["samples"] == 5
+    assert "--data" in command("evaluate fitted", fails=True)
+
+
+@pytest.mark.full
+def test_bundle_reproduces_the_run(command):
+    key = new_ec()
+    Path("key.pem").write_bytes(
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    )
+    Path("key.pem").chmod(0o600)
+    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    Path("public.pem").write_bytes(public)
+    command("train run.toml --set optim.ema=0.5")
+    assert {path.name for path in Path("run/code").glob("*.py")} >= {"data.py", "job.py"}
+    command("bundle run --identity key.pem")
+    assert command("reproduce run/provenance.json --output again --trusted public.pem")["equal"]
+
+
+@pytest.mark.full
+def test_server_rejects_a_custom_step(command, context):
+    command("train run.toml --set train.epochs=1")
+    with raises(ConfigError, match="serve"):
+        ServedModel(None, Predictor("run", context))
