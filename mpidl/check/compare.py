@@ -139,13 +139,15 @@ def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Dif
 def compare_averages(run: Sequence[TakenStep], decay: float) -> Difference | None:
     """Compare the EMA of a run with the average of its parameters, computed in float64."""
     averages: Tensors = {}
+    largest: dict[str, float] = {}  # an average that passes through 0 keeps its rounding error
     for number, step in enumerate(run, 1):
-        for name in step.averages:
+        for name, actual in step.averages.items():
             values = step.parameters[name].astype(np.float64)
             averages[name] = decay * averages.get(name, values) + (1 - decay) * values
-        tolerance = ROUNDING["float32"].tolerance
-        if difference := compare_tensors(number, "average", step.averages, averages, tolerance):
-            return difference
+            size = largest[name] = max(largest.get(name, 0.0), _finite_norm(values))
+            deviation = _Deviation(_distance(actual, averages[name]), size, 0.0)
+            if deviation.relative > ROUNDING["float32"].tolerance:
+                return Difference(number, "average", name, deviation.relative)
     return None
 
 

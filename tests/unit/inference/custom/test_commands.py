@@ -9,7 +9,6 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
 )
-from mpidl.serving.workers.model import ServedModel
 
 import mpidl
 from mpidl.cluster.checks import check_run
@@ -18,6 +17,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.inference.predict import Predictor
 from mpidl.report.runs import read_run_settings
 from mpidl.report.status import _total_samples
+from mpidl.serving.workers.worker import ServedModel
 from tests.raising import raises
 from tests.unit.inference.custom.conftest import CONFIG
 from tests.unit.security.certified import new_ec
