@@ -16,7 +16,7 @@
    some thousand they try again, because processes may move. The results are the same.
 
    Sums run along one binary tree over the ranks, ((r0 + r1) + (r2 + r3)), as in
-   mpidl.collectives.algorithms.rabenseifner; 16-bit floats are added in float32 and rounded once, a
+   mpidl.collectives.algorithms; 16-bit floats are added in float32 and rounded once, a
    mean of them after the division. Before any data is touched all ranks compare signatures: the
    length, type and operation, and a mark that stands for the call as the user wrote it (collective,
    operation, root, name). */

@@ -1,13 +1,21 @@
-"""Augmentation: random changes of training samples, the same for any number of ranks.
+"""Data augmentation whose results do not depend on the number of ranks.
 
-What is drawn for a sample depends on the seed of the run, the epoch and the number of the sample
-alone: see docs/reference/models.md.
+The random numbers of a sample depend only on the run's seed, the epoch and the sample index. See
+docs/reference/models.md.
 """
 
-from mpidl.augment.base import Augmentation, Samples
-from mpidl.augment.mixing import Mixing, mix_targets
-from mpidl.augment.pipeline import Pipeline
-from mpidl.augment.registry import AUGMENTATIONS, AugmentConfig
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from mpidl.options import Place
+from mpidl.registry import Registry, Selection
+
+if TYPE_CHECKING:
+    from mpidl.augment.base import Augmentation, Samples
+    from mpidl.augment.mixing import Mixing, mix_targets
+    from mpidl.augment.pipeline import Pipeline
 
 __all__ = [
     "AUGMENTATIONS",
@@ -18,3 +26,68 @@ __all__ = [
     "Samples",
     "mix_targets",
 ]
+
+# Imported on first use: a run without augmentation needs only the settings.
+_SUBMODULES = {
+    "Augmentation": "base",
+    "Samples": "base",
+    "Mixing": "mixing",
+    "mix_targets": "mixing",
+    "Pipeline": "pipeline",
+}
+
+# In the order in which they are applied
+AUGMENTATIONS: Registry[type[Augmentation]] = Registry(
+    "augmentation",
+    "augment",
+    {
+        "patch": "mpidl.augment.geometric:Patch",
+        "crop": "mpidl.augment.geometric:Crop",
+        "roll": "mpidl.augment.geometric:Roll",
+        "rotate": "mpidl.augment.geometric:Rotate",
+        "flip": "mpidl.augment.geometric:Flip",
+        "jitter": "mpidl.augment.intensity:Jitter",
+        "noise": "mpidl.augment.intensity:Noise",
+        "cutout": "mpidl.augment.intensity:Cutout",
+        "mixup": "mpidl.augment.mixing:Mixup",
+        "cutmix": "mpidl.augment.mixing:Cutmix",
+    },
+)
+
+
+class AugmentConfig(Selection, frozen=True):
+    """Random changes of the training samples, each with its options (docs/reference/models.md)."""
+
+    REGISTRY: ClassVar[Registry[Any]] = AUGMENTATIONS
+
+    @property
+    def pairs(self) -> bool:
+        """Whether samples are mixed with partners."""
+        return any(issubclass(AUGMENTATIONS[name], __getattr__("Mixing")) for name in self.entries)
+
+    def check(self, place: Place) -> None:
+        """Refuse what cannot be together."""
+        if "crop" in self.entries and "patch" in self.entries:
+            raise place.error(
+                f"{place.name('crop')} and {place.name('patch')} both choose a window",
+                "crop",
+                remedy="use patch where images are larger than what a step can take, else crop",
+            )
+        if "crop" in self.entries and "roll" in self.entries:
+            raise place.error(
+                f"{place.name('crop')} and {place.name('roll')} both shift the samples",
+                "crop",
+                remedy="use roll where fields are periodic, else crop",
+            )
+        if "mixup" in self.entries and "cutmix" in self.entries:
+            raise place.error(
+                f"{place.name('mixup')} and {place.name('cutmix')} both mix the samples",
+                "mixup",
+                remedy="use one of them",
+            )
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _SUBMODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_SUBMODULES[name]}"), name)

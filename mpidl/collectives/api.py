@@ -16,11 +16,15 @@ import numpy as np
 from numpy import ndarray
 from numpy.typing import DTypeLike, NDArray
 
-from mpidl.collectives import checks, ring
-from mpidl.collectives.algorithms import ALL_GATHER, ALL_REDUCE, pairwise, tree
-from mpidl.collectives.algorithms.hierarchical import all_gather_on_node, reduce_scatter_on_node
-from mpidl.collectives.algorithms.native import native
-from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
+from mpidl.collectives import algorithms, checks, ring
+from mpidl.collectives.algorithms import (
+    ALL_GATHER,
+    ALL_REDUCE,
+    all_gather_on_node,
+    native,
+    recursive_doubling,
+    reduce_scatter_on_node,
+)
 from mpidl.collectives.dispatch import algorithm_for, goes_by_nccl, run, run_by_nccl, tag_of_call
 from mpidl.collectives.execute import execute
 from mpidl.collectives.group import Group, get_group
@@ -299,12 +303,12 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
 
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:
     """Reduce over all ranks into the root's `buffer` (n,); the others' contents are undefined."""
-    _run_rooted(tree.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
+    _run_rooted(algorithms.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
 
 
 def broadcast(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
     """The root's `buffer` (n,) reaches every rank, in place."""
-    _run_rooted(tree.broadcast, CollectiveCall("broadcast", buffer, "sum", name), comm, root)
+    _run_rooted(algorithms.broadcast, CollectiveCall("broadcast", buffer, "sum", name), comm, root)
 
 
 def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
@@ -313,12 +317,12 @@ def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
     Blocks are those of `schedule.block_range`; other ranks' buffers serve as room for what they
     pass on.
     """
-    _run_rooted(tree.gather, CollectiveCall("gather", buffer, "sum", name), comm, root)
+    _run_rooted(algorithms.gather, CollectiveCall("gather", buffer, "sum", name), comm, root)
 
 
 def scatter(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Any:
     """Block r of the root's `buffer` (n,) reaches rank r; returns the view of it."""
-    _run_rooted(tree.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
+    _run_rooted(algorithms.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
     return _own_block(buffer, get_group(comm))
 
 
@@ -339,7 +343,7 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
     """
     checks.buffer(buffer, "reduce_scatter", name)
     schedule: Algorithm = (
-        pairwise.direct_reduce_scatter if is_half(buffer.dtype) else ring.reduce_scatter
+        algorithms.direct_reduce_scatter if is_half(buffer.dtype) else ring.reduce_scatter
     )
     group = get_group(comm)
     if _shares_blocks(buffer, group):
@@ -399,14 +403,14 @@ def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
     both[: send.size] = send
     low, high = block_range(group.rank, group.size, send.size)
     both[send.size + low : send.size + high] = send[low:high]
-    _run_in_place(pairwise.exchange_pairs, CollectiveCall("all_to_all", both, "sum", name), group)
+    _run_in_place(algorithms.exchange_pairs, CollectiveCall("all_to_all", both, "sum", name), group)
     receive[...] = both[send.size :]
 
 
 def barrier(*, comm: Ranks) -> None:
     """Return once every rank has called it."""
     _run_in_place(
-        pairwise.dissemination, CollectiveCall("barrier", np.zeros(2, np.uint8), "sum"), comm
+        algorithms.dissemination, CollectiveCall("barrier", np.zeros(2, np.uint8), "sum"), comm
     )
 
 

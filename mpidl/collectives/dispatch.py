@@ -15,10 +15,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.collectives import checks
-from mpidl.collectives.algorithms import ALL_REDUCE, pairwise
-from mpidl.collectives.algorithms.hierarchical import fixed_order, hierarchical
-from mpidl.collectives.algorithms.rabenseifner import rabenseifner
+from mpidl.collectives import algorithms, checks
+from mpidl.collectives.algorithms import ALL_REDUCE, fixed_order, hierarchical, rabenseifner
 from mpidl.collectives.execute import execute, message_tag
 from mpidl.collectives.group import Group
 from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, call_hash, is_half
@@ -257,4 +255,4 @@ def _divides(algorithm: Algorithm, dtype: np.dtype[Any], group: Group) -> bool:
     shared = hierarchical(group.nodes), fixed_order(group.nodes)
     if group.node_count == 1 and algorithm in shared:
         return True
-    return is_half(dtype) and algorithm in (pairwise.direct, pairwise.direct_reduce_scatter)
+    return is_half(dtype) and algorithm in (algorithms.direct, algorithms.direct_reduce_scatter)

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any, ClassVar
 
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group
 from mpidl.former import provide_former_names
 from mpidl.optim import RunState
-from mpidl.options import Place, Section
-from mpidl.registry import Registry
+from mpidl.options import OneOf, Place, Section
+from mpidl.registry import Choice, Registry
 
 # the tensors in a bucket: (start, stop, shape), elements counted from the beginning of the bucket
 Layout = Sequence[tuple[int, int, tuple[int, ...]]]
@@ -85,6 +85,29 @@ COMPRESSORS: Registry[type[Compressor]] = Registry(
         "powersgd": "mpidl.compression.powersgd:PowerSGD",
     },
 )
+
+
+class CompressionChoice(Choice, frozen=True):
+    """How gradients are compressed.
+
+    Attributes:
+        name: The compressor, or "none".
+    """
+
+    REGISTRY: ClassVar[Registry[Any]] = COMPRESSORS
+    NONE: ClassVar[str] = "none"
+
+    name: Annotated[str, OneOf(COMPRESSORS, "none")] = "none"
+
+    def create(self, seed: int) -> Compressor | None:
+        """The compressor, or None.
+
+        Args:
+            seed: Seed of stochastic rounding and random factors.
+        """
+        if self.name == self.NONE:
+            return None
+        return COMPRESSORS[self.name](self.options, seed=seed)
 
 
 def create(name: str, *, seed: int = 0, **options: Any) -> Compressor:

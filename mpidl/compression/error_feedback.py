@@ -14,10 +14,17 @@ import math
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.comm.transport import array_module, is_device
+from mpidl.compression import Compressor
 from mpidl.optim import RunState
+
+
+def add_error_feedback(inner: Compressor) -> Compressor:
+    """A compressor that adds what it leaves out of a step to the next one."""
+    return type(inner)(replace(inner.options, error_feedback=True), seed=inner.seed)
 
 
 class Residuals:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import ops_for
 from mpidl.collectives import Group, checks, ring, run_rounds
-from mpidl.collectives.algorithms.pairwise import exchange_pairs
+from mpidl.collectives.algorithms import exchange_pairs
 from mpidl.collectives.reduction import BFLOAT16, FLOAT16
 from mpidl.collectives.schedule import NOTHING, Exchange, Round
 from mpidl.comm.transport import array_module

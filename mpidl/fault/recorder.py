@@ -26,8 +26,16 @@ from typing import Any
 from mpidl.collectives import watchdog
 from mpidl.comm.monitoring import journal, phases
 from mpidl.fault import flight
-from mpidl.fault.flight import AT_ALIVE, AT_COUNT, AT_END, AT_FROZEN, AT_JOURNAL, AT_RING
-from mpidl.fault.stacks import STACKS_SUFFIX, Stacks
+from mpidl.fault.flight import (
+    AT_ALIVE,
+    AT_COUNT,
+    AT_END,
+    AT_FROZEN,
+    AT_JOURNAL,
+    AT_RING,
+    STACKS_SUFFIX,
+    Stacks,
+)
 from mpidl.files import reserve
 
 _enter: Any = None

@@ -11,6 +11,7 @@ mpidl.augment.jitter mpidl.augment.intensity
 mpidl.augment.mixup mpidl.augment.mixing
 mpidl.augment.noise mpidl.augment.intensity
 mpidl.augment.patch mpidl.augment.geometric
+mpidl.augment.registry mpidl.augment
 mpidl.augment.roll mpidl.augment.geometric
 mpidl.augment.rotate mpidl.augment.geometric
 mpidl.backend.bfloat16 mpidl.backend.numpy_ops
@@ -44,7 +45,14 @@ mpidl.cluster.mpirun mpidl.cluster.script
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
 mpidl.cluster.probe.measure mpidl.cluster.probe.job
 mpidl.cluster.probe.node mpidl.cluster.probe.job
+mpidl.collectives.algorithms.hierarchical mpidl.collectives.algorithms
+mpidl.collectives.algorithms.native mpidl.collectives.algorithms
+mpidl.collectives.algorithms.nccl mpidl.collectives.algorithms
+mpidl.collectives.algorithms.pairwise mpidl.collectives.algorithms
+mpidl.collectives.algorithms.rabenseifner mpidl.collectives.algorithms
+mpidl.collectives.algorithms.recursive_doubling mpidl.collectives.algorithms
 mpidl.collectives.algorithms.ring mpidl.collectives.ring
+mpidl.collectives.algorithms.tree mpidl.collectives.algorithms
 mpidl.collectives.engine mpidl.collectives
 mpidl.collectives.engine.device mpidl.collectives.device
 mpidl.collectives.engine.execute mpidl.collectives.execute
@@ -75,7 +83,9 @@ mpidl.comm.startup.mpi_init mpidl.comm.mpi
 mpidl.comm.startup.own_environment mpidl.comm.context
 mpidl.comm.startup.patience mpidl.comm.mpi
 mpidl.comm.startup.vendor mpidl.comm.vendor
+mpidl.compression.choice mpidl.compression
 mpidl.compression.compressor mpidl.compression
+mpidl.compression.former mpidl.compression.error_feedback
 mpidl.compression.half mpidl.compression.quantization
 mpidl.compression.int8 mpidl.compression.quantization
 mpidl.compression.quantized mpidl.compression.quantization
@@ -146,6 +156,7 @@ mpidl.fault.assignment mpidl.fault.pool
 mpidl.fault.grammar mpidl.fault.injection
 mpidl.fault.monitor mpidl.fault.survive
 mpidl.fault.presence mpidl.fault.survive
+mpidl.fault.stacks mpidl.fault.flight
 mpidl.migrations.releases mpidl.migrations.opening
 mpidl.nn.torch.gradients mpidl.nn.torch.binding.gradients
 mpidl.optim.adam mpidl.optim.algorithms

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from itertools import zip_longest
 
-from mpidl.collectives.algorithms.rabenseifner import rabenseifner
-from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
+from mpidl.collectives.algorithms import rabenseifner, recursive_doubling
 from mpidl.collectives.execute import LARGE
 from mpidl.collectives.schedule import Algorithm, Exchange, Native, Range, Round, Shared
 from mpidl.performance.machine import Machine

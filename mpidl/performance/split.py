@@ -13,8 +13,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from mpidl.collectives.algorithms import ALL_GATHER
-from mpidl.collectives.algorithms.pairwise import exchange_pairs
+from mpidl.collectives.algorithms import ALL_GATHER, exchange_pairs
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.former import provide_former_names
 from mpidl.parallel.mesh import Mesh

@@ -8,8 +8,7 @@ from typing import Any
 from mpidl.backend import Array, Ops
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
-from mpidl.compression import Compressor
-from mpidl.compression.choice import CompressionChoice
+from mpidl.compression import CompressionChoice, Compressor
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.registry import Registry

@@ -5,7 +5,8 @@ from mpidl.former.rows import Call, Name, Names
 NAMES: dict[str, Names] = {
     "mpidl.compression": {
         "ErrorFeedback": Name(
-            "create(name, error_feedback=True)", by="mpidl.compression.former:add_error_feedback"
+            "create(name, error_feedback=True)",
+            by="mpidl.compression.error_feedback:add_error_feedback",
         )
     }
 }

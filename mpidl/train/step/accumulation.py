@@ -3,7 +3,7 @@
 The global batch is cut at fixed places into M micro-batches, M a power of two. The gradient of the
 batch is their sum along one binary tree: ((g0 + g1) + (g2 + g3)) + ... Each rank adds its own part
 of the tree here; the upper part is added by an all-reduce that combines neighbors first
-(mpidl.collectives.algorithms.rabenseifner; with two ranks every all-reduce does). So the result is
+(mpidl.collectives.algorithms; with two ranks every all-reduce does). So the result is
 the same to the last bit for 1, 2, 4, ... M ranks. Micro-batches also bound the memory for
 activations.
 """

@@ -16,7 +16,7 @@ from mpidl.collectives.api import Window
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, init
 from mpidl.comm.protected import is_protected
-from mpidl.compression.choice import CompressionChoice
+from mpidl.compression import CompressionChoice
 from mpidl.data.storage import hdf5
 from mpidl.errors import CollectiveError, SecurityError
 from mpidl.optim import SGD

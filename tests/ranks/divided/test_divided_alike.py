@@ -13,8 +13,7 @@ import pytest
 from mpidl.assembly.build import say_small_statistics
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import Group, all_reduce
-from mpidl.compression import COMPRESSORS
-from mpidl.compression.choice import CompressionChoice
+from mpidl.compression import COMPRESSORS, CompressionChoice
 from mpidl.nn import BatchNorm, CrossEntropy, Model
 from mpidl.optim import Adam, LossScaler
 from mpidl.options import Place

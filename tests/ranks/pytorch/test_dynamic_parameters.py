@@ -7,7 +7,7 @@ import pytest
 
 from mpidl import fleet
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.compression.choice import CompressionChoice
+from mpidl.compression import CompressionChoice
 from mpidl.errors import ConfigError
 from mpidl.nn import Model
 from mpidl.optim import AdamW

@@ -12,15 +12,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mpidl.collectives.algorithms import ALL_GATHER, ALL_REDUCE, pairwise, tree
-from mpidl.collectives.algorithms.hierarchical import (
+from mpidl.collectives import algorithms
+from mpidl.collectives.algorithms import (
+    ALL_GATHER,
+    ALL_REDUCE,
     all_gather_on_node,
     fixed_order,
     hierarchical,
+    rabenseifner,
+    recursive_doubling,
     reduce_scatter_on_node,
 )
-from mpidl.collectives.algorithms.rabenseifner import rabenseifner
-from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
 from mpidl.collectives.reduction import OPERATIONS, tree_reduce
 from mpidl.collectives.ring import reduce_scatter, ring
 from mpidl.collectives.schedule import Exchange, Round, block_range
@@ -121,11 +123,11 @@ def test_rooted_collectives(size: int, length: int, seed: int, data: st.DataObje
         simulate(partial(schedule, root=root), buffers)  # type: ignore[arg-type]
         return buffers
 
-    np.testing.assert_array_equal(after(tree.reduce)[root], np.sum(before, axis=0))
-    for buffer in after(tree.broadcast):
+    np.testing.assert_array_equal(after(algorithms.reduce)[root], np.sum(before, axis=0))
+    for buffer in after(algorithms.broadcast):
         np.testing.assert_array_equal(buffer, before[root])
-    gathered = after(tree.gather)[root]
-    scattered = after(tree.scatter)
+    gathered = after(algorithms.gather)[root]
+    scattered = after(algorithms.scatter)
     for rank, (low, high) in enumerate(mine):
         np.testing.assert_array_equal(gathered[low:high], before[rank][low:high])
         np.testing.assert_array_equal(scattered[rank][low:high], before[root][low:high])
@@ -144,7 +146,7 @@ def test_partitioned_collectives(size: int, length: int, seed: int) -> None:
         simulate(schedule, buffers)
         for buffer in buffers:
             np.testing.assert_array_equal(buffer, whole)
-    for schedule in (reduce_scatter, pairwise.direct_reduce_scatter, reduce_scatter_on_node):
+    for schedule in (reduce_scatter, algorithms.direct_reduce_scatter, reduce_scatter_on_node):
         buffers = [buffer.copy() for buffer in before]
         simulate(schedule, buffers)
         for rank, buffer in enumerate(buffers):
@@ -158,7 +160,7 @@ def test_all_to_all(size: int) -> None:
         np.concatenate([100 * rank + np.arange(size), np.full(size, 100 * rank + rank)])
         for rank in range(size)
     ]
-    simulate(pairwise.exchange_pairs, buffers)
+    simulate(algorithms.exchange_pairs, buffers)
     for rank, buffer in enumerate(buffers):
         np.testing.assert_array_equal(buffer[size:], 100 * np.arange(size) + rank)
 
@@ -167,11 +169,11 @@ def test_all_to_all(size: int) -> None:
 def test_bruck_and_the_barrier_take_the_fewest_rounds(size: int) -> None:
     wanted = math.ceil(math.log2(size))
     assert (
-        simulate(pairwise.dissemination, [np.zeros(2, np.uint8) for _ in range(size)]).rounds
+        simulate(algorithms.dissemination, [np.zeros(2, np.uint8) for _ in range(size)]).rounds
         == [wanted] * size
     )
     assert (
-        max(simulate(pairwise.bruck, [np.zeros(size) for _ in range(size)]).rounds) <= 2 * wanted
+        max(simulate(algorithms.bruck, [np.zeros(size) for _ in range(size)]).rounds) <= 2 * wanted
     )  # parts may wrap around
 
 
@@ -218,7 +220,7 @@ def test_sixteen_bit_floats_are_rounded_once(dtype: type) -> None:
     buffers = [rng.standard_normal(64).astype(dtype) for _ in range(16)]
     wanted = np.sum([buffer.astype(np.float64) for buffer in buffers], axis=0)
     once, hops = [buffer.copy() for buffer in buffers], [buffer.copy() for buffer in buffers]
-    simulate(pairwise.direct, once)
+    simulate(algorithms.direct, once)
     simulate(ring, hops)
     half_step = np.spacing(np.abs(wanted).astype(dtype)).astype(np.float64) / 2
     assert (np.abs(once[0].astype(np.float64) - wanted) <= half_step * 1.01).all()

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from mpidl.fault import flight, stacks
+from mpidl.fault import flight
 from mpidl.fault.diagnosis import diagnose
 
 CRASH = """
@@ -32,7 +32,7 @@ def test_a_segmentation_fault_is_told_from_a_kill(tmp_path: Path) -> None:
 
 def test_write_after_close_does_nothing(tmp_path: Path) -> None:
     """The watchdog thread can report while the main thread closes the flight recorder."""
-    writer = stacks.Stacks(tmp_path / "rank.stacks")
+    writer = flight.Stacks(tmp_path / "rank.stacks")
     writer.close()
     writer.write()
     assert (tmp_path / "rank.stacks").read_text() == ""

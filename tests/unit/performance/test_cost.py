@@ -6,10 +6,7 @@ import math
 
 import pytest
 
-from mpidl.collectives.algorithms.hierarchical import hierarchical
-from mpidl.collectives.algorithms.rabenseifner import rabenseifner
-from mpidl.collectives.algorithms.recursive_doubling import recursive_doubling
-from mpidl.collectives.algorithms.tree import tree
+from mpidl.collectives.algorithms import hierarchical, rabenseifner, recursive_doubling, tree
 from mpidl.collectives.ring import ring
 from mpidl.collectives.schedule import Algorithm
 from mpidl.performance.cost import predict

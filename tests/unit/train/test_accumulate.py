@@ -8,7 +8,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.collectives.algorithms.rabenseifner import rabenseifner
+from mpidl.collectives.algorithms import rabenseifner
 from mpidl.collectives.simulate import simulate
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.nn import FlatParameters, ParameterSpec

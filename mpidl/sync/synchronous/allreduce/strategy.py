@@ -12,8 +12,7 @@ from mpidl.collectives import all_reduce, checks
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.compression import Compressor
-from mpidl.compression.choice import CompressionChoice
+from mpidl.compression import CompressionChoice, Compressor
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState, mean_over_parts
