@@ -24,6 +24,7 @@ EXTRAS = {
     "grpc": "serve",
     "h5netcdf": "netcdf",
     "httptools": "serve",
+    "jwt": "security",
     "matplotlib": "plot",
     "mlflow": "mlflow",
     "python_calamine": "excel",

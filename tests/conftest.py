@@ -53,8 +53,8 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
 @pytest.fixture(autouse=True)
 def _forget_encrypted_inputs() -> None:
     """Keep the files that one test has decrypted from deciding how the next one's are written."""
-    if keys := sys.modules.get("mpidl.security.sealing.keys"):
-        keys.forget_inputs()
+    if sealed := sys.modules.get("mpidl.storage.sealed"):
+        sealed.forget_inputs()
 
 
 def _cupy_ops() -> Any:

@@ -17,7 +17,7 @@ from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, write_file
 from mpidl.observe.metrics import read_metrics
-from mpidl.storage import is_sealed, signature_path, update_names
+from mpidl.storage import is_sealed, signature_path
 from mpidl.train.observers.metrics import METRICS
 
 MARK = "saved.json"  # where a copy comes from
@@ -62,6 +62,8 @@ def look_at(path: Path) -> About:
     complete = meta.epoch >= meta.config["train"]["epochs"]
     settings = essential(stored_settings(meta, file))
     if (security := settings.get("security", {})).get("seal_for") and is_sealed(file):
+        from mpidl.storage import update_names
+
         security["seal_for"] = update_names(security["seal_for"], file)
     return About(settings, meta.step, epoch, complete)
 

@@ -110,7 +110,7 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
     from mpidl.errors import DataError
     from mpidl.files import reading
     from mpidl.security.audit.folder import trace_history
-    from mpidl.security.sealing.reader import content_sha256
+    from mpidl.storage.reading import content_sha256
 
     file = args.named()
     with reading(file):

@@ -13,8 +13,6 @@ from cryptography import x509
 from mpidl.errors import ConfigError, SecurityError, nearest
 from mpidl.files import check_folder, reading, writing
 from mpidl.security.authority import authority, enrolment, requests
-from mpidl.security.authority import authority as browser_root
-from mpidl.security.authority import authority as succession
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import fingerprint
 from mpidl.security.identity.identity import SiteTrust, key_folder, load_identity
@@ -250,7 +248,7 @@ def renew_root(args: RenewRoot) -> Result:
     opened = authority.open_authority()
     if args.end_former:
         with writing(opened.site):
-            number = succession.end_former(opened, args.list_days)
+            number = authority.end_former(opened, args.list_days)
         line = f"the former root is revoked: bring {opened.site} to all (list number {number})"
         return {"number": number, "lines": [line]}
     policy = policy_file()
@@ -258,7 +256,7 @@ def renew_root(args: RenewRoot) -> Result:
         load_policy(SiteTrust.load())  # what was changed is not to be signed by the way
     passphrase = keystore.ask_passphrase(f"the new root of {opened.name.site}", new=True)
     with writing(opened.site):
-        made = succession.succeed(opened, passphrase, _lifetime(args), args.list_days)
+        made = authority.succeed(opened, passphrase, _lifetime(args), args.list_days)
         if signature_file(policy).exists():
             sign_policy(policy, made)
     return {
@@ -275,7 +273,7 @@ def show(args: ShowKeys) -> Result:
     """Check and list certificates."""
     trust = SiteTrust.load()
     until, number = trust.revocations.until, trust.revocations.number
-    browsers = keystore.site_folder() / browser_root.CERTIFICATE
+    browsers = keystore.site_folder() / authority.CERTIFICATE
     lines = [
         f"site {trust.site}: root until {trust.root.not_valid_after_utc:%F}, SHA-256 "
         f"{fingerprint(trust.root)}",

@@ -19,10 +19,10 @@ from mpidl.checkpoint.origin import JobOrigin, Text
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files import reading
 from mpidl.options import Place
-from mpidl.security.sealing.reader import content_sha256
 from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MOST_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import Signatory, TrustedSigners
+from mpidl.storage.reading import content_sha256
 from mpidl.storage.settings import AuditConfig
 
 NAME = "provenance.json"

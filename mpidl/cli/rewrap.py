@@ -36,8 +36,7 @@ class RewrapCommand(Command, frozen=True):
         """Re-wrap. Collective: the ranks divide the files."""
         from mpidl.cli.sealed_paths import each_file
         from mpidl.security.sealing.files import encrypt_anew, rewrap
-        from mpidl.security.sealing.reader import is_sealed
-        from mpidl.security.signing.statement import signature_path
+        from mpidl.storage.sealed import is_sealed, signature_path
 
         if not (self.add or self.remove or self.new_key):
             raise ConfigError(
@@ -75,7 +74,7 @@ def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
     """
     from mpidl.cli.sealed_paths import each_file
     from mpidl.security.sealing.files import JOURNAL, recipients
-    from mpidl.security.sealing.reader import is_sealed
+    from mpidl.storage.sealed import is_sealed
 
     def read(path: Path, target: Path) -> tuple[str, ...]:
         if path.with_name(path.name + JOURNAL).exists():

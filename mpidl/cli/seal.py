@@ -35,8 +35,7 @@ class SealCommand(Command, frozen=True):
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
         from mpidl.security.sealing.keys import envelope_for
-        from mpidl.security.sealing.reader import is_sealed
-        from mpidl.security.signing.statement import SUFFIX
+        from mpidl.storage.sealed import SUFFIX, is_sealed
 
         envelope = envelope_for(self.recipients)
 

@@ -28,7 +28,7 @@ class UnsealCommand(Command, frozen=True):
         """Unseal. Collective: the ranks divide the files."""
         from mpidl.cli.sealed_paths import each_file
         from mpidl.security.sealing.files import check_file, unseal_file
-        from mpidl.security.sealing.reader import is_sealed
+        from mpidl.storage.sealed import is_sealed
 
         def unseal(path: Path, target: Path) -> bool:
             if not is_sealed(path):

@@ -2,31 +2,42 @@
 
 Reading checks the policy, verifies signatures and decrypts. Writing encrypts for the recipients of
 whatever the current `Operation` has decrypted, then signs and audits. Without security settings or
-encrypted files it does none of this, and `cryptography` is not imported. Only this package, `cli`
-and `serving` import `mpidl.security`.
+encrypted files it does none of this, and imports no module of `mpidl.security`. Only this
+package, `cli` and `serving` import `mpidl.security`.
 """
 
-from mpidl.security.sealing.files import write_sealed, write_stream
-from mpidl.security.sealing.format import MAGIC, ROOM
-from mpidl.security.sealing.keys import SealingKey, update_names
-from mpidl.security.sealing.reader import (
-    NotAuthentic,
-    SealedFile,
-    content_sha256,
-    content_size,
-    is_sealed,
-    read_bytes,
-    refuse_plain,
-    requiring,
-    unseal_bytes,
-)
-from mpidl.security.sealing.writer import ChunkCipher, SealedWriter
-from mpidl.security.signing.statement import SIGNATURE, signature_path
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
 from mpidl.storage.access import Access
-from mpidl.storage.contents import decrypted_path, open_output, temporary_file, write_output
+from mpidl.storage.contents import (
+    open_output,
+    temporary_file,
+    write_output,
+    write_sealed,
+    write_stream,
+)
 from mpidl.storage.journal import Journal
 from mpidl.storage.operation import Operation, current_operation
 from mpidl.storage.protection import PLAINTEXT, Protection, SealFor, choose_protection
+from mpidl.storage.reading import (
+    content_sha256,
+    content_size,
+    decrypted_path,
+    open_encrypted,
+    read_bytes,
+    unseal_bytes,
+)
+from mpidl.storage.sealed import (
+    MAGIC,
+    ROOM,
+    SIGNATURE,
+    NotAuthentic,
+    is_sealed,
+    refuse_plain,
+    requiring,
+    signature_path,
+)
 from mpidl.storage.settings import (
     SECURITY_PATHS,
     SecurityConfig,
@@ -34,6 +45,15 @@ from mpidl.storage.settings import (
     open_channel,
     site_security,
 )
+
+if TYPE_CHECKING:
+    from mpidl.security.sealing.keys import SealingKey, update_names
+    from mpidl.security.sealing.reader import SealedFile
+    from mpidl.security.sealing.writer import ChunkCipher, SealedWriter
+
+# Name -> module of `mpidl.security.sealing`. Import these names only where a file is encrypted.
+_LAZY = {"ChunkCipher": "writer", "SealedFile": "reader", "SealedWriter": "writer"}
+_LAZY |= {"SealingKey": "keys", "update_names": "keys"}
 
 __all__ = [
     "MAGIC",
@@ -60,6 +80,7 @@ __all__ = [
     "decrypted_path",
     "is_sealed",
     "open_channel",
+    "open_encrypted",
     "open_output",
     "read_bytes",
     "refuse_plain",
@@ -73,3 +94,9 @@ __all__ = [
     "write_sealed",
     "write_stream",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _LAZY:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"mpidl.security.sealing.{_LAZY[name]}"), name)

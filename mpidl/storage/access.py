@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Self
 
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
-from mpidl.security.sealing.reader import is_sealed, refuse_plain, requiring
+from mpidl.storage.sealed import is_sealed, refuse_plain, requiring
 from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:

@@ -5,16 +5,41 @@ from __future__ import annotations
 import io
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
-from mpidl.files import reading, write_atomically
-from mpidl.security.sealing.files import write_sealed
-from mpidl.security.sealing.reader import SealedFile, is_sealed
+from mpidl.files import write_atomically, write_file
 from mpidl.storage.operation import current_operation
 from mpidl.storage.protection import SealFor, choose_protection
+
+if TYPE_CHECKING:
+    from mpidl.security.sealing.keys import SealingKey
+
+
+def write_stream(
+    path: Path, pieces: Iterable[bytes | memoryview], envelope: SealingKey | None
+) -> None:
+    """Write byte chunks to a file, encrypted if `envelope` is a key. The write is not atomic."""
+    if envelope is None:
+        with open(path, "wb") as file:
+            file.writelines(pieces)
+        return
+    from mpidl.security.sealing.files import write_encrypted
+
+    write_encrypted(pieces, path, envelope)
+
+
+def write_sealed(
+    path: Path | str, content: bytes | memoryview, envelope: SealingKey | None
+) -> None:
+    """Write a file atomically, encrypted if `envelope` is a key."""
+    if envelope is None:
+        write_file(path, content)
+        return
+    with write_atomically(path) as partial:
+        write_stream(partial, [content], envelope)
 
 
 def write_output(path: Path | str, content: bytes | memoryview, seal_for: SealFor = ()) -> None:
@@ -49,16 +74,3 @@ def temporary_file() -> BinaryIO:
     if operation.seal_for or operation.security.seal_for or operation.encrypted_inputs:
         return open(os.memfd_create("mpidl"), "w+b")
     return tempfile.TemporaryFile(prefix="mpidl-")
-
-
-@contextmanager
-def decrypted_path(path: Path | str) -> Iterator[Path | str]:
-    """Yield a path from which a library can read a file's plaintext, decrypted into memory."""
-    if not is_sealed(path):
-        yield path
-        return
-    with open(os.memfd_create("mpidl"), "w+b") as memory:
-        with reading(path), SealedFile(path) as file:
-            memory.writelines(file.pieces())
-        memory.flush()
-        yield f"/proc/self/fd/{memory.fileno()}"

@@ -11,7 +11,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import reading
-from mpidl.security.sealing.reader import content_sha256
+from mpidl.storage.reading import content_sha256
 from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:

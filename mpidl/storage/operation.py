@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm import launcher
 from mpidl.errors import notice
-from mpidl.security.sealing.keys import EncryptedInput, inputs_since, mark_inputs
 from mpidl.storage.access import Access
 from mpidl.storage.journal import AuditedCommand, Journal
+from mpidl.storage.sealed import EncryptedInput, inputs_since, mark_inputs
 from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:

@@ -5,19 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
-from mpidl.security.sealing.keys import (
-    EncryptedInput,
-    Recipient,
-    SealingKey,
-    Skip,
-    resolve_names,
-    revalidate,
-)
 from mpidl.storage.operation import Operation, current_operation
+from mpidl.storage.sealed import EncryptedInput, Recipient
 from mpidl.storage.settings import site_security
+
+if TYPE_CHECKING:
+    from mpidl.security.sealing.keys import SealingKey, Skip
 
 REMEDY = (
     "name recipients (--seal-for, or security.seal_for in a run), or ask for unencrypted results "
@@ -36,7 +33,11 @@ class Protection:
 
     def create_key(self) -> SealingKey | None:
         """Return a new key for the recipients, or None if there are none."""
-        return SealingKey.make(self.recipients) if self.recipients else None
+        if not self.recipients:
+            return None
+        from mpidl.security.sealing.keys import SealingKey
+
+        return SealingKey.make(self.recipients)
 
 
 PLAINTEXT = Protection()
@@ -85,6 +86,8 @@ def _choose(
     site_names = site_security().seal_for if stored or inputs else ()
     if not (names or inputs or site_names):
         return PLAINTEXT
+    from mpidl.security.sealing.keys import resolve_names
+
     skipped: dict[str, str] = {}
     recipients = resolve_names([*names, *site_names], skipped.__setitem__)
     inherits = inputs and set(names) <= set(site_names)  # a run's settings include the site's
@@ -103,6 +106,8 @@ def _choose(
 
 def _common_recipients(inputs: Sequence[EncryptedInput], skip: Skip) -> list[Recipient]:
     """Return the valid recipients who can open every input."""
+    from mpidl.security.sealing.keys import revalidate
+
     first, *others = (revalidate(file.recipients, skip) for file in inputs)
     keys = [{recipient.key for recipient in recipients} for recipients in others]
     return [recipient for recipient in first if all(recipient.key in group for group in keys)]

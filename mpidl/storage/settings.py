@@ -18,8 +18,7 @@ from mpidl.files import read_toml
 from mpidl.options import SET, OneOf, Place, Positive, Section
 from mpidl.paths import expand_settings
 from mpidl.registry import Choice, Registry
-from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing import reader as sealed_file
+from mpidl.storage.sealed import require
 
 if TYPE_CHECKING:
     from mpidl.security.signing.signer import Signer
@@ -81,7 +80,7 @@ def check_open(context: Context, channel: ChannelConfig) -> None:
         raise SecurityError(
             "the settings ask for encrypted ranks, but the channel was not opened",
             setting="security.channel",
-            remedy="call mpidl.storage.settings.open_channel before, or set MPIDL_CHANNEL",
+            remedy="call mpidl.storage.open_channel first, or set MPIDL_CHANNEL",
         )
 
 
@@ -182,12 +181,14 @@ class SecurityConfig(Section, frozen=True):
         """
         if self.key_folder or self.seal_for or self.require_sealed:
             self.use_keys()
-            sealed_file.require(self.require_sealed)
+            require(self.require_sealed)
 
     def use_keys(self) -> None:
         """Use the keys of `key_folder`, if it is set, in this process from now on."""
         if self.key_folder:
-            sealing_keys.use(self.key_folder)
+            from mpidl.security.sealing.keys import use
+
+            use(self.key_folder)
 
     def choose(self, identity: str | None = None, trusted: Sequence[str] = ()) -> Self:
         """These settings with what a command line says in place of them.

@@ -28,7 +28,7 @@ from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_d
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
-from mpidl.storage import SealedFile, is_sealed
+from mpidl.storage import is_sealed, open_encrypted
 
 BLOCKS = 256  # parts of the data, evenly spaced, that the scanned samples come from
 SCAN_BYTES = 256 << 20  # that are scanned unless all are asked for
@@ -261,7 +261,7 @@ def _is_hdf5(path: Path) -> bool:
     """Whether it is a file, sealed or not, that begins as HDF5 does, and holds arrays."""
     if not path.is_file() or Hdf5TableImporter.accepts(path):
         return False
-    with reading(path), SealedFile(path) if is_sealed(path) else open(path, "rb") as file:
+    with reading(path), open_encrypted(path) if is_sealed(path) else open(path, "rb") as file:
         return file.read(len(SIGNATURE)) == SIGNATURE
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from msgspec import structs
@@ -41,7 +41,11 @@ from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing
 from mpidl.messages import MessageText, Option
-from mpidl.storage import SealFor, SealingKey, choose_protection, content_sha256, content_size
+from mpidl.storage import SealFor, choose_protection, content_sha256, content_size
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
 
 READ_BYTES = 32 << 20  # of the source, in memory at a time
 SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # the same for `Source.separate`

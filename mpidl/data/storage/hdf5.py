@@ -25,7 +25,7 @@ from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.files import COPY, read_error
 from mpidl.own.python_state import list_names
-from mpidl.storage import MAGIC, SealedFile, is_sealed, refuse_plain
+from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
 
 mpi.preload()  # before h5py, see mpidl.comm.mpi
 import h5py as h5py  # noqa: E402
@@ -33,7 +33,7 @@ import h5py as h5py  # noqa: E402
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from mpidl.storage import SealingKey
+    from mpidl.storage import SealedFile, SealingKey
 
 Ranges = Sequence[tuple[int, int]]
 PAGE = 4096  # bytes
@@ -99,7 +99,7 @@ class _SealedFile(h5py.File):  # type: ignore[misc]
     """
 
     def __init__(self, path: Path | str, **options: Any) -> None:
-        self.sealed = SealedFile(path)
+        self.sealed = open_encrypted(path)
         try:
             super().__init__(self.sealed, "r", **options)
         except BaseException:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,11 @@ from numpy.typing import NDArray
 from mpidl.backend.signature import Binder, C, Kernel
 from mpidl.data.schema.field import WHOLE, Part
 from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
-from mpidl.storage import ROOM, NotAuthentic, SealedFile
+from mpidl.storage import ROOM, NotAuthentic
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealedFile
+
 
 # The place of one chunk is searched from the first one on: 18 ns a chunk, for each of them
 MOST_CHUNKS = 20_000

@@ -7,9 +7,10 @@ import io
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from mpidl.storage import SealedWriter, SealingKey
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
 
 
 class _Target(Protocol):
@@ -133,6 +134,8 @@ def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _Target:
         return _PlainFile(path, mode)
     if mode != "w":
         raise ValueError("a sealed file is written at once")
+    from mpidl.storage import SealedWriter
+
     return SealedWriter(path, seal)
 
 

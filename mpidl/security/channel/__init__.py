@@ -1,5 +1,5 @@
 """Encrypted messages between the ranks of a job."""
 
-from mpidl.former import provide_submodule_names
+from mpidl.former import provide_former_names
 
-provide_submodule_names(__name__, "section")
+provide_former_names(__name__)

@@ -2,4 +2,4 @@
 
 from mpidl.former import provide_submodule_names
 
-provide_submodule_names(__name__, "identity", "key_pair")
+provide_submodule_names(__name__, "identity", "keystore")

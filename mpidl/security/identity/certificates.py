@@ -54,7 +54,7 @@ def integer(number: int) -> bytes:
     return tlv(2, number.to_bytes(number.bit_length() // 8 + 1, "big"))
 
 
-def signed(content: bytes, signature: bytes) -> bytes:
+def signed_der(content: bytes, signature: bytes) -> bytes:
     """A certificate or a list: its content, signed with Ed25519, in the one spelling of DER.
 
     `cryptography` also takes a signature that says to have spare bits, where those are 0: another

@@ -1,15 +1,13 @@
-"""Signed messages: JSON Web Signatures (RFC 7515) in compact form, with Ed25519 only (RFC 8037).
+"""Signed messages: compact JSON Web Signatures (RFC 7515) with Ed25519 (RFC 8037), using PyJWT.
 
-What makes such formats dangerous is not left open: the algorithm is no choice of the sender, each
-use has a type of its own that is part of what is signed, and a message has one spelling only (bits
-of base64 that mean nothing must be 0). The key is found by the caller, never in the message; the
-certificates in it (`x5c`) are believed only after `SiteTrust.verify`.
+This module narrows what PyJWT accepts. The algorithm is fixed, each use has its own signed `typ`,
+unknown header fields are rejected, and a message has a size limit and one valid encoding. The
+caller supplies the key; certificates in `x5c` are trusted only after `SiteTrust.verify`.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,26 +15,21 @@ from typing import Annotated, Literal
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from mpidl.errors import SecurityError
+from mpidl.extras import load_extra
 from mpidl.security.identity.certificates import MALFORMED, MOST_CERTIFICATES
 
 MOST_BYTES = 16 << 10
 REMEDY = "ask its sender for a new one"
+ACTIVITY = "signing or verifying a token, policy or certificate request"
 _Encoded = Annotated[str, msgspec.Meta(max_length=8192)]
 
 
-class SignatureHeader(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """The protected header: everything else in it is refused.
-
-    Attributes:
-        alg: The algorithm; always EdDSA.
-        typ: What the message is for.
-        x5c: Certificates of the signer, its own first, as DER in base64.
-    """
+class SignatureHeader(msgspec.Struct, forbid_unknown_fields=True):
+    """The protected header. `x5c` is the signer's certificate chain, leaf first, as base64 DER."""
 
     alg: Literal["EdDSA"]
     typ: Annotated[str, msgspec.Meta(max_length=64)]
@@ -45,46 +38,33 @@ class SignatureHeader(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=
 
 @dataclass(frozen=True)
 class Message:
-    """A message that was taken apart; not verified.
-
-    Attributes:
-        payload: The content, any bytes.
-        signature: 64 bytes.
-    """
+    """A parsed message whose signature is not yet verified. `where` names it in errors."""
 
     header: SignatureHeader
     payload: bytes
-    signed: bytes
-    signature: bytes
+    encoded: bytes
     where: str | Path
 
     def verify(self, key: Ed25519PublicKey) -> bytes:
-        """The payload, if the holder of a key has signed it.
-
-        Raises:
-            SecurityError: Somebody else did, or it was changed.
-        """
+        """Return the payload, or raise SecurityError if the signature does not match `key`."""
+        jwt = load_extra("jwt", ACTIVITY)
         try:
-            key.verify(self.signature, self.signed)
-        except InvalidSignature as error:
+            jwt.api_jws.decode(self.encoded, key, algorithms=["EdDSA"])
+        except jwt.PyJWTError as error:
             raise malformed(self.where) from error
         return self.payload
 
     def chain(self) -> tuple[x509.Certificate, ...]:
-        """The certificates in the header, not validated.
-
-        Raises:
-            SecurityError: They are malformed.
-        """
+        """Return the header's certificates, unvalidated. Raises SecurityError if malformed."""
         try:
-            found = [base64.b64decode(text, validate=True) for text in self.header.x5c]
-            return tuple(map(x509.load_der_x509_certificate, found))
+            encoded = [base64.b64decode(text, validate=True) for text in self.header.x5c]
+            return tuple(map(x509.load_der_x509_certificate, encoded))
         except MALFORMED as error:
             raise malformed(self.where) from error
 
 
 def malformed(where: str | Path) -> SecurityError:
-    """The one error of messages that are malformed, changed, or signed by somebody else."""
+    """Return the single error used for malformed, modified and wrongly signed messages."""
     file = where if isinstance(where, Path) else ""
     return SecurityError(
         "is malformed, or its signature is wrong", where=str(where), file=file, remedy=REMEDY
@@ -94,54 +74,28 @@ def malformed(where: str | Path) -> SecurityError:
 def sign(
     kind: str, payload: bytes, key: Ed25519PrivateKey, chain: Sequence[x509.Certificate] = ()
 ) -> str:
-    """Sign a message.
-
-    Args:
-        kind: What it is for (`typ`).
-        payload: The content, any bytes.
-        chain: The signer's certificates, if they travel with it.
-    """
-    certificates = [base64.b64encode(each.public_bytes(Encoding.DER)).decode() for each in chain]
-    header = msgspec.json.encode(SignatureHeader("EdDSA", kind, certificates))
-    signed = _encode(header) + "." + _encode(payload)
-    return signed + "." + _encode(key.sign(signed.encode()))
+    """Sign `payload` as a message of type `kind`, and embed the signer's `chain` if it is given."""
+    x5c = [base64.b64encode(item.public_bytes(Encoding.DER)).decode() for item in chain]
+    header = {"typ": kind, "x5c": x5c} if x5c else {"typ": kind}
+    return str(load_extra("jwt", ACTIVITY).api_jws.encode(payload, key, "EdDSA", header))
 
 
 def parse(text: str | bytes, kind: str, where: str | Path) -> Message:
-    """Take a message apart.
-
-    Args:
-        text: The message as it came; it may hold anything.
-        kind: What it must be for.
+    """Parse an untrusted message without verifying its signature.
 
     Raises:
-        SecurityError: It is malformed, too large, or for something else.
+        SecurityError: The message is malformed, too large, or not of type `kind`.
     """
+    jwt = load_extra("jwt", ACTIVITY)
     raw = text.encode("utf-8", "replace") if isinstance(text, str) else text
-    parts = raw.split(b".") if len(raw) <= MOST_BYTES else []
-    if len(parts) != 3:
+    # PyJWT rejects non-canonical base64url but allows padding, which would be a second encoding
+    if len(raw) > MOST_BYTES or b"=" in raw:
         raise malformed(where)
     try:
-        head, payload, signature = map(_decode, parts)
-        header = msgspec.json.decode(head, type=SignatureHeader)
-    except (ValueError, RecursionError) as error:  # msgspec's and binascii's are ValueErrors
+        parts = jwt.api_jws.decode_complete(raw, options={"verify_signature": False})
+        header = msgspec.convert(parts["header"], SignatureHeader)
+    except (jwt.PyJWTError, ValueError) as error:
         raise malformed(where) from error
-    if header.typ != kind or len(signature) != 64:
+    if header.typ != kind or len(parts["signature"]) != 64:
         raise malformed(where)
-    return Message(header, payload, parts[0] + b"." + parts[1], signature, where)
-
-
-def _encode(content: bytes) -> str:
-    return base64.urlsafe_b64encode(content).rstrip(b"=").decode()
-
-
-def _decode(text: bytes) -> bytes:
-    """Base64url without padding, in its one canonical spelling.
-
-    Raises:
-        ValueError: It is spelled otherwise.
-    """
-    content = base64.urlsafe_b64decode(text + b"=" * (-len(text) % 4))
-    if _encode(content).encode() != text:
-        raise binascii.Error("not canonical")
-    return content
+    return Message(header, parts["payload"], raw, where)

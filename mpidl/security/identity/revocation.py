@@ -22,8 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID
 
 from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
-from mpidl.security.identity import certificates as der
-from mpidl.security.identity.certificates import MALFORMED, SKEW
+from mpidl.security.identity.certificates import MALFORMED, SKEW, signed_der
 from mpidl.security.identity.keystore import make_folder, read_public, write_private
 
 MOST_BYTES = 4 << 20
@@ -116,7 +115,7 @@ def load_list(content: bytes, root: x509.Certificate, where: str) -> Revocations
     try:
         found = x509.load_pem_x509_crl(content)
         whole = found.public_bytes(Encoding.PEM) == content
-        one = der.signed(found.tbs_certlist_bytes, found.signature)
+        one = signed_der(found.tbs_certlist_bytes, found.signature)
         signed = found.public_bytes(Encoding.DER) == one and _is_by(found, root)
         extensions = {each.oid: each.value for each in found.extensions}
         plain = set(extensions) == {

@@ -26,7 +26,7 @@ from mpidl.security.identity.certificates import (
     SKEW,
     basic_constraints,
     key_usage,
-    signed,
+    signed_der,
 )
 from mpidl.security.identity.names import PURPOSES, RULES, Name, Purpose, parse_uri
 
@@ -139,7 +139,7 @@ def check_issued(certificate: x509.Certificate, issuer: x509.Certificate) -> Non
         ):
             raise refuse("is not signed with Ed25519", certificate)
         certificate.verify_directly_issued_by(issuer)
-        one = signed(certificate.tbs_certificate_bytes, certificate.signature)
+        one = signed_der(certificate.tbs_certificate_bytes, certificate.signature)
         if certificate.public_bytes(Encoding.DER) != one:
             raise refuse("was not issued by this site, or was changed", certificate)
         if issuer is not certificate and _issuer_key(certificate) != _own_key(issuer):

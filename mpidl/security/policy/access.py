@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError
 from mpidl.security.authority.authority import Authority
-from mpidl.security.identity import identity as former
 from mpidl.security.identity import jws
+from mpidl.security.identity.identity import FILE as FORMER_FILE
 from mpidl.security.identity.identity import SiteTrust, load_identity
 from mpidl.security.identity.keystore import read_public, site_folder, write_public
 from mpidl.security.identity.names import Kind, Purpose
@@ -194,7 +194,7 @@ def _state() -> object:
     files = [
         site_folder() / "root.pem",
         site_folder() / "revoked.crl",
-        site_folder() / former.FILE,
+        site_folder() / FORMER_FILE,
         policy,
         signature_file(policy),
     ]

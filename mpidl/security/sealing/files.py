@@ -13,46 +13,14 @@ import msgspec
 
 from mpidl.errors import DataError
 from mpidl.files import reading, write_atomically, write_file, writing
+from mpidl.former import provide_former_names
 from mpidl.security.sealing.format import ROOM, decode_header, encode_header
 from mpidl.security.sealing.keys import SealingKey, find_recipient, keyring, rewrapped
-from mpidl.security.sealing.reader import READ_BYTES, SealedFile, is_sealed, open_header
+from mpidl.security.sealing.reader import READ_BYTES, SealedFile, open_header
 from mpidl.security.sealing.writer import SealedWriter
+from mpidl.storage.sealed import is_sealed
 
 JOURNAL = ".rewrap"  # a new header beside its file, until it is in place
-
-
-def write_sealed(
-    path: Path | str, content: bytes | memoryview, envelope: SealingKey | None
-) -> None:
-    """Write a file at once, as `mpidl.files.write_file`; sealed, where there is an envelope."""
-    if envelope is None:
-        write_file(path, content)
-        return
-    with write_atomically(path) as partial:
-        write_whole(partial, content, envelope)
-
-
-def write_whole(path: Path, content: bytes | memoryview, envelope: SealingKey | None) -> None:
-    """Write a file at once; sealed, where there is an envelope.
-
-    Raises:
-        OSError: The file system refuses.
-    """
-    if envelope is None:
-        path.write_bytes(content)
-    else:
-        _write([content], path, envelope)
-
-
-def write_stream(
-    path: Path, pieces: Iterable[bytes | memoryview], envelope: SealingKey | None
-) -> None:
-    """As `write_whole`, of a content that is made while it is written."""
-    if envelope is not None:
-        _write(pieces, path, envelope)
-        return
-    with open(path, "wb") as file:
-        file.writelines(pieces)
 
 
 def seal_file(path: Path, target: Path, envelope: SealingKey) -> None:
@@ -67,13 +35,14 @@ def seal_file(path: Path, target: Path, envelope: SealingKey) -> None:
     with writing(target), write_atomically(target) as partial:
         if is_sealed(path):
             with reading(path), SealedFile(path) as file:
-                _write(file.pieces(), partial, envelope)
+                write_encrypted(file.pieces(), partial, envelope)
         else:
             with reading(path), open(path, "rb") as plain:
-                _write(iter(lambda: plain.read(READ_BYTES), b""), partial, envelope)
+                write_encrypted(iter(lambda: plain.read(READ_BYTES), b""), partial, envelope)
 
 
-def _write(pieces: Iterable[Any], path: Path, envelope: SealingKey) -> None:
+def write_encrypted(pieces: Iterable[Any], path: Path, envelope: SealingKey) -> None:
+    """Encrypt a sequence of byte chunks into a file, without an atomic rename."""
     writer = SealedWriter(path, envelope)
     try:
         writer.start()
@@ -204,3 +173,6 @@ def _complete(handle: int, path: Path, journal: Path) -> None:
     # The content is as it was: jobs that read the file go on
     os.utime(handle, ns=(times.st_atime_ns, times.st_mtime_ns))
     journal.unlink()
+
+
+provide_former_names(__name__)

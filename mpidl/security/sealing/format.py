@@ -24,9 +24,9 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import UNDECODABLE, DataError
+from mpidl.storage.sealed import MAGIC as MAGIC
+from mpidl.storage.sealed import ROOM as ROOM
 
-MAGIC = b"\x93MPIDLS1"
-ROOM = 16 << 10  # bytes of the header
 TAG, MAC, PREFIX = 16, 32, 7  # bytes
 SEGMENT = 16 << 10  # bytes of plaintext: small reads decrypt little that nobody asked for
 MOST_RECIPIENTS = 32

@@ -9,9 +9,8 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import count
 from pathlib import Path
-from threading import Lock, RLock
+from threading import RLock
 from typing import TYPE_CHECKING, Any
 
 from mpidl import environment
@@ -40,6 +39,7 @@ from mpidl.security.sealing.key_files import (
     load_recipient,
     read_generations,
 )
+from mpidl.storage.sealed import Recipient
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -110,44 +110,6 @@ def _key_of(certificate: Path) -> bytes:
         return b""
 
 
-@dataclass(frozen=True)
-class EncryptedInput:
-    """A file that was decrypted. It stands for all files with the same recipients."""
-
-    path: str
-    recipients: tuple[Recipient, ...]
-
-
-_clock = count()
-_inputs: dict[tuple[Recipient, ...], tuple[int, EncryptedInput]] = {}  # with the last time of use
-_lock = Lock()
-
-
-def record_input(header: Header, path: object) -> None:
-    """Record that a file with this authenticated header was opened."""
-    recipients = tuple(Recipient(wrapped.name, wrapped.key) for wrapped in header.recipients)
-    with _lock:
-        _inputs[recipients] = next(_clock), EncryptedInput(str(path), recipients)
-
-
-def mark_inputs() -> int:
-    """Return a mark for `inputs_since`."""
-    with _lock:
-        return next(_clock)
-
-
-def inputs_since(mark: int) -> list[EncryptedInput]:
-    """Return one file for each set of recipients among the files opened since a mark."""
-    with _lock:
-        return [file for time, file in _inputs.values() if time >= mark]
-
-
-def forget_inputs() -> None:
-    """Clear the record, as if the process had just started."""
-    with _lock:
-        _inputs.clear()
-
-
 MOST_KNOWN = 256  # key-encryption keys in memory
 _INFO = b"mpidl sealed file 1 key-encryption key "
 
@@ -155,19 +117,6 @@ _INFO = b"mpidl sealed file 1 key-encryption key "
 def _suite() -> Any:
     hpke = crypto("hpke")
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-
-
-@dataclass(frozen=True)
-class Recipient:
-    """Who can open a sealed file.
-
-    Attributes:
-        name: The recipient's name, shown to people.
-        key: The X25519 public key, 32 bytes.
-    """
-
-    name: str
-    key: bytes
 
 
 @dataclass(frozen=True)

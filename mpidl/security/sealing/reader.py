@@ -2,87 +2,27 @@
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import io
 import os
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import read_error
-from mpidl.security.sealing.format import MAC, MAGIC, ROOM, TAG, Header, damaged_file, decode_header
+from mpidl.former import provide_former_names
+from mpidl.security.sealing.format import MAC, TAG, Header, damaged_file, decode_header
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
-from mpidl.security.sealing.keys import FileKeys, keyring, record_input
+from mpidl.security.sealing.keys import FileKeys, keyring
+from mpidl.storage.sealed import ROOM, Recipient, record_input
+from mpidl.storage.sealed import NotAuthentic as NotAuthentic
 
 MOST_CACHED = 16  # segments of a file, for readers of small pieces
 READ_BYTES = 4 << 20  # of the plaintext of a whole file, at a time
 TOGETHER = 16  # segments that are read together: their ciphertext stays in the cache
-
-
-def is_sealed(path: Path | str) -> bool:
-    """Whether a file is sealed; False where there is none that can be read.
-
-    Neither the library nor a key is needed to tell.
-    """
-    try:
-        with open(path, "rb", buffering=0) as file:
-            return file.read(len(MAGIC)) == MAGIC
-    except OSError:
-        return False
-
-
-_required = [False]
-_blocks: list[None] = []  # in which files have to be sealed; those of several threads may overlap
-
-
-def require(sealed: bool) -> None:
-    """Refuse files that are not sealed from now on, see `security.require_sealed`."""
-    _required[0] = sealed
-
-
-@contextmanager
-def requiring(sealed: bool) -> Iterator[None]:
-    """Reject unencrypted files during a block, in all threads; does nothing if `sealed` is False.
-
-    It is process-wide because the server enters the block in one thread and loads in another.
-    """
-    if not sealed:
-        yield
-        return
-    _blocks.append(None)
-    try:
-        yield
-    finally:
-        _blocks.pop()
-
-
-def refuse_plain(path: Path | str) -> None:
-    """Refuse a file that turned out not to be sealed, where that is required.
-
-    To be asked once the file is open or read: before, another one could take its place.
-
-    Raises:
-        SecurityError: It is required.
-    """
-    if _required[0] or _blocks:
-        raise SecurityError(
-            "is not sealed, where sealed files are required",
-            file=path,
-            remedy="if you trust it, seal it: mpidl seal",
-        )
-
-
-class NotAuthentic(OSError):
-    """A segment is not what was sealed."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__(f"segment {number} of the sealed file is not authentic")
 
 
 class Cipher:
@@ -309,58 +249,8 @@ def open_header(stored: bytes, path: Path | str) -> tuple[Header, FileKeys]:
     if not hmac.compare_digest(keys.mac(stored[:-MAC]), stored[-MAC:]):
         raise damaged_file(path, "its header is damaged")
     ring.check_generation(header, path)
-    record_input(header, path)
+    record_input(tuple(Recipient(entry.name, entry.key) for entry in header.recipients), path)
     return header, keys
 
 
-def content_sha256(path: Path) -> str:
-    """SHA-256 of a file's plaintext, in hexadecimal; of a sealed file that of what was sealed."""
-    if not is_sealed(path):
-        with open(path, "rb") as plain:
-            return hashlib.file_digest(plain, "sha256").hexdigest()
-    digest = hashlib.sha256()
-    with SealedFile(path) as file:
-        for piece in file.pieces():
-            digest.update(piece)
-    return digest.hexdigest()
-
-
-def content_size(path: Path, stored: int) -> int:
-    """Bytes of a file's plaintext; `stored`: its size on disk."""
-    if not is_sealed(path):
-        return stored
-    with SealedFile(path) as file:
-        return file.size
-
-
-def read_bytes(path: Path) -> bytes:
-    """The plaintext of a file, sealed or not.
-
-    Raises:
-        OSError: It cannot be read.
-        DataError: It is sealed and damaged.
-        SecurityError: It is sealed for others, or is not sealed where it has to be.
-    """
-    return unseal_bytes(path.read_bytes(), path)
-
-
-def unseal_bytes(stored: bytes, path: Path) -> bytes:
-    """The plaintext of a small file that was read already, sealed or not.
-
-    What is decided about a file and what is used of it are then the same bytes, whoever replaces
-    it meanwhile.
-
-    Raises:
-        DataError: It is sealed and damaged.
-        SecurityError: It is sealed for others, or is not sealed where it has to be.
-    """
-    if not stored.startswith(MAGIC):
-        refuse_plain(path)
-        return stored
-    handle = os.memfd_create("sealed")
-    with open(handle, "wb", closefd=False) as memory:
-        memory.write(stored)
-    with SealedFile(path, handle) as file:
-        held = bytearray(file.size)
-        file.read_into(held, 0)
-        return bytes(held)
+provide_former_names(__name__)

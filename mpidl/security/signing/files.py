@@ -12,8 +12,9 @@ from mpidl.files import reading, write_file
 from mpidl.security.signing import statement
 from mpidl.security.signing.envelope import IN_TOTO, MOST_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
-from mpidl.security.signing.statement import Statement, signature_path
+from mpidl.security.signing.statement import Statement
 from mpidl.security.signing.trusted import Signatory, TrustedSigners
+from mpidl.storage.sealed import signature_path
 
 
 @dataclass(frozen=True)

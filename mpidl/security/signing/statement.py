@@ -17,11 +17,11 @@ from msgspec import Meta
 
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
+from mpidl.former import provide_former_names
 from mpidl.security.signing.envelope import AGAIN
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://model_signing/signature/v1.0"
-SIGNATURE, SUFFIX = "model.sig", ".sig"  # in a folder; behind the name of a file
 GIT = (".git", ".gitattributes", ".github", ".gitignore")  # model-signing leaves them out too
 PIECE = 4 << 20  # bytes hashed at a time
 MOST_FILES = 1 << 20
@@ -82,11 +82,6 @@ class Statement(msgspec.Struct, frozen=True):
     def digests(self) -> dict[str, str]:
         """Name -> digest."""
         return {one.name: one.digest for one in self.predicate.resources}
-
-
-def signature_path(path: Path) -> Path:
-    """Where the signature of a file or a folder lies."""
-    return path / SIGNATURE if path.is_dir() else path.with_name(path.name + SUFFIX)
 
 
 def describe(path: Path, *, signature: Path) -> bytes:
@@ -233,3 +228,6 @@ def _root_digest(resources: tuple[Resource, ...]) -> str:
 
 def _refuse(what: str, where: str) -> SecurityError:
     return SecurityError(what, file=where, remedy=AGAIN)
+
+
+provide_former_names(__name__)

@@ -15,7 +15,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
 from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing.reader import is_sealed
+from mpidl.storage.sealed import is_sealed
 from tests.raising import raises
 from tests.unit.checkpoint.test_checkpoint import meta, read_own
 from tests.unit.security.sealing.identities import make_identity

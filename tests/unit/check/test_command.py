@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.security.sealing.reader import is_sealed
+from mpidl.storage.sealed import is_sealed
 from tests.unit.cli.test_data_commands import configure, series
 from tests.unit.security.sealing.conftest import keys as keys
 

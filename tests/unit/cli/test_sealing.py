@@ -13,7 +13,7 @@ from mpidl.data.admission import open_signed
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM
-from mpidl.security.sealing.reader import is_sealed
+from mpidl.storage.sealed import is_sealed
 from mpidl.storage.settings import SecurityConfig
 from tests.unit.cli.test_data_commands import CONFIG, Run, series
 from tests.unit.cli.test_data_commands import mpidl as mpidl

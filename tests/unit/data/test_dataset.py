@@ -22,7 +22,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.security.sealing.reader import content_sha256
+from mpidl.storage.reading import content_sha256
 from tests.raising import raises
 
 FIXTURES = [HealthCheck.function_scoped_fixture]

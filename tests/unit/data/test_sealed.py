@@ -22,7 +22,9 @@ from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
-from mpidl.security.sealing.reader import NotAuthentic, SealedFile, is_sealed
+from mpidl.security.sealing.reader import NotAuthentic, SealedFile
+from mpidl.storage.contents import write_sealed
+from mpidl.storage.sealed import is_sealed
 from tests.raising import raises
 from tests.unit.security.sealing.conftest import keys as keys
 from tests.unit.security.sealing.identities import make_identity
@@ -200,7 +202,7 @@ def test_rows_that_are_not_authentic_are_refused(
 ) -> None:
     path = tmp_path / "file"
     data = np.random.default_rng(0).integers(0, 256, 4 * SEGMENT, dtype=np.uint8)
-    sealing.write_sealed(path, data.tobytes(), sealing_keys.envelope_for(["alice"]))
+    write_sealed(path, data.tobytes(), sealing_keys.envelope_for(["alice"]))
     raw = bytearray(path.read_bytes())
     raw[ROOM + 2 * (SEGMENT + TAG) + 5] ^= 1
     path.write_bytes(raw)

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from jwt.utils import base64url_decode, base64url_encode
 
 from mpidl.errors import SecurityError
 from mpidl.security.audit.folder import read_logs
@@ -163,8 +164,8 @@ def shows(after: timedelta = HOUR * 0, **changes: Any) -> Callable[[Site], None]
 
 def no_algorithm(site: Site) -> None:
     head, body, _ = token(site).split(".")
-    header = jws._decode(head.encode()).replace(b"EdDSA", b"none")
-    TokenVerifier(site.trust(), "serve").verify(f"{jws._encode(header)}.{body}.")
+    header = base64url_decode(head.encode()).replace(b"EdDSA", b"none")
+    TokenVerifier(site.trust(), "serve").verify(f"{base64url_encode(header).decode()}.{body}.")
 
 
 def request_as_token(site: Site) -> None:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from mpidl.security.sealing import keys, reader
+from mpidl.security.sealing import keys
+from mpidl.storage.sealed import require
 from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
 
 
@@ -11,4 +12,4 @@ def _fresh_keys():
     keys.forget()
     yield
     keys.forget()
-    reader.require(False)
+    require(False)

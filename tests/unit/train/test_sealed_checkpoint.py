@@ -15,7 +15,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import RunState
 from mpidl.security.sealing import files as sealing
-from mpidl.security.sealing.reader import is_sealed
+from mpidl.storage.sealed import is_sealed
 from tests.unit.checkpoint.test_checkpoint import meta, read_own
 from tests.unit.security.sealing.conftest import keys as keys
 

@@ -19,7 +19,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage import shard_cache
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import DataError
-from mpidl.security.sealing.reader import content_sha256
+from mpidl.storage.reading import content_sha256
 from tests.raising import raises
 from tests.unit.data.test_dataset import edit_manifest
 

@@ -25,7 +25,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, RemoteSource, StageConfig
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
-from mpidl.security.sealing.reader import requiring
+from mpidl.storage.sealed import requiring
 from scripts.netns.file_server import FileServer
 from tests.raising import raises
 from tests.threads import TIMEOUT, Pause

@@ -15,8 +15,9 @@ from mpidl.inference.results.output import export_predictions
 from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.store import Notes, OtherPrediction, PredictionFile
 from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing.reader import is_sealed, read_bytes
 from mpidl.storage import PLAINTEXT
+from mpidl.storage.reading import read_bytes
+from mpidl.storage.sealed import is_sealed
 from tests.raising import raises
 from tests.unit.inference.results.test_store import LAYOUT, fill
 from tests.unit.security.sealing.conftest import keys as keys

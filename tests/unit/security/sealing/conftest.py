@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing import reader as sealed_file
+from mpidl.storage.sealed import require
 from tests.unit.security.sealing.identities import make_identity
 
 
@@ -23,4 +23,4 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     sealing_keys.forget()
     yield folder
     sealing_keys.forget()
-    sealed_file.require(False)
+    require(False)

@@ -12,11 +12,12 @@ import pytest
 
 from mpidl.data.storage import hdf5
 from mpidl.errors import SecurityError
-from mpidl.security.sealing import reader as sealed_file
 from mpidl.security.sealing.files import seal_file
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
 from mpidl.security.sealing.keys import envelope_for
 from mpidl.security.sealing.writer import SealedWriter
+from mpidl.storage.reading import read_bytes
+from mpidl.storage.sealed import require
 from tests.raising import raises
 
 
@@ -50,7 +51,7 @@ def test_a_write_that_failed_does_not_use_up_a_nonce_twice(
     after = np.frombuffer((tmp_path / "a").read_bytes()[place], np.uint8)
     plain = [np.frombuffer(text[SEGMENT : 2 * SEGMENT], np.uint8) for text in (first, second)]
     assert not np.array_equal(before ^ after, plain[0] ^ plain[1])
-    assert sealed_file.read_bytes(tmp_path / "a") == second
+    assert read_bytes(tmp_path / "a") == second
 
 
 def test_a_file_is_judged_once_it_is_open(
@@ -62,7 +63,7 @@ def test_a_file_is_judged_once_it_is_open(
         file["x"] = np.arange(3)
     plain = path.read_bytes()
     seal_file(path, path, envelope_for(["alice"]))
-    sealed_file.require(True)
+    require(True)
     with hdf5.open_file(path) as file:
         assert file["x"][2] == 2
     opened = hdf5.h5py.File

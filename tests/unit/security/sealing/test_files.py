@@ -25,6 +25,9 @@ from mpidl.security.sealing.format import (
     encode_header,
 )
 from mpidl.security.sealing.reader import SealedFile
+from mpidl.storage.contents import write_sealed
+from mpidl.storage.reading import read_bytes
+from mpidl.storage.sealed import is_sealed, require
 from tests.raising import raises
 from tests.unit.security.sealing.identities import make_identity, write_private
 
@@ -41,7 +44,7 @@ def sealed(tmp_path: Path, keys: Path) -> Path:
 
 def seal(folder: Path, name: str, content: bytes, *names: str) -> Path:
     path = folder / name
-    sealing.write_sealed(path, content, sealing_keys.envelope_for(names))
+    write_sealed(path, content, sealing_keys.envelope_for(names))
     return path
 
 
@@ -57,7 +60,7 @@ def test_round_trip(tmp_path: Path, keys: Path, size: int) -> None:
     path = seal(tmp_path, "file", CONTENT[:size], "alice")
     assert content(path) == CONTENT[:size]
     assert path.stat().st_size == ROOM + size + TAG * -(-size // SEGMENT)
-    assert sealed_file.is_sealed(path)
+    assert is_sealed(path)
 
 
 def test_every_flipped_bit_is_noticed(sealed: Path) -> None:
@@ -109,7 +112,7 @@ def test_a_segment_of_another_file_of_the_same_key_is_refused(tmp_path: Path, ke
     envelope = sealing_keys.envelope_for(["alice"])
     paths = [tmp_path / "a", tmp_path / "b"]
     for path in paths:
-        sealing.write_sealed(path, CONTENT, envelope)
+        write_sealed(path, CONTENT, envelope)
     first, second = (path.read_bytes() for path in paths)
     paths[0].write_bytes(first[: ROOM + PLACE] + second[ROOM + PLACE : ROOM + 2 * PLACE]
                          + first[ROOM + 2 * PLACE :])  # fmt: skip
@@ -269,16 +272,16 @@ def test_unsealed_files_are_for_their_owner(sealed: Path, tmp_path: Path) -> Non
     target = tmp_path / "plain"
     sealing.unseal_file(sealed, target)
     assert target.read_bytes() == CONTENT and target.stat().st_mode & 0o777 == 0o600
-    assert not sealed_file.is_sealed(target)
+    assert not is_sealed(target)
 
 
 def test_sealed_files_can_be_required(sealed: Path, tmp_path: Path) -> None:
     (tmp_path / "plain").write_bytes(b"not sealed")
-    assert sealed_file.read_bytes(tmp_path / "plain") == b"not sealed"
-    sealed_file.require(True)
-    assert sealed_file.read_bytes(sealed) == CONTENT
+    assert read_bytes(tmp_path / "plain") == b"not sealed"
+    require(True)
+    assert read_bytes(sealed) == CONTENT
     with raises(SecurityError, match="not sealed", file=tmp_path / "plain"):
-        sealed_file.read_bytes(tmp_path / "plain")
+        read_bytes(tmp_path / "plain")
 
 
 def test_keys_that_others_can_read_are_refused(

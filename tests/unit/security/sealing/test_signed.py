@@ -10,11 +10,12 @@ from mpidl.comm.context import init
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import SecurityError
-from mpidl.security.sealing import reader as sealed_file
 from mpidl.security.sealing.files import seal_file
 from mpidl.security.sealing.keys import envelope_for
 from mpidl.security.signing.files import sign
 from mpidl.security.signing.signer import load_signer
+from mpidl.storage.reading import read_bytes, unseal_bytes
+from mpidl.storage.sealed import require
 from mpidl.storage.settings import SecurityConfig
 from tests.jobs.conftest import blobs, write
 from tests.raising import raises
@@ -55,7 +56,7 @@ def test_a_file_is_what_was_read_whoever_replaces_it(keys: Path, tmp_path: Path)
     seal_file(path, path, envelope_for(["alice"]))
     stored = path.read_bytes()
     path.write_bytes(b"plain")
-    assert sealed_file.unseal_bytes(stored, path) == b"secret" * 10_000
-    sealed_file.require(True)
+    assert unseal_bytes(stored, path) == b"secret" * 10_000
+    require(True)
     with raises(SecurityError, match="not sealed", file=path):
-        sealed_file.read_bytes(path)
+        read_bytes(path)

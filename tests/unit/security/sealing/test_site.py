@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from mpidl.errors import SecurityError
-from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing import reader as sealed_file
+from mpidl.storage.contents import write_sealed
+from mpidl.storage.reading import read_bytes
 from tests.unit.security.sealing.identities import make_identity
 from tests.unit.security.site import Site, make_site
 
@@ -27,9 +27,9 @@ def test_people_of_the_site(site: Site, tmp_path: Path, monkeypatch: pytest.Monk
     site.use(monkeypatch)
     sealing_keys.forget()
     path = tmp_path / "file"
-    sealing.write_sealed(path, b"content", sealing_keys.envelope_for(["alice"]))
+    write_sealed(path, b"content", sealing_keys.envelope_for(["alice"]))
     sealing_keys.forget()
-    assert sealed_file.read_bytes(path) == b"content"
+    assert read_bytes(path) == b"content"
     monkeypatch.setenv("MPIDL_KEYS", str(tmp_path / "keys"))  # of somebody else of this site
     sealing_keys.forget()
     assert sealing_keys.find_recipient("alice").name == "alice"

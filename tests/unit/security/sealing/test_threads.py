@@ -6,7 +6,7 @@ from concurrent.futures import wait
 
 from mpidl.security.sealing import files
 from mpidl.security.sealing import keys as sealing_keys
-from mpidl.security.sealing.reader import read_bytes
+from mpidl.storage.reading import read_bytes
 from tests.threads import TIMEOUT, Pause, in_thread
 
 

@@ -18,8 +18,9 @@ from mpidl.security.sealing import key_files
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing import writer as sealed_writer
 from mpidl.security.sealing.format import ROOM, SEGMENT, decode_header, encode_header
-from mpidl.security.sealing.reader import Cipher, SealedFile, is_sealed
+from mpidl.security.sealing.reader import Cipher, SealedFile
 from mpidl.security.sealing.writer import SealedWriter
+from mpidl.storage.sealed import is_sealed
 
 SLOW = settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

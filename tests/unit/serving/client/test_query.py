@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import socket
 import stat
@@ -21,6 +22,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
+from mpidl import storage
+from mpidl.cli.main import main
+from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError, MpidlError, PlatformError
 from mpidl.serving.client.query import (
     choose_model,
@@ -40,6 +44,7 @@ from mpidl.serving.protocol.tensors import NAMES, TensorSpec
 from mpidl.serving.server import InferResponse
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from tests.raising import raises
+from tests.unit.security.sealing.conftest import keys as keys
 
 HERE = socket.gethostname()
 X, Y = TensorSpec("x", "FP32", (2, 3)), TensorSpec("y", "FP32", (2,))
@@ -367,3 +372,19 @@ def parse_form() -> Any:
     from mpidl.serving.endpoints.json_body import AnswerForm
 
     return AnswerForm(binary=True)
+
+
+def test_the_output_for_an_encrypted_input_is_encrypted(
+    tmp_path: Path, keys: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    x = np.arange(30, dtype=np.float32).reshape(5, 2, 3)
+    source, output = tmp_path / "x.h5", tmp_path / "y.npz"
+    with hdf5.open_file(source, "w") as file:
+        file["features"] = x
+    assert main(["seal", str(source), "--for", "alice"]) == 0
+    with http_server(sums) as port:
+        connection = lambda: Client("127.0.0.1", port), MODEL
+        monkeypatch.setattr("mpidl.cli.query._connect", lambda args: connection)
+        assert main(["query", str(tmp_path), "--input", str(source), "--output", str(output)]) == 0
+    assert storage.is_sealed(output)
+    np.testing.assert_array_equal(np.load(io.BytesIO(storage.read_bytes(output)))["y"], x.sum(2))

@@ -1,0 +1,123 @@
+"""Recognizes encrypted files and signatures, and records which files were decrypted.
+
+This module needs no keys. It is the only part of `mpidl.storage` that `mpidl.security` imports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from threading import Lock
+
+from mpidl.errors import SecurityError
+
+MAGIC = b"\x93MPIDLS1"  # first bytes of an encrypted file, see `mpidl.security.sealing.format`
+ROOM = 16 << 10  # size of its header in bytes
+SIGNATURE, SUFFIX = "model.sig", ".sig"  # signature file in a folder; suffix for a single file
+
+
+class NotAuthentic(OSError):
+    """A segment of an encrypted file failed authentication."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(f"segment {number} of the sealed file is not authentic")
+
+
+def is_sealed(path: Path | str) -> bool:
+    """Return whether a file is encrypted; False if it is missing or unreadable."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read(len(MAGIC)) == MAGIC
+    except OSError:
+        return False
+
+
+def signature_path(path: Path) -> Path:
+    """Return the path of the signature of a file or a folder."""
+    return path / SIGNATURE if path.is_dir() else path.with_name(path.name + SUFFIX)
+
+
+_required = [False]
+_blocks: list[None] = []  # one entry for each active `requiring` block, in any thread
+
+
+def require(sealed: bool) -> None:
+    """Set whether this process rejects unencrypted files (`security.require_sealed`)."""
+    _required[0] = sealed
+
+
+@contextmanager
+def requiring(sealed: bool) -> Iterator[None]:
+    """Reject unencrypted files during a block, in all threads; does nothing if `sealed` is False.
+
+    It is process-wide because the server enters the block in one thread and loads in another.
+    """
+    if not sealed:
+        yield
+        return
+    _blocks.append(None)
+    try:
+        yield
+    finally:
+        _blocks.pop()
+
+
+def refuse_plain(path: Path | str) -> None:
+    """Raise SecurityError for an unencrypted file if encryption is required.
+
+    Call it after the file is opened or read: until then, the file could still be replaced.
+    """
+    if _required[0] or _blocks:
+        raise SecurityError(
+            "is not sealed, but only encrypted files are accepted (security.require_sealed)",
+            file=path,
+            remedy="if you trust the file, encrypt it: mpidl seal",
+        )
+
+
+@dataclass(frozen=True)
+class Recipient:
+    """A person or service that can decrypt a file, with its X25519 public key (32 bytes)."""
+
+    name: str
+    key: bytes
+
+
+@dataclass(frozen=True)
+class EncryptedInput:
+    """A file that was decrypted. It represents all files with the same recipients."""
+
+    path: str
+    recipients: tuple[Recipient, ...]
+
+
+_clock = count()
+_inputs: dict[tuple[Recipient, ...], tuple[int, EncryptedInput]] = {}  # with the last time of use
+_lock = Lock()
+
+
+def record_input(recipients: tuple[Recipient, ...], path: object) -> None:
+    """Record that a file was opened whose authenticated header lists these recipients."""
+    with _lock:
+        _inputs[recipients] = next(_clock), EncryptedInput(str(path), recipients)
+
+
+def mark_inputs() -> int:
+    """Return a mark for `inputs_since`."""
+    with _lock:
+        return next(_clock)
+
+
+def inputs_since(mark: int) -> list[EncryptedInput]:
+    """Return one file for each set of recipients among the files opened since a mark."""
+    with _lock:
+        return [file for time, file in _inputs.values() if time >= mark]
+
+
+def forget_inputs() -> None:
+    """Clear the record of decrypted files."""
+    with _lock:
+        _inputs.clear()
