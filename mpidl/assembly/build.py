@@ -30,7 +30,7 @@ from mpidl.models.base import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS
-from mpidl.nn.torch.sharded.requests import Requests, ShardingRanks, sharding_modules
+from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks, sharding_modules
 from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
@@ -59,7 +59,7 @@ def shard_modules(config: Config, context: Context) -> AbstractContextManager[No
     gather = partial(all_gather, comm=group, name="parameters of the module")
     block = partial(block_range, context.rank, context.size)
     ranks = ShardingRanks(context.size, block, gather, context.raise_on_all)
-    return sharding_modules(Requests(ranks, bucket_bytes(options.bucket_mib)))
+    return sharding_modules(ShardingProtocol(ranks, bucket_bytes(options.bucket_mib)))
 
 
 def build_for_data(

@@ -96,7 +96,7 @@ class FlatParameters:
         untouched: Nobody has initialized them, as far as is known.
         bindings: Parameter bindings of layers that use or change parameters, by layer name.
         on_demand: The model is a module that ZeRO stage 3 shards, so it never has whole buffers.
-        requests: The `Requests` of such a module.
+        requests: The `ShardingProtocol` of such a module.
     """
 
     def __init__(

@@ -88,7 +88,7 @@ class QuantizedStorage(msgspec.Struct, frozen=True):
     pruned: float
 
 
-class Span(NamedTuple):
+class StateSpan(NamedTuple):
     """`length` elements of the state from `start` on, which a dataset holds from `stored` on."""
 
     start: int
@@ -107,7 +107,7 @@ class FrozenFile(msgspec.Struct, frozen=True):
 
     digest: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
     size: int
-    spans: tuple[Span, ...]
+    spans: tuple[StateSpan, ...]
 
 
 class Meta(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.checkpoint.file.format import SUFFIX, FrozenFile, PartChecksum, Span
+from mpidl.checkpoint.file.format import SUFFIX, FrozenFile, PartChecksum, StateSpan
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
 from mpidl.errors import CheckpointError
 
@@ -57,17 +57,17 @@ def frozen_error(checkpoint: Path, reference: FrozenFile, what: str) -> Checkpoi
     return CheckpointError(what, file=checkpoint, remedy=_REMEDY)
 
 
-def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[Span, ...]:
+def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[StateSpan, ...]:
     """Return the spans of a dataset that holds these ranges of the state without gaps."""
     spans, end = [], 0
     for start, stop in ranges:
         if start < stop:
-            spans.append(Span(start, end, stop - start))
+            spans.append(StateSpan(start, end, stop - start))
             end += stop - start
     return tuple(spans)
 
 
-def remaining_spans(reference: FrozenFile) -> tuple[Span, ...]:
+def remaining_spans(reference: FrozenFile) -> tuple[StateSpan, ...]:
     """Return the spans of the dataset "state" of a checkpoint."""
     starts = [0, *(span.start + span.length for span in reference.spans)]
     stops = [*(span.start for span in reference.spans), reference.size]
@@ -88,7 +88,7 @@ def fits(reference: FrozenFile, parts: Sequence[PartChecksum], state: Any, datas
 
 
 def to_stored(
-    pieces: Iterable[ArrayPiece], spans: Sequence[Span], dataset: str
+    pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan], dataset: str
 ) -> Iterator[ArrayPiece]:
     """Yield the elements of pieces of the state that belong to a stored dataset, as views."""
     for piece in pieces:
@@ -99,6 +99,6 @@ def to_stored(
                 yield ArrayPiece(dataset, span.stored + start - span.start, values)
 
 
-def from_stored(pieces: Iterable[ArrayPiece], spans: Sequence[Span]) -> Iterator[ArrayPiece]:
+def from_stored(pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan]) -> Iterator[ArrayPiece]:
     """Yield pieces of a stored dataset as pieces of the whole state."""
-    return to_stored(pieces, [Span(s.stored, s.start, s.length) for s in spans], "state")
+    return to_stored(pieces, [StateSpan(s.stored, s.start, s.length) for s in spans], "state")

@@ -29,7 +29,7 @@ from mpidl.checkpoint.file.format import (
     FrozenFile,
     Meta,
     PartChecksum,
-    Span,
+    StateSpan,
     compute_digest,
 )
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
@@ -137,7 +137,7 @@ def _complete_state(path: Path, reference: FrozenFile, stored: Any) -> NDArray[A
     with open_frozen(path, reference, stored) as (source, dataset, meta):
         state = np.empty(reference.size, stored.dtype)
 
-        def insert(start: int, values: NDArray[Any], spans: Sequence[Span]) -> None:
+        def insert(start: int, values: NDArray[Any], spans: Sequence[StateSpan]) -> None:
             for piece in frozen.from_stored([ArrayPiece("", start, values)], spans):
                 state[piece.start : piece.stop] = piece.values
 

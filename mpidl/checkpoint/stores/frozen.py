@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.checkpoint.file import frozen
-from mpidl.checkpoint.file.format import SUFFIX, VERSION, FrozenFile, Meta, Span
+from mpidl.checkpoint.file.format import SUFFIX, VERSION, FrozenFile, Meta, StateSpan
 from mpidl.checkpoint.file.writer import begin_writing
 from mpidl.checkpoint.snapshot.snapshot import Dataset, Snapshot
 from mpidl.comm.context import Context
@@ -67,7 +67,7 @@ class FrozenStore:
         if self._reference is None:
             self._reference = self._write(snapshot, frozen.pack_spans(ranges), to_host)
         spans = [
-            Span(low, span.stored + low - span.start, high - low)
+            StateSpan(low, span.stored + low - span.start, high - low)
             for span in self._reference.spans
             for start, stop in ranges
             if (low := max(start, span.start)) < (high := min(stop, span.start + span.length))
@@ -83,7 +83,10 @@ class FrozenStore:
         )
 
     def _write(
-        self, snapshot: Snapshot, spans: tuple[Span, ...], to_host: Callable[[Array], NDArray[Any]]
+        self,
+        snapshot: Snapshot,
+        spans: tuple[StateSpan, ...],
+        to_host: Callable[[Array], NDArray[Any]],
     ) -> FrozenFile:
         state, path = snapshot.datasets["state"], self._folder / f"{frozen.FROZEN}{SUFFIX}"
         of_state = (piece for piece in snapshot.pieces if piece.dataset == "state")

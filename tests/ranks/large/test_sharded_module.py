@@ -13,7 +13,7 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.quick("Idioms", "Contrastive")
+@pytest.mark.quick("Idioms")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive", "Clamped"])
 def test_run_equals_the_unsharded_run(context, shared_path, name):

@@ -78,5 +78,5 @@ def test_a_pytorch_module_is_not_sharded(axis: str) -> None:
 
     layers = [TorchModule(lambda: torch.nn.Linear(8, 8))]
     reject_torch_module(layers, ParallelConfig())
-    with raises(ConfigError, setting=f"parallel.{axis}"):
+    with raises(ConfigError, setting=f"parallel.{axis}", match="ZeRO"):
         reject_torch_module(layers, ParallelConfig(**{axis: 2}))

@@ -17,7 +17,7 @@ from mpidl.nn.torch.binding.gradients import Gradients, as_real
 from mpidl.nn.torch.binding.parameters import ParameterBinding
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.sharded import pager
-from mpidl.nn.torch.sharded.requests import STAGE_2, Requests
+from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
 from mpidl.nn.torch.usage import Tracking
 
 OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
@@ -41,7 +41,7 @@ class _BucketPager(pager.Pager):
 
     def __init__(
         self,
-        requests: Requests,
+        requests: ShardingProtocol,
         tensors: Mapping[str, Any],
         parameters: FlatParameters,
         device: TorchDevice,
@@ -154,7 +154,7 @@ class ShardedBinding(ParameterBinding):
         prefix: str,
         parameters: FlatParameters,
         device: TorchDevice,
-        requests: Requests,
+        requests: ShardingProtocol,
     ) -> None:
         self._requests = parameters.requests = requests
         super().__init__(module, prefix, parameters, device)

@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode
 
 from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded import pager
-from mpidl.nn.torch.sharded.requests import SHARDING, RequestKind, Requests
+from mpidl.nn.torch.sharded.requests import SHARDING, ShardingProtocol, ShardRequest
 from mpidl.nn.torch.tracking.walk import Walk
 
 SMALL = 64  # a tensor below this fraction of a bucket stays in memory
@@ -52,12 +52,12 @@ class ConstructionPager(pager.Pager):
         changes_parameters: A trial pass has written to a trainable parameter.
     """
 
-    def __init__(self, requests: Requests) -> None:
+    def __init__(self, requests: ShardingProtocol) -> None:
         super().__init__(requests)
         self._blocks: WeakKeyDictionary[Any, NDArray[np.uint8]] = WeakKeyDictionary()
         self._trainable: WeakSet[Any] = WeakSet()
         self.changes_parameters = False
-        requests.servers[RequestKind.PAGE] = self._serve
+        requests.servers[ShardRequest.PAGE] = self._serve
         keep_memory(KEPT_IF_SHARDED)
 
     def construct(self, make: Callable[[], Any]) -> Any:
@@ -187,7 +187,7 @@ class ConstructionPager(pager.Pager):
         storage.resize_(0)
 
     def _fill(self, number: int, storage: Any) -> None:
-        self.requests.ask(RequestKind.PAGE, number, storage.nbytes())
+        self.requests.ask(ShardRequest.PAGE, number, storage.nbytes())
         del self._blocks[storage]
 
     def _block(self, size: int) -> slice:

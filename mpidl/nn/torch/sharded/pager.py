@@ -21,7 +21,7 @@ from torch.nn import Parameter
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.sharded.requests import STAGE_2, Requests
+from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
 
 RESIDENT_BUCKETS = 2  # in memory besides what the current operation needs
 METADATA = frozenset(
@@ -93,7 +93,7 @@ def written_storages(operation: Any, args: Any, kwargs: dict[str, Any]) -> list[
 
 
 def host_bytes(storage: Any) -> NDArray[np.uint8]:
-    """Return a view of a CPU storage that, unlike `Tensor.numpy`, leaves it resizable."""
+    """Return a view of a CPU storage; `Tensor.numpy` would prevent resizing it."""
     memory = (ctypes.c_uint8 * storage.nbytes()).from_address(storage.data_ptr())
     return np.frombuffer(memory, np.uint8)
 
@@ -117,7 +117,7 @@ class Pager(ABC):
         views: Their views, by id.
     """
 
-    def __init__(self, requests: Requests) -> None:
+    def __init__(self, requests: ShardingProtocol) -> None:
         self.requests = requests
         self.parameters: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self.views: WeakValueDictionary[int, Any] = WeakValueDictionary()

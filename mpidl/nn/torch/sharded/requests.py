@@ -21,7 +21,7 @@ from mpidl.errors import ConfigError
 STAGE_2 = "set sync.stage = 2, which keeps all parameters on each rank"
 
 
-class RequestKind(IntEnum):
+class ShardRequest(IntEnum):
     """What a rank announces in a round."""
 
     DONE = 0
@@ -47,7 +47,7 @@ class ShardingRanks(NamedTuple):
     raise_on_all: Callable[[Exception | None, str], None]
 
 
-class Requests:
+class ShardingProtocol:
     """The rounds of the ranks that shard a module.
 
     Args:
@@ -86,22 +86,22 @@ class Requests:
             self._check_agreement()
         except Exception as error:
             # After the failure of another rank, this one is a mere consequence.
-            self._leave(RequestKind.FAILED, None if self._has_failed_peer else error, activity)
+            self._leave(ShardRequest.FAILED, None if self._has_failed_peer else error, activity)
         except BaseException as signal:
             if not isinstance(signal, KeyboardInterrupt | SystemExit):  # a pass is abandoned
-                self._leave(RequestKind.DONE, None, activity)
+                self._leave(ShardRequest.DONE, None, activity)
             raise
         else:
-            self._leave(RequestKind.DONE, None, activity)
+            self._leave(ShardRequest.DONE, None, activity)
 
-    def _leave(self, kind: RequestKind, error: Exception | None, activity: str) -> None:
+    def _leave(self, kind: ShardRequest, error: Exception | None, activity: str) -> None:
         self._is_open = False
-        while max(self._round(kind)) > RequestKind.FAILED:
+        while max(self._round(kind)) > ShardRequest.FAILED:
             pass
         if self._has_failed_peer:
             self.ranks.raise_on_all(error, activity)
 
-    def ask(self, kind: RequestKind, index: int, size: int = 0) -> None:
+    def ask(self, kind: ShardRequest, index: int, size: int = 0) -> None:
         """Perform a collective with all ranks, and those that they ask for in the same round."""
         assert self._is_open, "the other ranks serve requests only inside a block"
         self._round(kind, index, size)
@@ -114,9 +114,9 @@ class Requests:
         """
         if not self._is_open:
             return
-        while max(kinds := self._round(RequestKind.MEETING)) > RequestKind.MEETING:
+        while max(kinds := self._round(ShardRequest.MEETING)) > ShardRequest.MEETING:
             pass
-        if kinds != {RequestKind.MEETING}:
+        if kinds != {ShardRequest.MEETING}:
             raise ConfigError(
                 "all ranks must call the same batch norms and gathers, but some have finished the "
                 "pass without this call",
@@ -146,18 +146,18 @@ class Requests:
         rows = sorted(set(map(tuple, table.tolist())))
         self._has_diverged |= self.is_strict and len(rows) > 1
         for kind, index, size in rows:
-            self._has_failed_peer |= kind == RequestKind.FAILED
-            if kind > RequestKind.MEETING:
+            self._has_failed_peer |= kind == ShardRequest.FAILED
+            if kind > ShardRequest.MEETING:
                 self.servers[kind](index, size, (kind, index, size) == local)
         return {row[0] for row in rows}
 
 
 # Set while a run with ZeRO stage 3 builds its model on several ranks.
-SHARDING: ContextVar[Requests | None] = ContextVar("sharding", default=None)
+SHARDING: ContextVar[ShardingProtocol | None] = ContextVar("sharding", default=None)
 
 
 @contextmanager
-def sharding_modules(requests: Requests | None) -> Iterator[None]:
+def sharding_modules(requests: ShardingProtocol | None) -> Iterator[None]:
     """Shard the PyTorch modules of the models that are built in this block; None: do not."""
     token = SHARDING.set(requests)
     try:

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 
 from mpidl.backend import Array
 from mpidl.nn import FlatParameters, ParameterShard
-from mpidl.nn.torch.sharded.requests import RequestKind, Requests
+from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardRequest
 from mpidl.sync.synchronous.zero.layout import ShardLayout
 from mpidl.sync.synchronous.zero.storage import PartitionedStorage, Windows
 
@@ -34,9 +34,9 @@ class OnDemandStorage(PartitionedStorage):
         self._scatter = scatter
         self._reduced: set[int] = set()
         self._target: Array = self.values
-        self._requests: Requests = parameters.requests
-        self._requests.servers[RequestKind.VALUES] = self._serve_values
-        self._requests.servers[RequestKind.GRADIENTS] = self._serve_gradients
+        self._requests: ShardingProtocol = parameters.requests
+        self._requests.servers[ShardRequest.VALUES] = self._serve_values
+        self._requests.servers[ShardRequest.GRADIENTS] = self._serve_gradients
 
     def enter(self, layer: str, *tied: str) -> None:
         """Do nothing: the module calls `fetch`."""
@@ -47,14 +47,14 @@ class OnDemandStorage(PartitionedStorage):
     def fetch(self, index: int, target: Array) -> None:
         """Fill an array with the values of a bucket."""
         self._target = target
-        self._requests.ask(RequestKind.VALUES, index)
+        self._requests.ask(ShardRequest.VALUES, index)
         self._target = self.values
 
     def send(self, start: int, stop: int) -> None:
         """Add the gradients of the buckets within [start, stop) to the shards."""
         for index in list(self._gradients):
             if start <= self.layout.buckets[index].start < stop:
-                self._requests.ask(RequestKind.GRADIENTS, index)
+                self._requests.ask(ShardRequest.GRADIENTS, index)
                 self.drop_gradients(index)
 
     def finish_step(self) -> None:
