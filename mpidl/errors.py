@@ -1,7 +1,4 @@
-"""One family of exceptions: every message says what is wrong, where, and what to do about it.
-
-Also the one way to tell the user what is no error (`notice`).
-"""
+"""One family of exceptions: every message says what is wrong, where, and what to do about it."""
 
 from __future__ import annotations
 
@@ -9,11 +6,7 @@ import difflib
 import errno
 import os
 import re
-import sys
-import traceback
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Iterable
 from typing import Self
 
 import msgspec
@@ -24,11 +17,6 @@ from mpidl.messages import MessageText, SettingName
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
 LOST = 76  # exit status of a job whose ranks have waited in vain for others
-
-# Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
-_LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
-_RULE = "=" * 78
-_WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 
 # What each exit status of `mpidl` means; docs/reference/commands.md lists them
 STATUSES = {
@@ -251,59 +239,6 @@ _REMEDIES = _UNREACHABLE | {
 def as_unicode(text: str) -> str:
     r"""A text with `\udcfc` and the like written out: names of files may be no Unicode."""
     return text.encode("utf-8", "backslashreplace").decode()
-
-
-def notice(text: str, kind: str = "note", *, framed: bool = False) -> None:
-    """Print a message for people on stderr; stdout is for results.
-
-    Args:
-        kind: "note", "warning", "error" or "error on rank 3".
-        framed: Print it between two rules. Errors under a launcher are always framed.
-    """
-    if kind == "warning" and _WARNINGS_MUTED.get():
-        return
-    message = f"mpidl: {kind}: {text}\n"
-    if framed:
-        message = _frame(message)
-    elif kind.startswith("error"):
-        message = highlight_error(message)
-    _write(message)
-
-
-@contextmanager
-def muted_warnings() -> Iterator[None]:
-    """Drop the warnings of `notice` in this thread, while repeating work that has printed them."""
-    token = _WARNINGS_MUTED.set(True)
-    try:
-        yield
-    finally:
-        _WARNINGS_MUTED.reset(token)
-
-
-def highlight_error(message: str) -> str:
-    """Frame the lines of an error message if a launcher will print its own report below them.
-
-    A rank cannot turn that report off without losing its nonzero exit status.
-    """
-    return _frame(message) if any(name in os.environ for name in _LAUNCHED) else message
-
-
-def print_traceback(error: BaseException) -> None:
-    """Print an exception as Python does, with its message highlighted; see `highlight_error`."""
-    text = "".join(traceback.format_exception(error))
-    message = "".join(traceback.format_exception_only(error))
-    if text.endswith(message):  # not for exception groups
-        text = text.removesuffix(message) + highlight_error(message)
-    _write(text)
-
-
-def _frame(lines: str) -> str:
-    return f"\n{_RULE}\n{lines}{_RULE}\n\n"
-
-
-def _write(text: str) -> None:
-    """Write to stderr in one call, so that lines of other ranks do not get in between."""
-    print(text, end="", file=sys.stderr, flush=True)
 
 
 FEWER_SAMPLES = MessageText(

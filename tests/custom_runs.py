@@ -3,6 +3,7 @@
 from contextlib import closing
 
 from mpidl.config import build_config
+from mpidl.log import route_messages
 from mpidl.train.state.former_release import follow_checkpoint
 from mpidl.train.trainer import Trainer
 from tests.paths import ROOT
@@ -24,7 +25,8 @@ def settings(output, dataset="Noisy", model="Pool", **sections):
 def start(tree, context, *, resume=False, notes=None):
     """Return a trainer that is ready to run; it appends its notes to a list."""
     say = ([] if notes is None else notes).append
-    config = follow_checkpoint(build_config(tree, "test"), context, say, resumes=resume)
+    with route_messages(say):
+        config = follow_checkpoint(build_config(tree, "test"), context, resumes=resume)
     trainer = Trainer(config, context, say=say, observers=[])
     trainer.prepare(resume=resume, overwrite=not resume)
     return trainer

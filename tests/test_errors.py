@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.comm.objects import ErrorRecord, pack, unpack
 from mpidl.data.prepare.isolation import run_apart
-from mpidl.errors import CollectiveError, DataError, MpidlError, notice, unreadable, wrap
+from mpidl.errors import CollectiveError, DataError, MpidlError, unreadable, wrap
 from mpidl.messages import MessageText, Option
 from tests.raising import raises
 
@@ -32,14 +32,6 @@ def test_a_pickled_error_is_whole() -> None:
 def test_foreign_errors_name_the_activity() -> None:
     assert re.search("ValueError: odd.*testing", wrap(ValueError("odd"), "testing").what)
     assert "global_batch" in wrap(MemoryError(), "testing").remedy
-
-
-def test_notices_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
-    notice("slow")
-    notice("broken", "error on rank 3")
-    found = capsys.readouterr()
-    assert found.out == ""
-    assert found.err == "mpidl: note: slow\nmpidl: error on rank 3: broken\n"
 
 
 FIELDS = {"setting": "data.train", "file": "a.csv", "column": "age", "option": "--label"}

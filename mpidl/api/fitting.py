@@ -16,7 +16,7 @@ from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.instance import NewFiles, store_instance
 from mpidl.api.lazy import choose_lazy_settings, has_custom_step, scan_training
-from mpidl.api.progress import Teller
+from mpidl.api.progress import show_messages
 from mpidl.api.rendering import python_errors
 from mpidl.api.run import Run
 from mpidl.api.saved import look_at
@@ -38,6 +38,7 @@ from mpidl.config.moved import make_relative
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
+from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.own.code import is_code
 from mpidl.paths import expand_path
@@ -175,7 +176,6 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         with context.fail_together("looking at the output"):  # before any rank writes code
             new_files = NewFiles(call.folder) if context.is_root else None
         sections, options, context = _begin(call, context)
-        tell = Teller(context, verbose=call.verbose)
         start = StartingPoint(auto_resume=options.resume, overwrite=options.overwrite)
         check = partial(check_output, call.output, start)
         context.on_root(check, "looking at the output")
@@ -183,9 +183,9 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         probe = partial(has_custom_step, sections, call.x, before)
         has_step = context.on_root(probe, "looking at the model", bool)
         if has_step or names_dataset(call.x) or not options.store:
-            plan = _plan_lazy(call, sections, options, before, tell, has_step=has_step)
+            plan = _plan_lazy(call, sections, options, before, context, has_step=has_step)
         else:
-            plan = _plan_stored(call, sections, options, before, tell)
+            plan = _plan_stored(call, sections, options, before, context)
         objects = {**call.objects, **plan.objects}
         try:
             with offer_objects(objects):
@@ -196,7 +196,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
                 code = Path(sections["model"]["name"].rpartition(":")[0]).resolve()
                 new_files.remove([code, *plan.folders])
             raise
-        return _train(tree, start, context, tell, replace(call, objects=objects))
+        return _train(tree, start, context, replace(call, objects=objects))
 
 
 def go_on(call: FitCall, path: Path) -> FinishedRun:
@@ -206,8 +206,7 @@ def go_on(call: FitCall, path: Path) -> FinishedRun:
         call = _name_collate(call)
         sections, _, context = _begin(call, context)
         tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
-        tell = Teller(context, verbose=call.verbose)
-        return _train(tree, StartingPoint(resume=True), context, tell, call)
+        return _train(tree, StartingPoint(resume=True), context, call)
 
 
 @contextmanager
@@ -221,7 +220,7 @@ def _operation(call: FitCall, earlier: Path | None, context: Context) -> Iterato
             tree = stored | given.get("security", {})
             security = SecurityConfig.read(tree, Place(("security",))).within(site)
             security.use_keys()
-        with Operation(security):
+        with Operation(security), show_messages(enabled=call.verbose and context.is_root):
             yield
 
 
@@ -265,13 +264,13 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
 
 
 def _plan_stored(
-    call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, tell: Teller
+    call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, context: Context
 ) -> _Plan:
     """Store the samples, unless they are stored already. Collective."""
-    stored = _store(call, sections, options, earlier, tell.context)
-    for note in dict.fromkeys(stored.notes):
-        tell.note("note: " + note)
-    settings = partial(_choose_stored, call, sections, stored, earlier, tell.context.size)
+    stored = _store(call, sections, options, earlier, context)
+    for note in stored.notes:
+        logger.info(note)
+    settings = partial(_choose_stored, call, sections, stored, earlier, context.size)
     folders = tuple(filter(None, (stored.train, stored.validation, stored.test)))
     return _Plan(settings, {"data.source": stored.source} if stored.source else {}, folders)
 
@@ -281,12 +280,12 @@ def _plan_lazy(
     sections: Tree,
     options: FitOptions,
     earlier: Earlier | None,
-    tell: Teller,
+    context: Context,
     *,
     has_step: bool,
 ) -> _Plan:
     """Open the datasets without storing them; scan them for a built-in task. Collective."""
-    context, manifest = tell.context, None
+    manifest = None
     with context.fail_together("looking at x, y and test"):
         if options.missing:
             what = 'missing="mean" needs stored samples and a built-in task'
@@ -297,9 +296,9 @@ def _plan_lazy(
         data = place_lazily(request)
     if not has_step:
         if not is_custom_dataset(data.settings["train"]):  # a folder has no copy to avoid
-            return _plan_stored(call, sections, options, earlier, tell)
+            return _plan_stored(call, sections, options, earlier, context)
         resumed = call.output if options.resume else None
-        manifest = scan_training(sections, data, resumed, context, tell.note)
+        manifest = scan_training(sections, data, resumed, context)
     settings = partial(choose_lazy_settings, sections, data, manifest, earlier, context.size)
     return _Plan(settings, data.objects)
 
@@ -403,17 +402,15 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
     return tree
 
 
-def _train(
-    tree: Tree, start: StartingPoint, context: Context, tell: Teller, call: FitCall
-) -> FinishedRun:
+def _train(tree: Tree, start: StartingPoint, context: Context, call: FitCall) -> FinishedRun:
     with offer_objects(call.objects):
-        found = train(tree, start, context, tell, split_callbacks(call.given)[1])
+        found = train(tree, start, context, split_callbacks(call.given)[1], verbose=call.verbose)
     result, folder = found.result, tree["train"]["output"]
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"
-    tell(f"{state} after {result.epochs} epoch(s): {quality}; run: {folder}")
+    logger.status(f"{state} after {result.epochs} epoch(s): {quality}; run: {folder}")
     if result.test is not None:
-        tell(result.test.describe())
+        logger.status(result.test.describe())
     if found.ended:  # a script that went on would look as if it were done
         raise SystemExit(STOPPED)
     return FinishedRun(folder, found.records, result.stopped, call.objects)

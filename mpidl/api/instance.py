@@ -27,7 +27,7 @@ from mpidl.data import Reader
 from mpidl.data.admission import open_signed
 from mpidl.data.custom.dataset import user_code_error
 from mpidl.data.custom.names import find_object
-from mpidl.errors import notice
+from mpidl.log import logger, route_messages
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
@@ -53,11 +53,9 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
     rebuild = _rebuild_step if is_custom(config) else _rebuild_model
     tensors, python_state, warning = rebuild(module, config)
     if warning:
-        notice(warning, "warning")
+        logger.warning(warning)
     if hooked := find_gradient_hooks(module):
-        notice(
-            f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}", "warning"
-        )
+        logger.warning(f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}")
     digest = hashlib.sha256(python_state)
     for tensor in tensors.values():
         digest.update(np.asarray(tensor).tobytes())
@@ -85,7 +83,8 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     from mpidl.models.weights import instance
 
     with _open_training(config, collates=False) as reader:
-        task = choose_task(reader.manifest, config)
+        with route_messages(None):
+            task = choose_task(reader.manifest, config)
         model = build_for_data(config.model, task, NumpyOps())
         reader.select(task.spec.field_names)
         first = read_first_inputs(reader, task, model)

@@ -17,7 +17,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError
 from mpidl.own.code import is_code
 from mpidl.task.custom import CUSTOM
-from mpidl.train.feed.custom_data import Say, compare_ranks, describe_training
+from mpidl.train.feed.custom_data import compare_ranks, describe_training
 
 
 def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:
@@ -38,7 +38,7 @@ def _build_partly(sections: Tree, data: Tree) -> Config:
 
 
 def scan_training(
-    sections: Tree, data: LazyData, resumed: str | None, context: Context, say: Say
+    sections: Tree, data: LazyData, resumed: str | None, context: Context
 ) -> Manifest:
     """Scan (x, y) samples, and add the result to `data` for the run. Collective.
 
@@ -51,9 +51,9 @@ def scan_training(
             check_supported(config)
             reader = open_reader(config, open_split(config, "train"), collates=False)
         try:
-            compare_ranks(reader, context, say)
+            compare_ranks(reader, context)
             run = None if resumed is None else Path(resumed)
-            reader.describe(describe_training(reader, config, run, context, say))
+            reader.describe(describe_training(reader, config, run, context))
         finally:
             reader.close()
     data.objects["data.train"] = DatasetObject(reader.dataset, fields=reader.fields)

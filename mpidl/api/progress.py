@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from importlib import import_module
 from typing import Any
 
 from mpidl.api.rendering import render_note
-from mpidl.comm.context import Context
+from mpidl.log import route_messages
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver
 
@@ -26,29 +27,25 @@ def notebook() -> Any:
     return import_module("IPython.display")
 
 
-class Teller:
-    """Says what a user should know: on rank 0, if it is wanted."""
+def show_messages(*, enabled: bool) -> AbstractContextManager[None]:
+    """Print each distinct status line and note of a block once, with Python's argument names."""
+    printed = {""}  # render_note returns "" for notes that apply only to commands
 
-    def __init__(self, context: Context, *, verbose: bool) -> None:
-        self.context = context
-        self._shows = verbose and context.is_root
+    def write(text: str) -> None:
+        if (rendered := render_note(text)) not in printed:
+            printed.add(rendered)
+            # in a notebook, stderr looks like an error
+            print(rendered, file=sys.stderr if notebook() is None else sys.stdout, flush=True)
 
-    def __call__(self, text: str) -> None:
-        """Print a line: in a notebook to stdout, where stderr looks like an error."""
-        if self._shows:
-            print(text, file=sys.stderr if notebook() is None else sys.stdout, flush=True)
+    return route_messages(write if enabled else None)
 
-    def note(self, text: str) -> None:
-        """Print a note with the argument names of Python, unless it applies only to commands."""
-        if rendered := render_note(text):
-            self(rendered)
 
-    def observers(self) -> list[Observer]:
-        """Who shows the progress of a run."""
-        if not self._shows:
-            return []
-        display = notebook()
-        return [ProgressObserver() if display is None else NotebookProgress(display)]
+def progress_observers(*, enabled: bool) -> list[Observer]:
+    """Return the observers that show progress in this notebook or terminal."""
+    if not enabled:
+        return []
+    display = notebook()
+    return [ProgressObserver() if display is None else NotebookProgress(display)]
 
 
 class NotebookProgress(Observer):

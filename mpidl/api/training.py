@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl import checkpoint as ckpt
-from mpidl.api.progress import Teller
+from mpidl.api.progress import progress_observers
 from mpidl.api.settings import Tree, build, write_settings
 from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm.context import Context
@@ -18,6 +18,7 @@ from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
+from mpidl.log import current_writer, logger
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import RunResult
@@ -60,7 +61,7 @@ class TrainingResult:
 
 
 def train(
-    tree: Tree, start: StartingPoint, context: Context, tell: Teller, callbacks: Sequence[Any] = ()
+    tree: Tree, start: StartingPoint, context: Context, callbacks: Sequence[Any], *, verbose: bool
 ) -> TrainingResult:
     """Train. Collective.
 
@@ -68,17 +69,14 @@ def train(
         tree: All settings, the same on all ranks.
         callbacks: Callback objects, which settings cannot hold.
     """
-    notes: dict[str, None] = {}
-
-    def say(text: str) -> None:
-        # the same is found when the settings are read and when they are used
-        if text not in notes:
-            notes[text] = None
-            tell.note(text)
+    shows_progress = verbose and context.is_root
 
     def make(config: Config, context: Context, *, again: bool) -> Trainer:
-        observers = [*default_observers(config, context, say, quiet=True), *tell.observers()]
-        return Trainer(config, context, say=say, observers=observers, callbacks=callbacks)
+        observers = default_observers(config, context, quiet=True)
+        observers += progress_observers(enabled=shows_progress)
+        return Trainer(
+            config, context, say=current_writer(), observers=observers, callbacks=callbacks
+        )
 
     def prepare(trainer: Trainer) -> None:
         trainer.prepare(
@@ -89,8 +87,8 @@ def train(
         trainer.context.on_root(write, f"writing {folder / SETTINGS}")
 
     with context.fail_together("reading the settings"):
-        config = build(tree, lambda text: say("note: " + text))
-    config = follow_checkpoint(config, context, say, resumes=start.resume or start.auto_resume)
+        config = build(tree, logger.info)
+    config = follow_checkpoint(config, context, resumes=start.resume or start.auto_resume)
     found = TrainingJob(config, make, prepare, _finish).run(context)
     if found is None:
         raise ConfigError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from hashlib import sha256
@@ -26,6 +26,7 @@ from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfi
 from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
+from mpidl.log import logger
 from mpidl.models.base import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
@@ -319,22 +320,19 @@ def check_same_activations(model: Model, context: Context) -> None:
             )
 
 
-def say_small_statistics(
-    train: TrainConfig, model: Model, own: int, context: Context, say: Callable[[str], None]
-) -> None:
+def say_small_statistics(train: TrainConfig, model: Model, own: int, context: Context) -> None:
     """Batch norms, of whatever stage, see one micro-batch of each rank at a time. Collective.
 
     Args:
         train: The global batch and its micro-batches.
         model: What this rank has of the model.
         own: How many micro-batches this rank has in a step.
-        say: Told how the number of ranks changes the result.
     """
     normalizes = any(one.has_batch_statistics for one in model.walk())
     if any(context.allgather_object(normalizes, bool)) and own > 1:
         size = train.global_batch // train.micro_batches
-        say(
-            f"note: batch norm takes its statistics over micro-batches of {size} samples on each "
+        logger.info(
+            f"batch norm takes its statistics over micro-batches of {size} samples on each "
             "rank, so that the number of ranks changes the result; train.micro_batches = "
             "1 takes the whole batch, or choose group norm"
         )
@@ -378,15 +376,12 @@ def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
     return found
 
 
-def fill_model(
-    model: Model, weights: str | None, gate: Admission, context: Context, say: Callable[[str], None]
-) -> None:
+def fill_model(model: Model, weights: str | None, gate: Admission, context: Context) -> None:
     """Complete an initialized model, from safetensors or a checkpoint if one is named. Collective.
 
     Args:
         model: With other outputs than the file, if need be, which keep their values.
         weights: The path, if there is one.
-        say: Told what the file does not fill.
     """
     # A file of weights does not name the seed of its module's constants.
     align_construction(model, 0 if weights else model.runtime.seed, context)
@@ -401,4 +396,4 @@ def fill_model(
         else:
             left = load_weights(model, weights, new_outputs=True)
     if left:
-        say(f"note: another number of outputs: {' and '.join(left)} start anew")
+        logger.info(f"another number of outputs: {' and '.join(left)} start anew")

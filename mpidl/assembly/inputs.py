@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -19,6 +18,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.schema.reference import is_cut
 from mpidl.errors import ConfigError, DataError
+from mpidl.log import logger
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.per_field import FieldBatch
@@ -26,11 +26,10 @@ from mpidl.own.code import is_code
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import channel_shape, normalization
 
-Note = Callable[[str], None]
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
-def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: None) -> Task:
+def choose_task(manifest: Manifest, config: Config) -> Task:
     """The task of a run: features and labels, their layout, and the normalization.
 
     Args:
@@ -54,7 +53,7 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
     features = _choose(manifest, "feature", wanted, where)
     labels = _choose_labels(manifest, config, features, where)
     _check_disjoint(features, labels, where)
-    refuse_gaps(manifest, [*features, *labels], where, note)
+    refuse_gaps(manifest, [*features, *labels], where)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
     takes = config.model.chosen.samples
@@ -65,7 +64,7 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
     series = ("series" in (data.layout, takes) or steps) and data.layout != "image"
     layout: Literal["image", "series"] = "series" if series else "image"
     specs = tuple(
-        FieldSpec.of(feature, field, *_normalization(field, feature, data, layout, note))
+        FieldSpec.of(feature, field, *_normalization(field, feature, data, layout))
         for feature, field in features.items()
     )
     target = TASKS[name].describe_targets(options, TaskData(features, labels, layout, where))
@@ -77,10 +76,10 @@ def choose_task(manifest: Manifest, config: Config, note: Note = lambda text: No
         spec = replace(spec, features=tuple(typed))
     task = TASKS[name](options, spec)
     task.maximized = config.task.maximize
-    task.note_absent_classes(labels, note)
+    task.note_absent_classes(labels, logger.info)
     if data.layout != "auto" and all(len(field.shape) != 2 for field in features.values()):
         names, shape = task.spec.feature_names, specs[0].shape
-        note(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
+        logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, takes, where)
     return task
 
@@ -203,7 +202,7 @@ def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
 
 
 def _normalization(
-    field: Field, name: str, data: DataConfig, layout: str, note: Note
+    field: Field, name: str, data: DataConfig, layout: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Mean and standard deviation: from the configuration, else of the manifest, else 0 and 1."""
     if field.classes is not None and field.role == "feature":
@@ -214,7 +213,7 @@ def _normalization(
     )
     mean, std = normalization(field, layout, channels=channels)
     if field.statistics is not None and field.statistics.std == 0 and data.std is None:
-        note(
+        logger.info(
             f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )

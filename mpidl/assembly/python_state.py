@@ -16,7 +16,7 @@ import numpy as np
 from mpidl.assembly.constants import ConstantState
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.comm.context import Context
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.nn import Loss, Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
@@ -237,7 +237,7 @@ class PythonReplicas:
         if is_needed and self.has_modules:
             self._context.raise_on_all(errors[0] if errors else None, "trying the module")
         for error in errors if self._context.is_root else ():
-            notice(f"predictions will probably fail: {error}", "warning")
+            logger.warning(f"predictions will probably fail: {error}")
 
     def warn_at_start(self, micro_batches: int) -> None:
         """Warn of what the trial has found.
@@ -248,7 +248,7 @@ class PythonReplicas:
         self._micro_batches = micro_batches
         for name, holder in self._holders.items():
             for text in holder.warnings(self._context.size) if self._context.is_root else ():
-                notice(f"{holder.title}: {text}", "warning")
+                logger.warning(f"{holder.title}: {text}")
             self._warn(name, "lost", holder.export_state().lost, _LOST)
             self._warn_advancing(name, holder.advancing)
 
@@ -279,7 +279,7 @@ class PythonReplicas:
         new = [n for n in dict.fromkeys(names) if (seen, n) not in self._named and n not in exempt]
         self._named.update((seen, name) for name in new)
         if new and self._context.is_root:
-            notice(f"{owner.title}: {list_names(new)}: {text}", "warning")
+            logger.warning(f"{owner.title}: {list_names(new)}: {text}")
 
 
 _ADVANCES = (

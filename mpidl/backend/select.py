@@ -12,8 +12,9 @@ from typing import Any
 from mpidl import environment
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
-from mpidl.errors import BackendError, notice
+from mpidl.errors import BackendError
 from mpidl.extras import GPU_EXTRAS, pip_install
+from mpidl.log import logger
 
 DEVICES = Path("/dev")
 # Lists of GPU ids in which schedulers report an allocation
@@ -326,7 +327,7 @@ def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
     if speaks:
         _report_cpu(choice)
     for way, reason in choice.unused.items() if speaks else ():
-        notice(f"the GPU is used without {way}: {reason}")
+        logger.notice(f"the GPU is used without {way}: {reason}")
     return choice.backend
 
 
@@ -334,14 +335,13 @@ def _report_cpu(choice: ChosenBackend) -> None:
     """Report why ranks compute on CPUs, if that may surprise the user."""
     if choice.wastes_gpus:
         remedy = choice.remedy or "remove that setting, or request no GPUs"
-        notice(
+        logger.warning(
             f"this job has GPUs but is computing on the CPU: {choice.problem or CPU_SELECTED}\n"
             f"  what to do: {remedy}",
-            "warning",
             framed=True,
         )
     elif choice.problem and not choice.is_expected:
-        notice(f"computing on the CPU: {choice.problem}; {choice.remedy}")
+        logger.notice(f"computing on the CPU: {choice.problem}; {choice.remedy}")
 
 
 def create_ops(

@@ -16,7 +16,8 @@ from mpidl.check.scratch import scratch_directory
 from mpidl.check.trials import Trials, is_asynchronous
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.errors import MpidlError, SecurityError, muted_warnings
+from mpidl.errors import MpidlError, SecurityError
+from mpidl.log import muted_warnings, route_messages
 
 
 @dataclass(frozen=True)
@@ -33,27 +34,21 @@ class CheckReport:
 
 
 def check_job(
-    config: Config,
-    context: Context,
-    *,
-    steps: int = 4,
-    scratch: Path | None = None,
-    say: Callable[[str], None] = lambda text: None,
+    config: Config, context: Context, *, steps: int = 4, scratch: Path | None = None
 ) -> CheckReport:
     """Check the first steps of a job, without touching its run directory. Collective.
 
     Args:
         steps: Number of steps to compare, if the job has as many.
         scratch: Directory for temporary checkpoints; None: the parent of `train.output`.
-        say: Receives the notes that `mpidl train` would print.
 
     Raises:
         MpidlError: The job cannot start or fails in these steps, as it would in `mpidl train`.
     """
     with scratch_directory(scratch, Path(config.train.output), context) as folder:
         trials = Trials(config, context, folder, steps)
-        facts, reload, evaluation = _check_first_trial(trials, say)
-        with muted_warnings():
+        facts, reload, evaluation = _check_first_trial(trials)
+        with muted_warnings(), route_messages(None):
             rows = _repeat_job(trials, facts)
     rows += [
         CheckRow("reload", "equal after reload", reload),
@@ -79,11 +74,9 @@ def _repeat_job(trials: Trials, facts: JobFacts) -> list[CheckRow]:
     return [*rows, CheckRow("resume", "equal after stop and resume", resume)]
 
 
-def _check_first_trial(
-    trials: Trials, say: Callable[[str], None]
-) -> tuple[JobFacts, CheckResult, CheckResult]:
+def _check_first_trial(trials: Trials) -> tuple[JobFacts, CheckResult, CheckResult]:
     """Train the unchanged job, and check reloading and evaluation on its model."""
-    with trials.train(trials.new_run({}), trials.steps, say=say) as trial:
+    with trials.train(trials.new_run({}), trials.steps) as trial:
         trials.keep(trial)
         facts = JobFacts.of(trial.trainer.parts, trials)
         reload = _attempt(lambda: check_reload(trials, trial))

@@ -22,16 +22,12 @@ def open_on_one_rank(config: Config, context: Context) -> Iterator[Parts]:
     """Build and initialize a job on this rank alone. It writes no files."""
     config = with_settings(config, {"sync": {}, "parallel": {}, "train.shares": "even"})
     alone = context.alone()
-    parts = assemble(config, alone, (), _ignore)
+    parts = assemble(config, alone, ())
     with closing(parts.data), closing(parts.feed.loader):
         parts.strategy.initialize(config.train.seed)
-        fill_model(parts.model, config.model.weights, parts.data.gate, alone, _ignore)
+        fill_model(parts.model, config.model.weights, parts.data.gate, alone)
         parts.strategy.start()
         yield parts
-
-
-def _ignore(text: str) -> None:
-    """Drop a note that the first trial has already printed."""
 
 
 def read_batches(parts: Parts) -> Iterator[StepBatch]:

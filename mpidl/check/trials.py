@@ -18,6 +18,7 @@ from mpidl.config import Config
 from mpidl.config.load import build_config
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
+from mpidl.log import current_writer
 from mpidl.own.allowed import agreed
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.observers.events import Observer, StepRecord
@@ -128,20 +129,14 @@ class Trials:
 
     @contextmanager
     def train(
-        self,
-        config: Config,
-        last: int,
-        *,
-        resume: bool = False,
-        constant: bool = False,
-        say: Callable[[str], None] = lambda text: None,
+        self, config: Config, last: int, *, resume: bool = False, constant: bool = False
     ) -> Iterator[Trial]:
         """Train to step `last` without evaluating, and keep the trainer open for the block.
 
         Args:
             constant: Replace the random numbers of a PyTorch module by constants.
         """
-        trainer = Trainer(config, self.context, say=say, observers=[])
+        trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
         with _closing(trainer):
             trainer.prepare(resume=resume)

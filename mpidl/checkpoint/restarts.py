@@ -7,7 +7,6 @@ again at the same place.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -15,6 +14,7 @@ import msgspec
 from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files import write_file
+from mpidl.log import logger
 
 MOST_JOBS = 5  # jobs in a row
 ATTEMPTS = "attempts.json"
@@ -54,7 +54,7 @@ def forget_restarts(folder: Path) -> None:
     (folder / NAME).unlink(missing_ok=True)
 
 
-def give_up_bad(folder: Path, warn: Callable[[str], None]) -> None:
+def give_up_bad(folder: Path) -> None:
     """Rename the newest checkpoint if too many restarts from it have failed, and there is another.
 
     Args:
@@ -66,7 +66,7 @@ def give_up_bad(folder: Path, warn: Callable[[str], None]) -> None:
     bad = found[0].with_name(found[0].name + ".bad")
     rename_checkpoint(found[0], bad)
     forget_restarts(folder)
-    warn(
+    logger.status(
         f"WARNING: {noted.count} restarts from {found[0].name} have failed in their first steps: "
         f"passing over it; to try it once more, use --resume-from {bad}"
     )
@@ -77,7 +77,7 @@ def name_in_memory(step: int) -> str:
     return f"step {step} in memory"
 
 
-def bad_in_memory(folder: Path, warn: Callable[[str], None]) -> int:
+def bad_in_memory(folder: Path) -> int:
     """The step of a state in memory from which too many restarts have failed; -1: there is none.
 
     Args:
@@ -87,7 +87,9 @@ def bad_in_memory(folder: Path, warn: Callable[[str], None]) -> int:
     step = noted.file.removeprefix("step ").removesuffix(" in memory")
     if noted.count < MOST or not step.isdecimal() or noted.file != name_in_memory(int(step)):
         return -1
-    warn(f"WARNING: {noted.count} restarts from {noted.file} have failed: continuing from a file")
+    logger.status(
+        f"WARNING: {noted.count} restarts from {noted.file} have failed: continuing from a file"
+    )
     return int(step)
 
 

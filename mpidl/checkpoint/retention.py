@@ -14,6 +14,7 @@ from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, Me
 from mpidl.checkpoint.file.reader import frozen_files, read_checkpoint, read_step
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
+from mpidl.log import logger, route_messages
 from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
 
@@ -124,12 +125,11 @@ T = TypeVar("T", bound=HasMeta)
 
 def load_latest(folder: Path, warn: Callable[[str], None]) -> Checkpoint:
     """The newest checkpoint that is intact, as `newest_intact` chooses."""
-    return newest_intact(folder, list_checkpoints(folder), warn, read_checkpoint)[1]
+    with route_messages(warn):
+        return newest_intact(folder, list_checkpoints(folder), read_checkpoint)[1]
 
 
-def newest_intact(
-    folder: Path, paths: Sequence[Path], warn: Callable[[str], None], load: Callable[[Path], T]
-) -> tuple[Path, T]:
+def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]) -> tuple[Path, T]:
     """The newest checkpoint that is intact, and that is let in.
 
     A damaged one is passed over, with a warning that says how many steps are lost; so is one that
@@ -140,7 +140,6 @@ def newest_intact(
     Args:
         folder: The folder of the checkpoints.
         paths: They, newest first.
-        warn: Told what is passed over.
         load: Loads and verifies one.
 
     Returns:
@@ -157,12 +156,12 @@ def newest_intact(
                 what = f"is of step {found.meta.step}: it was renamed"
                 raise DamagedCheckpoint(what, file=path, remedy="name it as it was")
         except (DamagedCheckpoint, NotAdmitted) as error:
-            warn(f"WARNING: passing over {error.where}: {error.what}")
+            logger.status(f"WARNING: passing over {error.where}: {error.what}")
             newest_damaged = newest_damaged or path
             continue
         if newest_damaged:
             lost = step_in_name(newest_damaged) - found.meta.step
-            warn(
+            logger.status(
                 f"WARNING: {lost} step(s) are lost: the newest intact checkpoint is that of step "
                 f"{found.meta.step}"
             )
@@ -175,7 +174,7 @@ def newest_intact(
     )
 
 
-def set_aside_later(folder: Path, loaded: Path, step: int, warn: Callable[[str], None]) -> None:
+def set_aside_later(folder: Path, loaded: Path, step: int) -> list[Path]:
     """Rename the checkpoints of later steps than the one that a run resumes from.
 
     They are damaged, or belong to another course of the run. Left in place they would count as the
@@ -185,7 +184,6 @@ def set_aside_later(folder: Path, loaded: Path, step: int, warn: Callable[[str],
     Args:
         folder: The folder of the checkpoints.
         loaded: The file that the run resumes from.
-        warn: Told of each renamed file.
     """
     later = [
         path for path in list_checkpoints(folder) if step_in_name(path) > step and path != loaded
@@ -193,7 +191,8 @@ def set_aside_later(folder: Path, loaded: Path, step: int, warn: Callable[[str],
     if folder / BEST != loaded and read_step(folder / BEST) > step:
         later.append(folder / BEST)
     for path in later:
-        _set_aside(path, step, warn)
+        _set_aside(path, step)
+    return later
 
 
 def rename_checkpoint(path: Path, name: Path) -> None:
@@ -203,17 +202,17 @@ def rename_checkpoint(path: Path, name: Path) -> None:
         signature.replace(signature_path(name))
 
 
-def _set_aside(path: Path, step: int, warn: Callable[[str], None]) -> None:
+def _set_aside(path: Path, step: int) -> None:
     aside = path.with_name(path.name + ".superseded")
     number = 1
     while aside.exists():  # of a course before that one
         number += 1
         aside = path.with_name(f"{path.name}.superseded-{number}")
     rename_checkpoint(path, aside)
-    warn(f"keeping {path.name} as {aside.name}: the run resumes at step {step}")
+    logger.status(f"keeping {path.name} as {aside.name}: the run resumes at step {step}")
 
 
-def adopt(folder: Path, loaded: Path, step: int, warn: Callable[[str], None]) -> Path:
+def adopt(folder: Path, loaded: Path, step: int) -> Path:
     """Make the file that a run resumes from a checkpoint of its own.
 
     best.h5, a *.bad one or one of another folder is none that the next job would find, should this
@@ -222,7 +221,6 @@ def adopt(folder: Path, loaded: Path, step: int, warn: Callable[[str], None]) ->
     Args:
         folder: The folder of the checkpoints.
         loaded: The file that the run resumes from.
-        warn: Told of a file that is renamed for it.
 
     Returns:
         Its name in the folder.
@@ -232,7 +230,7 @@ def adopt(folder: Path, loaded: Path, step: int, warn: Callable[[str], None]) ->
         return own
     folder.mkdir(parents=True, exist_ok=True)
     if own.exists():
-        _set_aside(own, step, warn)
+        _set_aside(own, step)
     for file in frozen_files(loaded):
         if not (folder / file.name).exists() or not file.samefile(folder / file.name):
             _link(file, folder / file.name)

@@ -13,8 +13,9 @@ from mpidl.cli import bench_serve
 from mpidl.cli.bench_serve import LoadOptions
 from mpidl.cli.command import NOTHING, Command, JsonObject, Positional
 from mpidl.comm.context import Context, init
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.files import check_folder, write_file
+from mpidl.log import logger
 from mpidl.options import LARGEST, Rate
 
 if TYPE_CHECKING:
@@ -108,7 +109,9 @@ def _collectives(args: BenchCommand, context: Context, group: Group) -> dict[str
     if GLOO in names:
         names.remove(GLOO)
         if context.is_root:
-            notice(f"{GLOO} is left out: scripts/bench/collectives/all_reduce.py compares with it")
+            logger.notice(
+                f"{GLOO} is left out: scripts/bench/collectives/all_reduce.py compares with it"
+            )
     with context.fail_together("choosing algorithms"):
         bench.check_names(names, "--algorithms")
     results = bench.compare(

@@ -13,7 +13,8 @@ from msgspec import Meta
 
 from mpidl.cli.command import Flag, OptionGroup, Positional
 from mpidl.comm import launcher
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -165,7 +166,7 @@ def _warn_late(outcome: LoadResult) -> None:
 
     late = float(np.percentile(outcome.late, 99)) if outcome.late else 0.0
     if late > LATE:
-        notice(
+        logger.notice(
             f"1 % of the requests were sent {late * 1e3:.1f} ms or more too late by this process, "
             "which counts as latency: give it a core of its own, or lower --rate"
         )

@@ -6,7 +6,6 @@ and evaluates it. The exit status is 1 if a check fails. The run directory is no
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +14,7 @@ import msgspec
 from mpidl.cli.arguments import Overrides, RunFile
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import init
+from mpidl.log import logger, print_messages
 
 
 class CheckCommand(Command, frozen=True):
@@ -40,15 +40,9 @@ class CheckCommand(Command, frozen=True):
         from mpidl.config import load_on_root
 
         context = init()
-
-        def say(text: str) -> None:
-            if context.is_root:
-                print(text, file=sys.stderr, flush=True)
-
-        config, context = load_on_root(
-            context, self.config, self.overrides, note=lambda text: say(f"note: {text}")
-        )
-        report = check_job(config, context, steps=self.steps, scratch=self.scratch, say=say)
+        with print_messages(enabled=context.is_root):
+            config, context = load_on_root(context, self.config, self.overrides, note=logger.info)
+            report = check_job(config, context, steps=self.steps, scratch=self.scratch)
         if context.is_root and not self.json:
             print(f"{config.model.name}: {report.steps} step(s) on {context.size} rank(s)\n")
             print(format_table(report.rows), flush=True)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +15,7 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.files import write_file
+from mpidl.log import print_line, print_messages
 from mpidl.sync import STRATEGIES
 
 
@@ -45,14 +45,10 @@ class CompareCommand(Command, frozen=True):
         context = init()
         with context.fail_together("reading the command line"):
             specs, slow = split_specs(self.strategies), _slow(self.slow, context.size)
-
-        def say(text: str) -> None:
-            if context.is_root:
-                print(text, file=sys.stderr, flush=True)
-
-        outcomes = compare_strategies(
-            self.config, self.overrides, specs, self.out, context, slow=slow, say=say
-        )
+        with print_messages(enabled=context.is_root):
+            outcomes = compare_strategies(
+                self.config, self.overrides, specs, self.out, context, slow=slow
+            )
         rows = [outcome.record() for outcome in outcomes]
 
         def write() -> None:
@@ -63,7 +59,7 @@ class CompareCommand(Command, frozen=True):
                 title = f"{context.size} ranks, {self.config}"
                 plot_comparison(rows, self.out / "comparison.png", title)
             except PlatformError as error:
-                say(f"note: {error}")
+                print_line(f"note: {error}")
             if not self.json:
                 print(text)
 

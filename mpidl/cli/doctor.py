@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm import launcher
+from mpidl.log import print_messages
 
 if TYPE_CHECKING:
     from mpidl.doctor.finding import Finding
@@ -87,9 +88,8 @@ def _examine_cluster(args: DoctorCommand) -> tuple[list[Finding], Path]:
     save_profile(profile, path, header)
     data = str(args.data.absolute())
     order = ProbeOptions(args.nodes, args.wait, args.partition, args.account, data)
-    findings, profile = examine_cluster(
-        profile, order, lambda text: print(text, file=sys.stderr, flush=True)
-    )
+    with print_messages():
+        findings, profile = examine_cluster(profile, order)
     save_profile(profile, path, header)
     return findings, path
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from mpidl.cli.arguments import Missing, MissingValues, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
-from mpidl.errors import notice
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpidl.data.prepare.index import IndexOptions, IndexResult
@@ -84,7 +84,7 @@ class IndexCommand(Command, frozen=True):
         }
         if context.is_root:
             for note in notes + describe_slow(indexed):
-                notice(note)
+                logger.notice(note)
         if context.is_root and not self.json:
             print_index(self.out, summary)
         return summary

@@ -17,8 +17,9 @@ from msgspec import Meta
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing, write_file
+from mpidl.log import logger, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
 
@@ -73,7 +74,7 @@ class InitCommand(Command, frozen=True):
         text, settings, parameters = render(self, facts, suggestion, command, notes)
         write_file(self.out, text)
         for note in notes:
-            notice(note)
+            logger.notice(note)
         if not self.json:
             print(
                 f"{self.out}: {facts.task}, {suggestion.model} with {parameters:,} parameters for "
@@ -157,7 +158,7 @@ def _count_samples(config: Config) -> int:
     except ConfigError as error:
         if error.setting != "data.train_args":
             raise
-        notice(f"{error.what}; add data.train_args to the file")
+        logger.notice(f"{error.what}; add data.train_args to the file")
         return 0
 
 
@@ -249,7 +250,8 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     from mpidl.train.feed.augmentation import augment
 
     config = build_config(tomllib.loads(text), where, note=notes.append)
-    task = choose_task(facts.manifest, config, notes.append)
+    with route_notes(notes.append):
+        task = choose_task(facts.manifest, config)
     model = build_for_data(config.model, task, NumpyOps())
     augment(config.augment, config.model, config.train.seed, Inputs(task, model), None)
     for folder in config.data.held_out.values():

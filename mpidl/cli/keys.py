@@ -13,8 +13,8 @@ from typing import Annotated
 
 from mpidl.cli.arguments import check_alone
 from mpidl.cli.command import NOTHING, Command, Duty, Flag, JsonObject, Positional
-from mpidl.errors import notice
 from mpidl.extras import load_extra
+from mpidl.log import logger
 
 SECONDS = {"m": 60, "h": 3600, "d": 86400}
 
@@ -60,7 +60,7 @@ class KeysAction(Command, frozen=True):
         result: JsonObject = getattr(key_actions, action.replace("-", "_"))(self)
         lines = result.pop("lines")
         for text in result.get("notes", []):
-            notice(text)
+            logger.notice(text)
         if not self.json:
             print("\n".join(lines))
         return result

@@ -13,7 +13,8 @@ from mpidl.cli.arguments import Plaintext, ReadingOptions, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.sources.source import name_files
-from mpidl.errors import ConfigError, MpidlError, notice
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.log import logger, route_notes
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class LookCommand(Command, frozen=True):
         found = run_apart(lambda: examine(self), name_files(self.data))
         if launcher.rank() == 0:
             for note in found["notes"]:
-                notice(printable(note, 1000))
+                logger.notice(printable(note, 1000))
             if not self.json:
                 for report in found["parts"]:
                     print_report(report)
@@ -77,12 +78,14 @@ def examine(args: LookCommand) -> dict[str, Any]:
 
     notes: list[str] = []
     few = max(PLANNED, args.samples) if args.samples and args.write is None else 0
-    parts = open_parts(args.data, notes.append, few=few, **args.reading.for_source())
+    with route_notes(notes.append):
+        parts = open_parts(args.data, few=few, **args.reading.for_source())
     if args.write is not None:
         _write_plan(parts, args.write)
     reports = []
     for part in parts:
-        fields, scanned = scan(part, args.samples, notes.append)
+        with route_notes(notes.append):
+            fields, scanned = scan(part, args.samples)
         files = {"files": dict(part.files)} if part.files else {}
         report = {
             "samples": part.total or part.samples,

@@ -23,7 +23,8 @@ from mpidl.cli.completion import SHELLS, PrintCompletion
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment
-from mpidl.errors import MpidlError, highlight_error, nearest, notice, print_traceback, wrap
+from mpidl.errors import MpidlError, nearest, wrap
+from mpidl.log import highlight_error, logger, print_traceback
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
@@ -257,14 +258,14 @@ def _fail(error: MpidlError) -> int:
         if launcher.rank():
             time.sleep(HEAD_START)
         if not (launcher.rank() and error.agreed):
-            notice(str(error), "error")
+            logger.error(str(error))
         return 1
     from mpidl.comm.same_error import all_fail_with
 
     if context.size == 1 or error.agreed or all_fail_with(str(error), context):
         if context.is_root:
-            notice(str(error), "error")
+            logger.error(str(error))
         _wait_for_root()
         return 1
-    notice(str(error), f"error on rank {context.rank}")
+    logger.error(str(error), rank=context.rank)
     context.abort(1)

@@ -11,7 +11,8 @@ from mpidl.cli import plan_split
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject
 from mpidl.cli.plan_machine import MachineOptions, read_machine
 from mpidl.cli.plan_split import SplitOptions
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.options import NotNegativeNumber, Rate
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class PlanCommand(Command, frozen=True):
         else:
             found = _plan_alike(machine, _read_work(self), self, ranks)
         for note in notes:
-            notice(note)
+            logger.notice(note)
         return found | {"notes": notes}
 
 

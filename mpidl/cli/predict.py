@@ -8,7 +8,6 @@ goes on when the same command is given again. With --watch, files are scored as 
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -30,6 +29,7 @@ from mpidl.comm.context import Context, init
 from mpidl.errors import STOPPED, ConfigError
 from mpidl.inference.outputs import OUTPUTS
 from mpidl.inference.results.output import IDS, SUFFIXES, TABLE
+from mpidl.log import logger, print_messages
 from mpidl.options import NotNegativeNumber, OneOf
 
 if TYPE_CHECKING:
@@ -197,14 +197,9 @@ def _watch(args: PredictCommand, folder: Path, job: PredictionJob) -> dict[str, 
     with context.fail_together("opening the folder"):
         if context.is_root:
             inbox = Inbox(folder, out, pattern=args.pattern, settle=args.settle)
-
-    def say(text: str) -> None:
-        if context.is_root:
-            print(text, file=sys.stderr, flush=True)
-
-    watch = Watch(job, inbox, out, args.suffix, say)
-    with StopRequest.installed(signal.SIGINT) as stop:
-        say(f"watching {folder}; end with SIGTERM or a file {folder / 'STOP'}")
+    watch = Watch(job, inbox, out, args.suffix)
+    with StopRequest.installed(signal.SIGINT) as stop, print_messages(enabled=context.is_root):
+        logger.status(f"watching {folder}; end with SIGTERM or a file {folder / 'STOP'}")
         unfinished = watch.run(stop)
     args.audit.add("predict.watched", object=folder, files=watch.done, failed=watch.failed)
     if context.is_root and not args.json:

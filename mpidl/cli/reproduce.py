@@ -6,14 +6,13 @@ What differs from then (code, data, environment) is said first; exit status 1 if
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from mpidl.cli.arguments import Overrides, TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
+from mpidl.log import current_writer, logger, print_line, print_messages
 from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
@@ -48,19 +47,15 @@ class ReproduceCommand(Command, frozen=True):
         from mpidl.train.trainer import Trainer
 
         context = init()
-
-        def say(text: str) -> None:
-            if context.is_root:
-                print(text, file=sys.stderr, flush=True)
-
-        provenance = _read(self, context, say)
-        config, context = _configure(provenance, self, context)
-        trainer = Trainer(config, context, say=say)
-        changes = context.on_root(
-            lambda: _changes(provenance, trainer.saver.origin), "comparing", list[str]
-        )
-        for text in changes:
-            say(f"differs: {text}")
+        with print_messages(enabled=context.is_root):
+            provenance = _read(self, context)
+            config, context = _configure(provenance, self, context)
+            trainer = Trainer(config, context, say=current_writer())
+            changes = context.on_root(
+                lambda: _changes(provenance, trainer.saver.origin), "comparing", list[str]
+            )
+            for text in changes:
+                logger.status(f"differs: {text}")
         trainer.prepare(overwrite=self.overwrite)
         result = trainer.run()
         trainer.close()
@@ -70,8 +65,8 @@ class ReproduceCommand(Command, frozen=True):
         )
         then = provenance.arrays
         wrong = sorted(name for name in {*then, *now} if then.get(name) != now.get(name))
-        if result.stopped:
-            say("stopped by a signal before the end: nothing can be compared")
+        if context.is_root and result.stopped:
+            print_line("stopped by a signal before the end: nothing can be compared")
         elif context.is_root and not self.json:
             _print(wrong, len(then), changes)
         equal = not wrong and not result.stopped
@@ -84,7 +79,7 @@ class ReproduceCommand(Command, frozen=True):
         }
 
 
-def _read(args: ReproduceCommand, context: Context, say: Callable[[str], None]) -> Provenance:
+def _read(args: ReproduceCommand, context: Context) -> Provenance:
     """The provenance in the bundle, verified on rank 0. Collective."""
     import msgspec
 
@@ -97,7 +92,7 @@ def _read(args: ReproduceCommand, context: Context, say: Callable[[str], None]) 
 
     encoded, name = context.on_root(read, f"reading {args.bundle}", tuple[bytes, str])
     found = msgspec.json.decode(encoded, type=Provenance)
-    say(f"step {found.chosen.step} of {found.subject[0].name}, signed by {name}")
+    logger.status(f"step {found.chosen.step} of {found.subject[0].name}, signed by {name}")
     return found
 
 

@@ -12,7 +12,8 @@ from typing import Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
-from mpidl.errors import ConfigError, SecurityError, notice
+from mpidl.errors import ConfigError, SecurityError
+from mpidl.log import logger
 
 
 class RewrapCommand(Command, frozen=True):
@@ -51,7 +52,7 @@ class RewrapCommand(Command, frozen=True):
 
         done = each_file("re-wrapping", self.paths, None, one, quiet=self.json)
         if self.remove and not self.new_key:
-            notice(
+            logger.notice(
                 f"{', '.join(self.remove)} may have kept the data key or a copy: what is written "
                 "from now on is safe from them, what they could read is not; see --new-key"
             )
@@ -60,7 +61,7 @@ class RewrapCommand(Command, frozen=True):
         }
         places = {signature_path(one) for path in map(Path, found) for one in (path, path.parent)}
         if signatures := sorted(str(one) for one in places if one.is_file()):
-            notice(
+            logger.notice(
                 f"{', '.join(signatures)}: a signature that was made of sealed files does not hold "
                 "any more: check with 'mpidl verify', and sign again with 'mpidl sign'"
             )

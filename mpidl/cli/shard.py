@@ -22,7 +22,8 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.data.formats import describe_formats
 from mpidl.data.sources.source import name_files
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ class ShardCommand(Command, frozen=True):
         progress.close()
         notes = list(dict.fromkeys(notes))  # several parts may have the same
         for note in notes if context.is_root else ():
-            notice(note)
+            logger.notice(note)
         return _summary(self, manifests, notes, show=context.is_root and not self.json)
 
 

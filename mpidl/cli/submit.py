@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 from mpidl.cli.arguments import Faults, Overrides, RunFile, check_alone, whole
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject
 from mpidl.errors import ConfigError
+from mpidl.log import route_notes
 
 if TYPE_CHECKING:
     from mpidl.cluster.sizing import JobOptions
@@ -73,7 +74,8 @@ class SubmitCommand(Command, frozen=True):
         wish = _read_wish(self)
         notes: dict[str, None] = {}  # tasks of a sweep have the same ones
         make = plan_program if is_program(wish.config) else plan_job
-        plan = make(wish, load_profile(self.cluster), lambda text: notes.setdefault(text))
+        with route_notes(notes.setdefault):
+            plan = make(wish, load_profile(self.cluster))
         for text in notes:
             print(f"note: {text}", file=sys.stderr)
         print(describe(plan), file=sys.stderr)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import re
 import shlex
-import sys
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +12,7 @@ from mpidl.cli.arguments import Faults, Overrides, RunFile
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import Context, init
 from mpidl.errors import STOPPED
+from mpidl.log import logger, print_line, route_messages
 
 if TYPE_CHECKING:
     from mpidl.config import Config
@@ -54,19 +53,19 @@ class TrainCommand(Command, frozen=True):
         from mpidl.config import load_on_root
 
         context = init()
-        config, context = load_on_root(
-            context, self.config, self.overrides, note=lambda text: _say(context, f"note: {text}")
-        )
+        run = _Run(self, context)
+        with route_messages(run.write):
+            config, context = load_on_root(context, self.config, self.overrides, note=logger.info)
         if self.subfolder:
             output = str(Path(config.train.output) / self.subfolder)
             config = replace(config, train=replace(config.train, output=output))
         from mpidl.train.recovery.job import TrainingJob
         from mpidl.train.state.former_release import follow_checkpoint
 
-        resumes, say = self.resume or self.auto_resume, partial(_say, context)
-        config = follow_checkpoint(config, context, say, resumes=resumes, file=self.resume_from)
-        run = _Run(self)
-        return TrainingJob(config, run.make, run.prepare, _finish).run(context) or {"status": 0}
+        resumes = self.resume or self.auto_resume
+        with route_messages(run.write):
+            config = follow_checkpoint(config, context, resumes=resumes, file=self.resume_from)
+            return TrainingJob(config, run.make, run.prepare, _finish).run(context) or {"status": 0}
 
 
 def folder_name(text: str) -> str:
@@ -85,20 +84,26 @@ def folder_name(text: str) -> str:
 class _Run:
     """How the trainers of a run are made: again whenever ranks are lost."""
 
-    def __init__(self, args: TrainCommand) -> None:
+    def __init__(self, args: TrainCommand, context: Context) -> None:
         self._args = args
+        self._context = context
         self._injector: Injector | None = None
+
+    def write(self, text: str) -> None:
+        """Print a line on rank 0, which may be another process after a rank failure."""
+        if self._context.is_root:
+            print_line(text)
 
     def make(self, config: Config, context: Context, *, again: bool) -> Trainer:
         """Collective; `again`: ranks were lost."""
         from mpidl.train.trainer import Trainer, default_observers
 
-        say = partial(_say, context)
-        observers = default_observers(config, context, say)
+        self._context = context
+        observers = default_observers(config, context)
         if (faults := self._args.simulate) is not None:
             output = Path(config.train.output)
             observers += self._simulated(faults, context, output, again=again)
-        return Trainer(config, context, say=say, observers=observers)
+        return Trainer(config, context, say=self.write, observers=observers)
 
     def _simulated(
         self, faults: str, context: Context, output: Path, *, again: bool
@@ -117,7 +122,7 @@ class _Run:
 
     def prepare(self, trainer: Trainer) -> None:
         """Begin the run. Collective."""
-        _say(trainer.context, _describe_run(trainer))
+        logger.status(_describe_run(trainer))
         trainer.prepare(
             resume=self._args.resume,
             auto_resume=self._args.auto_resume,
@@ -126,20 +131,13 @@ class _Run:
         )
 
 
-def _say(context: Context, text: str) -> None:
-    """Tell the user, on rank 0."""
-    if context.is_root:
-        print(text, file=sys.stderr, flush=True)
-
-
 def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
     """Say how a run has ended. Collective."""
     trainer.close()
-    say = partial(_say, trainer.context)
-    say(_describe_result(result, trainer.output, trainer.parts.task.spec.task))
+    logger.status(_describe_result(result, trainer.output, trainer.parts.task.spec.task))
     report = trainer.parts.strategy.report()
     if figures := describe_report(report):
-        say(f"{trainer.config.sync.strategy}: {figures}")
+        logger.status(f"{trainer.config.sync.strategy}: {figures}")
     return result.record() | {"strategy": report, "status": STOPPED if result.stopped else 0}
 
 

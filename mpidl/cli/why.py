@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
-from mpidl.errors import DataError, notice
+from mpidl.errors import DataError
 from mpidl.files import meant, read_toml
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpidl.fault.diagnosis import Verdict
@@ -93,7 +94,7 @@ def find_run(named: Path) -> Path:
             remedy=f"read its log: {status.log}",
         )
     if status.reason:  # a job that was rejected before its first step has no flight records
-        notice(f"the last error in the log of job {status.job}: {status.reason}")
+        logger.notice(f"the last error in the log of job {status.job}: {status.reason}")
     return Path(status.folder)
 
 

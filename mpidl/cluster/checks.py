@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from mpidl.data.staging.original import describe_original, parse_small
 from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
 from mpidl.errors import ConfigError, DataError
+from mpidl.log import logger
 from mpidl.task import regrid
 
 FLOAT = 4  # bytes: parameters and optimizer state stay float32
@@ -32,7 +33,6 @@ MIB = 1 << 20
 def check_run(
     config: Config,
     ranks: int,
-    note: Callable[[str], None],
     *,
     on_gpus: bool = False,
     reads_data: bool = True,
@@ -62,11 +62,13 @@ def check_run(
         if reads_data:
             open_collate(config)
     elif "train" in data.custom_splits:
-        note(f"the model is not checked: its sizes follow from reading all of {data.folders[0]}")
+        logger.info(
+            f"the model is not checked: its sizes follow from reading all of {data.folders[0]}"
+        )
         return 0
     else:
         manifest = pool(data.folders, [manifests[place] for place in data.folders])
-        task = choose_task(manifest, config, note)
+        task = choose_task(manifest, config)
         model = build_for_data(config.model, task, NumpyOps(), precision)
         check_standard(config, model)
         for place in manifests.keys() & data.held_out.values():

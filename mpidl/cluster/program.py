@@ -14,10 +14,11 @@ from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers import find_scheduler
 from mpidl.cluster.script import check_mpirun, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload
-from mpidl.cluster.submit import Note, PlannedJob, new_submission, plan_request, write_job
+from mpidl.cluster.submit import PlannedJob, new_submission, plan_request, write_job
 from mpidl.cluster.sweep import Settings
 from mpidl.errors import ConfigError, os_remedy
 from mpidl.files import meant
+from mpidl.log import logger
 
 SCRIPT, NOTEBOOK = ".py", ".ipynb"
 # Packages by which the ranks of a job can work on one thing together
@@ -47,18 +48,18 @@ def is_program(path: str) -> bool:
     return first.startswith(b"#!")
 
 
-def plan_program(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJob:
+def plan_program(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     """Check a Python script and write the script of its job.
 
     Raises:
         MpidlError: The job could not start, or would end at once.
     """
     _check_options(wish)
-    check_program(wish.config, note)
+    check_program(wish.config)
     scheduler = find_scheduler(profile.cluster.scheduler)
-    request = plan_request(scheduler, wish, profile, JobWorkload(), note)
+    request = plan_request(scheduler, wish, profile, JobWorkload())
     launcher = profile.cluster.launcher or scheduler.launch(request)
-    check_mpirun(launcher, profile.cluster.setup, note)
+    check_mpirun(launcher, profile.cluster.setup)
     submission = new_submission(wish, scheduler, ())
     arguments = set_arguments([wish.config, *wish.arguments], [words_of(own) for own in wish.sweep])
     return write_job(scheduler, request, submission, arguments, profile.cluster)
@@ -91,7 +92,7 @@ def words_of(settings: Settings) -> list[str]:
     return words
 
 
-def check_program(path: str, note: Note) -> None:
+def check_program(path: str) -> None:
     """Refuse what Python could not start; name packages that are not installed here.
 
     Raises:
@@ -114,12 +115,12 @@ def check_program(path: str, note: Note) -> None:
     names = dict.fromkeys(_imported(tree))
     local = [name for name in names if PathFinder.find_spec(name, [str(folder)])]
     if missing := [name for name in names if not _is_there(name) and name not in local]:
-        note(
+        logger.info(
             f"{path} imports {', '.join(missing)}, which this Python ({sys.executable}) does not "
             "have: the job ends at once, unless cluster.setup gives it another one"
         )
     if not local and not TOGETHER & names.keys():
-        note(
+        logger.info(
             f"{path} imports nothing by which ranks work together, as mpidl or mpi4py do: each "
             "rank runs all of it; with --ranks-per-node 1 there is one on a node"
         )

@@ -10,8 +10,9 @@ from pathlib import Path
 import msgspec
 
 from mpidl.environment import JOBS
-from mpidl.errors import UNDECODABLE, notice
+from mpidl.errors import UNDECODABLE
 from mpidl.files import write_file
+from mpidl.log import logger
 
 LONGEST = 1 << 20  # bytes of a record
 
@@ -132,7 +133,7 @@ def load_records() -> Iterator[Submission]:
             with open(path, "rb") as file:
                 yield msgspec.json.decode(file.read(LONGEST), type=Submission)
         except (OSError, *UNDECODABLE) as error:
-            notice(f"{path} is not a record of a job: {error}")
+            logger.notice(f"{path} is not a record of a job: {error}")
 
 
 def job_name(config: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -14,18 +14,18 @@ from mpidl.cluster.schedulers import JobRequest, Scheduler
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm import mpi, vendor
 from mpidl.errors import ConfigError, PlatformError
+from mpidl.log import logger
 
 MARK = "mpidl asks for mpirun"  # lines of the setup may print too
 LOAD = "add a line that loads an MPI to cluster.setup in cluster.toml, as 'module load openmpi'"
 
 
-def check_mpirun(launcher: str, setup: Sequence[str], note: Callable[[str], None]) -> None:
+def check_mpirun(launcher: str, setup: Sequence[str]) -> None:
     """Refuse an mpirun that is missing, belongs to another MPI, or lacks an option of the job.
 
     Args:
         launcher: The words that start the ranks of the job.
         setup: Lines of the job before them, which load modules and activate Python.
-        note: Told where the MPI is none that mpidl is tested with.
 
     Raises:
         ConfigError: The job would fail at its start.
@@ -37,7 +37,7 @@ def check_mpirun(launcher: str, setup: Sequence[str], note: Callable[[str], None
     try:
         done = answer(["bash", "-c", "\n".join(lines)])
     except PlatformError as error:
-        note(f"the mpirun of the job is not checked: {error.what}")
+        logger.info(f"the mpirun of the job is not checked: {error.what}")
         return
     python, _, text = done.stdout.rpartition(f"{MARK}\n")[2].partition("\n")
     if done.returncode == 127:  # of Bash: there is no such command
@@ -55,7 +55,7 @@ def check_mpirun(launcher: str, setup: Sequence[str], note: Callable[[str], None
             remedy=f"load a newer MPI (tested: {vendor.list_tested()})",
         )
     if advice := vendor.advise(found):
-        note(f"{found or f'the MPI of {program!r}'} is {advice}")
+        logger.info(f"{found or f'the MPI of {program!r}'} is {advice}")
 
 
 def _check_survival(launcher: str, found: vendor.MpiVersion | None, text: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 
@@ -14,6 +14,7 @@ from mpidl.cluster.schedulers.base import HOUR, Partition
 from mpidl.cluster.sweep import Settings
 from mpidl.config import Config
 from mpidl.extras import pip_install
+from mpidl.log import logger
 
 RANK_CORES = 4  # cores of a rank on nodes without GPUs
 SAMPLES_A_RANK = 8  # of a step: with fewer, ranks wait for each other more than they compute
@@ -95,22 +96,16 @@ def wanted_gpus(wish: JobOptions, work: JobWorkload) -> int | None:
     return 0 if unused else None
 
 
-def choose_nodes(
-    wish: JobOptions, limits: Partition, work: JobWorkload, note: Callable[[str], None]
-) -> Partition:
-    """The limits of a partition for the kind of its nodes that suits a job.
-
-    Args:
-        note: Told what the job does not ask for, and why.
-    """
+def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Partition:
+    """The limits of a partition for the kind of its nodes that suits a job."""
     gpus = wanted_gpus(wish, work)
     if limits.gpus and gpus == 0 and wish.gpus is None and work.backend == "auto":
-        note(
+        logger.info(
             "the job asks for no GPUs, since CuPy is not installed here: install it "
             f"({pip_install('cuda12')}), or give --gpus-per-node if jobs have it"
         )
     if not limits.cores and not wish.cores:
-        note(
+        logger.info(
             "it is not known how many cores and GPUs a node has: give --ranks-per-node, "
             "--cores-per-rank and --gpus-per-node, or let 'mpidl doctor --cluster' find out"
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from mpidl.config.beside import check_inputs
 from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.injection import parse
+from mpidl.log import logger
 
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
@@ -38,7 +39,6 @@ REQUIRE_GPUS = (
     "# The job requests GPUs: fail instead of computing on CPUs, unless the run selects 'numpy'.",
     f'[ "${{{BACKEND.name}:-auto}}" != auto ] || export {BACKEND.name}=cupy',
 )
-Note = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class PlannedJob:
     text: str
 
 
-def plan_job(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJob:
+def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     """Check a run and write the script of its job.
 
     Raises:
@@ -65,14 +65,14 @@ def plan_job(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJo
         remedy = f"--set changes a value, as in --set train.epochs=5 (not {wish.arguments[0]})"
         raise ConfigError("only Python scripts take arguments after --", remedy=remedy)
     scheduler = find_scheduler(profile.cluster.scheduler)
-    configs = _read_configs(wish, note)
-    request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]), note)
+    configs = _read_configs(wish)
+    request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]))
     launcher = profile.cluster.launcher or scheduler.launch(request)
     check_fault(configs, launcher)
-    check_mpirun(launcher, profile.cluster.setup, note)
+    check_mpirun(launcher, profile.cluster.setup)
     on_gpus = request.gpus > 0
     largest = max(
-        check_run(config, request.training, note, on_gpus=on_gpus, reads_data=wish.reads_data)
+        check_run(config, request.training, on_gpus=on_gpus, reads_data=wish.reads_data)
         for config in configs
     )
     check_space(configs[0], largest, len(configs))
@@ -94,7 +94,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile, note: Note) -> PlannedJo
 
 
 def plan_request(
-    scheduler: Scheduler, wish: JobOptions, profile: ClusterProfile, work: JobWorkload, note: Note
+    scheduler: Scheduler, wish: JobOptions, profile: ClusterProfile, work: JobWorkload
 ) -> JobRequest:
     """What a job asks for, within the limits of its partition.
 
@@ -102,10 +102,10 @@ def plan_request(
         ConfigError: The partition has less.
     """
     if gap := scheduler.find_gap():
-        note(gap)
+        logger.info(gap)
     name, limits = profile.partition(wish.partition)
     limits = scheduler.usable(limits, profile.cluster.options)
-    limits = choose_nodes(wish, limits, work, note)
+    limits = choose_nodes(wish, limits, work)
     request = size_job(wish, profile, name, limits, work)
     check_limits(request, name, limits)
     return replace(request, notice=min(NOTICE, request.seconds // 4))
@@ -151,20 +151,20 @@ def _set(texts: Sequence[str]) -> list[str]:
     return [word for text in texts for word in ("--set", text)]
 
 
-def _read_configs(wish: JobOptions, note: Note) -> list[Config]:
+def _read_configs(wish: JobOptions) -> list[Config]:
     """The configuration of each task, with its number in place of %a as in the script."""
     if not wish.sweep:
-        return [_read_config(wish.config, wish.overrides, note)]
+        return [_read_config(wish.config, wish.overrides)]
     found = []
     for task, own in enumerate(wish.sweep):
         texts = [text.replace("%a", str(task)) for text in (*wish.overrides, *overrides(own))]
-        found.append(_read_config(wish.config, texts, note))
+        found.append(_read_config(wish.config, texts))
     return found
 
 
-def _read_config(path: str, texts: Sequence[str], note: Note) -> Config:
+def _read_config(path: str, texts: Sequence[str]) -> Config:
     """A configuration whose inputs are there."""
-    config = load_config(path, texts, note=note)
+    config = load_config(path, texts, note=logger.info)
     check_inputs(config, path)
     return config
 

@@ -19,7 +19,8 @@ from mpidl.comm.monitoring.activity import Activity, CollectiveCall, DeviceQueue
 from mpidl.comm.protected import Protected, clone, is_protected
 from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GUARD
-from mpidl.errors import CollectiveError, notice
+from mpidl.errors import CollectiveError
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -93,7 +94,7 @@ class Scratch:
 _keyval: int | None = None
 # The last communicator and its group: asking MPI for the attribute takes a microsecond.
 _latest: tuple[Any, Any] = (None, None)
-_notice_once = cache(notice)
+_notice_once = cache(logger.notice)
 
 
 class Group(Activity):

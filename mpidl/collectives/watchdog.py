@@ -25,7 +25,8 @@ from mpidl.comm.monitoring import losses
 from mpidl.comm.monitoring.activity import Activity, CollectiveCall, activities, numbers_in_world
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.environment import WATCHDOG
-from mpidl.errors import LOST, notice
+from mpidl.errors import LOST
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -182,7 +183,7 @@ class Watchdog(threading.Thread):
             text = (
                 f"lost rank {names} of the job: all that wait for it get an error\n  what to do: "
             )
-            notice(text + str(losses.error().remedy), f"error on rank {self.rank}")
+            logger.error(text + str(losses.error().remedy), rank=self.rank)
         mpi.never_finalize()
         waiting = [(group, group.awaited()) for group in activities()]
         losses.end_waits()
@@ -240,7 +241,7 @@ class Watchdog(threading.Thread):
             "  what to do: all ranks have to take the same steps: let them decide to stop by a "
             "number that all have, such as the mean of a loss (mpidl.distributed.all_reduce)"
         )
-        notice(text, f"error on rank {self.rank}")
+        logger.error(text, rank=self.rank)
         _tell(text, [group.world[group.rank]])
         self._end()
 
@@ -326,7 +327,7 @@ class Watchdog(threading.Thread):
             "(MPIDL_WATCHDOG, in seconds)"
         )
         text = "\n  ".join([head, *lines, remedy])
-        notice(text, f"error on rank {self.rank}")
+        logger.error(text, rank=self.rank)
         _tell(text, [group.world[rank] for rank in missing])
         self._end()
 
@@ -370,7 +371,7 @@ class Watchdog(threading.Thread):
         self._since[group.key] = (group.awaited()[0], time.monotonic())  # time to notice the loss
         if first:
             lines = [f"waited for over {self.limit():g} s; ending", *missing.values()]
-            notice("\n  ".join(lines), "warning")
+            logger.warning("\n  ".join(lines))
         losses.end_ranks([group.world[rank] for rank in missing])
         if first:  # whoever hangs alone on a node ends itself; a stopped one cannot
             ranks = [self._ranks[group.world[rank]] for rank in missing]

@@ -24,8 +24,9 @@ from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS
 from mpidl.environment import CHANNEL
-from mpidl.errors import LOST, ConfigError, MpidlError, SecurityError, notice, print_traceback, wrap
+from mpidl.errors import LOST, ConfigError, MpidlError, SecurityError, wrap
 from mpidl.former import with_former_names
+from mpidl.log import logger, print_traceback
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -120,7 +121,7 @@ def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kin
     ]
     more = f" and {len(missing) - NAMED} others" if len(missing) > NAMED else ""
     who = f"rank{'s' * (len(missing) > 1)} {', '.join(names)}{more} of {size}"
-    notice(f"init {say_waiting(limit, who, kind)}", f"{kind} on rank {comm.Get_rank()}")
+    logger.notice(f"init {say_waiting(limit, who, kind)}", f"{kind} on rank {comm.Get_rank()}")
 
 
 CLOCK_TAG = 77
@@ -327,10 +328,10 @@ def init(comm: MPITypes.Intracomm | None = None, *, patience: float | None = Non
         # before any value of the job travels
         context = CHANNELS["tls-like"].from_environment().open(context)
     if context.is_root and (problem := context.cores.problem()):
-        notice(str(problem))
+        logger.notice(str(problem))
     is_first_and_single = _context is None and mpi.load().COMM_WORLD.Get_size() == 1
     if is_first_and_single and (warning := launcher.missing_launcher_warning()):
-        notice(warning, "warning", framed=True)
+        logger.warning(warning, framed=True)
     if _context is None or comm is None:
         _context = context
         if mpi.load().COMM_WORLD.Get_size() > 1:

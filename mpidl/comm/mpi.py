@@ -24,7 +24,8 @@ from typing import Any
 
 from mpidl.comm import launcher
 from mpidl.environment import RANK_VARIABLES, WATCHDOG
-from mpidl.errors import LOST, ConfigError, PlatformError, notice
+from mpidl.errors import LOST, ConfigError, PlatformError
+from mpidl.log import logger
 
 DEFAULT_LIMIT = 300.0  # seconds that ranks wait for each other
 PATIENCE = 10  # times the limit after which a start is given up: a late rank may still come
@@ -150,7 +151,7 @@ def _report(limit: float, kind: str) -> None:
     who = f"rank{'s' * (len(absent) > 1)} {', '.join(map(str, absent))}"
     if not absent:
         who = f"ranks of other nodes (the {len(here)} of this one have come)"
-    notice(f"MPI_Init {say_waiting(limit, who, kind)}", f"{kind} on rank {own}")
+    logger.notice(f"MPI_Init {say_waiting(limit, who, kind)}", f"{kind} on rank {own}")
 
 
 def neighbors() -> dict[int, bool]:

@@ -26,7 +26,8 @@ from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
 from mpidl.comm.transport import ThreadDevice
 from mpidl.distributed.arrays import Taken
-from mpidl.errors import CollectiveError, MpidlError, notice, wrap
+from mpidl.errors import CollectiveError, MpidlError, wrap
+from mpidl.log import logger
 
 try:
     from mpidl._kernels.fast_shared import address as _fast_address
@@ -183,7 +184,7 @@ class Channel:
         errors = [_unseen(handle) for handle in self.failed]
         own = [error for error in errors if not error.agreed or self.group.rank == 0]
         for error in own:
-            notice(str(error), f"error on rank {self.group.rank}")
+            logger.error(str(error), rank=self.group.rank)
         if not own:
             time.sleep(1.0)  # rank 0 prints first, before the job is killed
         mpi.load().COMM_WORLD.Abort(1)

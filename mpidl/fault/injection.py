@@ -23,7 +23,8 @@ from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.comm.monitoring.activity import on_messages
 from mpidl.comm.monitoring.phases import PHASES
-from mpidl.errors import ConfigError, nearest, notice
+from mpidl.errors import ConfigError, nearest
+from mpidl.log import logger
 
 KINDS: Mapping[str, str] = {
     "kill": "ends at once, as by kill -9",
@@ -172,7 +173,7 @@ def simulate_faults(text: str, context: Context, folder: Path, *, resumes: bool)
     if context.is_root:
         lines = [f"{fault.text}: {fault}" for fault in faults]
         head = "this run has faults on purpose (--simulate); do not use its figures"
-        notice("\n  ".join([head, *lines]), LOUD)
+        logger.notice("\n  ".join([head, *lines]), LOUD)
     return Injector(faults, context.rank, folder)
 
 
@@ -259,7 +260,7 @@ class Injector:
     def _happen(self, fault: Fault) -> None:
         phase, step = phases.current()
         at = f"step {step}, {phase}" if step else phase
-        notice(f"{fault.text} on rank {self.rank} ({at})", LOUD)
+        logger.notice(f"{fault.text} on rank {self.rank} ({at})", LOUD)
         if fault.kind == "slow":
             self.slower = fault.factor
             return

@@ -18,9 +18,10 @@ import numpy as np
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import losses
-from mpidl.errors import PlatformError, notice
+from mpidl.errors import PlatformError
 from mpidl.fault.pool import LostRanks, Pool
 from mpidl.fault.section import FaultConfig
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -68,10 +69,9 @@ class PresenceCheck:
                 self._missing.remove(rank)
         if self._missing and time.monotonic() > self._deadline:
             missing, self._missing = sorted(self._missing), set()
-            notice(
+            logger.warning(
                 f"ranks were lost, and {len(missing)} more of this node did not notice: they are "
-                "stopped, or hang; ending them too",
-                "warning",
+                "stopped, or hang; ending them too"
             )
             self._end(missing)
 
@@ -156,13 +156,12 @@ class Monitor(threading.Thread):
             return
         if not self.arrived.is_set():
             if late > 2 * GRACE:
-                notice("ranks were lost, and this one does not stop: ending it")
+                logger.notice("ranks were lost, and this one does not stop: ending it")
                 os.kill(os.getpid(), signal.SIGKILL)
         elif late > 5 * GRACE:
-            notice(
+            logger.error(
                 "ranks were lost, and a rank that does not answer is alone on its node, where no "
-                "other can end it\n  what to do: check the nodes, then resume with --resume",
-                "error",
+                "other can end it\n  what to do: check the nodes, then resume with --resume"
             )
             mpi.load().COMM_WORLD.Abort(1)
         elif self._comm is not None:

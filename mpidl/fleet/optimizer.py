@@ -11,12 +11,13 @@ from mpidl.assembly.build import build_strategy
 from mpidl.backend import Array
 from mpidl.collectives import broadcast
 from mpidl.comm import objects
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.fleet import ranks
 from mpidl.fleet.passes import BackwardPasses
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.former import with_former_arguments, with_former_names
+from mpidl.log import logger
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
@@ -182,7 +183,7 @@ class DistributedOptimizer:
         optimizer = self.optimizer
         fresh = optimizer.count or not any(optimizer.decay_rates)
         if not fresh and any(bool(self.model.ops.xp.any(one)) for one in optimizer.state.values()):
-            notice(
+            logger.notice(
                 "the optimizer has moments of earlier steps, but counts from 0, and corrects them "
                 "as if they were new: set optimizer.optimizer.count, or use its save and resume"
             )

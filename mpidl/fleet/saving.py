@@ -22,8 +22,9 @@ from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.data.admission import Admission
 from mpidl.distributed import values as plain
-from mpidl.errors import CheckpointError, ConfigError, notice
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fleet.described import describe_loop
+from mpidl.log import logger, route_messages
 from mpidl.models.added import shorten
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, RunState, Stateful
@@ -182,28 +183,25 @@ class LoopCheckpoints:
             return None
         self.context.on_root(lambda: current_operation().require("resume"), "asking the policy")
         gate = Admission.of_site()
-        if Path(place).suffix == SUFFIX:
-            path, held = Path(place), ckpt.load_snapshot(Path(place), self.context, gate.file)
-        else:
-            path, held = ckpt.load_newest(Path(place), self.context, self._say, gate.file)
-        self._check(held.meta, set(held.datasets), str(path))
-        for text in _normalized(held.meta, str(path)):
-            self._say(text)
-        state = self.arrays.fill([held])
-        state = keep_usable(state, held.meta, self.sync, self.arrays, self._say)
-        taken = int(state.take_number(STEPS, held.meta.step))
-        values = state.take_section(VALUES)
-        self.arrays.optimizer.count = taken
-        self.strategy.start()
-        self.load_state(state)
-        ours = [name for name in state.names() if name.startswith("strategy.")]
-        say_dropped(self._say, ours, "the loop has other settings now")
+        with route_messages(logger.notice if self.context.is_root else None):
+            if Path(place).suffix == SUFFIX:
+                path, held = Path(place), ckpt.load_snapshot(Path(place), self.context, gate.file)
+            else:
+                path, held = ckpt.load_newest(Path(place), self.context, gate.file)
+            self._check(held.meta, set(held.datasets), str(path))
+            for text in _normalized(held.meta, str(path)):
+                logger.status(text)
+            state = self.arrays.fill([held])
+            state = keep_usable(state, held.meta, self.sync, self.arrays)
+            taken = int(state.take_number(STEPS, held.meta.step))
+            values = state.take_section(VALUES)
+            self.arrays.optimizer.count = taken
+            self.strategy.start()
+            self.load_state(state)
+            ours = [name for name in state.names() if name.startswith("strategy.")]
+            say_dropped(ours, "the loop has other settings now")
         found = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
         return Resumed(held.meta.step, found, path), taken
-
-    def _say(self, text: str) -> None:
-        if self.context.is_root:
-            notice(text)
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
         """Refuse a checkpoint of another model or optimizer. All ranks come to the same result."""
@@ -259,7 +257,8 @@ def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
 
 def _tidy(path: Path, step: int, keep: int) -> None:
     """What is newer belongs to another course of the loop; what is older may be too much."""
-    ckpt.set_aside_later(path.parent, path, step, notice)
+    with route_messages(logger.notice):
+        ckpt.set_aside_later(path.parent, path, step)
     if keep:
         ckpt.retain(path, keep=keep)
 

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.hub import find_file
+from mpidl.log import logger
 from mpidl.models.weights.formats import parse_token_ids
 from mpidl.models.weights.safetensors import read_json_config
 
@@ -76,13 +77,13 @@ def _choose_by_name(name: Path, special: Sequence[str]) -> list[str]:
     """Return the only special token with a conventional name, if any, and report the outcome."""
     candidates = [token for token in special if token in CONVENTIONAL]
     if len(candidates) == 1:
-        notice(
+        logger.notice(
             f"no file declares the end-of-text token of {name}: generation stops at its special "
             f"token {candidates[0]!r}; to choose another token, {DECLARE}"
         )
         return candidates
     if special:
-        notice(
+        logger.notice(
             f"no file declares the end-of-text token of {name}: generation does not stop at any "
             f"special token; to change this, {DECLARE}"
         )

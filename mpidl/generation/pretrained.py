@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import ConfigError, MpidlError, notice
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.generation.sampling import Sampling
+from mpidl.log import logger
 from mpidl.models.weights.module import find_submodule
 from mpidl.nn import Model
 
@@ -145,7 +146,7 @@ def _choose_tokenizer(module: Any, language_model: Any, given: Path | None) -> A
     if len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise _tokenizer_error(f"{source} has no tokenizer files")
     if given is None:
-        notice(f"using the tokenizer of the pretrained model {source}")
+        logger.notice(f"using the tokenizer of the pretrained model {source}")
     return tokenizer
 
 

@@ -24,10 +24,11 @@ from mpidl.backend import Ops
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError, MpidlError, notice, wrap
+from mpidl.errors import ConfigError, MpidlError, wrap
 from mpidl.generation.decoder import CacheKind, TokenRows
 from mpidl.inference.divided import GroupPart
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
@@ -230,7 +231,7 @@ class ModelGroup:
 
     def _give_up(self, error: Exception) -> None:
         rank = self.context.rank
-        notice(
+        logger.notice(
             f"{wrap(error, 'using the model')}\n  the other ranks of its group wait for this one: "
             "the job ends",
             f"error on rank {rank} of a group",

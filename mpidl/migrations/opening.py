@@ -8,7 +8,8 @@ from typing import Any
 
 import mpidl
 from mpidl.comm import launcher
-from mpidl.errors import MpidlError, notice
+from mpidl.errors import MpidlError
+from mpidl.log import logger
 from mpidl.migrations import Tree, is_old, migrate
 
 
@@ -92,7 +93,7 @@ def note_unread(kind: str, version: int, writer: str, where: str) -> None:
     """
     if not launcher.rank():
         what, remedy = refuse(kind, version, writer)
-        notice(f"{where} is not used: {what}; {remedy}")
+        logger.notice(f"{where} is not used: {what}; {remedy}")
 
 
 def _note(kind: str, version: int, where: str) -> None:
@@ -100,4 +101,4 @@ def _note(kind: str, version: int, where: str) -> None:
     if kind not in _NOTED and not launcher.rank():
         _NOTED.add(kind)
         release = FORMATS[kind].versions[version]
-        notice(f"{where} is a {kind} of mpidl {release}, which is read as it is")
+        logger.notice(f"{where} is a {kind} of mpidl {release}, which is read as it is")

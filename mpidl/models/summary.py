@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from mpidl.log import logger
 from mpidl.nn import Layer, Model
 
 
@@ -78,14 +79,14 @@ def sum_rows(rows: list[Row]) -> Totals:
     )
 
 
-def say_remarks(model: Model, say: Callable[[str], None]) -> None:
+def say_remarks(model: Model) -> None:
     """Say what users should know of the layers.
 
     Parameters that no output depends on, which are not trained, are named.
     """
     for layer in model.walk():
         if layer.remark:
-            say(f"note: {layer.remark}")
+            logger.info(f"{layer.remark}")
         if layer.unused:
             names = ", ".join(layer.unused[:5]) + (", ..." if len(layer.unused) > 5 else "")
-            say(f"note: no output depends on these parameters, which are not trained: {names}")
+            logger.info(f"no output depends on these parameters, which are not trained: {names}")

@@ -8,14 +8,16 @@ from __future__ import annotations
 import json
 import queue
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import PlatformError, notice
+from mpidl.errors import PlatformError
 from mpidl.extras import hidden, load_extra
+from mpidl.log import logger
 from mpidl.messages import MessageText, Phrase
 
 MOST_WAITING = 1000  # records of steps: the run waits at its end until they are written
@@ -26,13 +28,10 @@ class MetricsLog:
 
     Args:
         folder: Folder of the run; made if it is missing.
-        note: Called once where TensorBoard events cannot be written.
         wait: For the import of tensorboardX, which slows down what runs beside it.
     """
 
-    def __init__(
-        self, folder: Path, note: Callable[[str], None] = notice, *, wait: bool = True
-    ) -> None:
+    def __init__(self, folder: Path, *, wait: bool = True) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / "metrics.jsonl"
         cut = path.exists() and path.read_bytes()[-1:] not in (b"", b"\n")
@@ -40,7 +39,7 @@ class MetricsLog:
         if cut:  # by the end of a killed job, or by a full disk
             self._file.write("\n")
         self._broken = False
-        self._board = _Board(folder / "tensorboard", note)
+        self._board = _Board(folder / "tensorboard")
         if wait:
             self._board.ready.wait()
 
@@ -61,7 +60,7 @@ class MetricsLog:
             self._board.add(kind, step, values)
         except OSError as error:
             self._broken = True
-            notice(f"metrics are no longer written: {error}")
+            logger.notice(f"metrics are no longer written: {error}")
 
     def close(self) -> None:
         """Flush and close all files."""
@@ -77,12 +76,12 @@ class _Board(threading.Thread):
         ready: Set once the package is imported, or known to be missing.
     """
 
-    def __init__(self, folder: Path, note: Callable[[str], None]) -> None:
+    def __init__(self, folder: Path) -> None:
         super().__init__(name="mpidl-tensorboard", daemon=True)
         self.records: queue.SimpleQueue[tuple[str, int, dict[str, Any]] | None]
         self.records = queue.SimpleQueue()
         self._folder = folder
-        self._note = note
+        self._context = copy_context()  # notes go where those of the creating thread go
         self.ready = threading.Event()
         self.start()
 
@@ -98,7 +97,7 @@ class _Board(threading.Thread):
                 tensorboard = load_extra("tensorboardX", "writing TensorBoard events")
         except PlatformError as error:
             text = f"{error.what}; metrics.jsonl has all metrics ({error.remedy})"
-            self._note(MessageText(Phrase("tensorboard_note", text)))
+            self._context.run(logger.info, MessageText(Phrase("tensorboard_note", text)))
             return
         finally:
             self.ready.set()

@@ -16,9 +16,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import ConfigError, nearest, notice
+from mpidl.errors import ConfigError, nearest
 from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
+from mpidl.log import logger
 from mpidl.own.imports import INIT, Folders, ImportedFile, find_imports
 from mpidl.own.isolation import PrivatePackage, private_names, public_name
 from mpidl.own.local import is_installed
@@ -227,11 +228,10 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
             if root == (home.parent,) or not any(str(folder) in folders for folder in root):
                 unsaved.append(path)
     if unsaved:
-        notice(
+        logger.warning(
             f"{code.path} imports {unsaved[0]}, which is not saved with the run: later edits "
             "change the trained model. To save it, import it with an import statement from the "
-            "folder of the model, the working directory or PYTHONPATH",
-            "warning",
+            "folder of the model, the working directory or PYTHONPATH"
         )
 
 

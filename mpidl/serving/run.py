@@ -20,9 +20,10 @@ import msgspec
 
 from mpidl.comm.context import Context
 from mpidl.comm.signals import SIGNALS
-from mpidl.errors import STOPPED, ConfigError, MpidlError, PlatformError, notice, wrap
+from mpidl.errors import STOPPED, ConfigError, MpidlError, PlatformError, wrap
 from mpidl.extras import load_extra
 from mpidl.inference.model_group import ModelGroup, read_sizes
+from mpidl.log import logger
 from mpidl.serving.access.rules import AccessControl, control_access
 from mpidl.serving.access.tls import refuse_old_tls
 from mpidl.serving.client.rest import Address
@@ -155,7 +156,7 @@ def _leave(context: Context, error: Exception | None, task: AuditedCommand) -> N
     """End this process where ranks are lost: MPI cannot be left in order."""
     task.journal.close()
     if error is not None:
-        notice(str(wrap(error, "serving")), "error")
+        logger.error(str(wrap(error, "serving")))
     if not context.is_root:
         time.sleep(HEAD_START)  # the status of rank 0 is that of the job
     sys.stdout.flush()
@@ -264,9 +265,9 @@ async def _listen(
             await asyncio.wait((waiting, serving), return_when=asyncio.FIRST_COMPLETED)
         renewing.cancel()
     counting.cancel()
-    notice("stopping: no new requests are taken, those that wait are answered")
+    logger.notice("stopping: no new requests are taken, those that wait are answered")
     if not await server.drain():
-        notice("some requests were not answered within server.drain_timeout", "error")
+        logger.error("some requests were not answered within server.drain_timeout")
     await rpc.stop(1.0)
     http.should_exit = True
     await serving
@@ -287,7 +288,7 @@ async def _tell_counts(server: Server) -> None:
         try:
             server.repository.tell_counts()
         except MpidlError as error:
-            notice(f"{error}\nanswers are counted on, and told in {COUNTING:.0f} s", "error")
+            logger.error(f"{error}\nanswers are counted on, and told in {COUNTING:.0f} s")
 
 
 def _http_server(

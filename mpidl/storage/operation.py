@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm import launcher
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.storage.access import Access
 from mpidl.storage.journal import AuditedCommand, Journal
 from mpidl.storage.sealed import EncryptedInput, inputs_since, mark_inputs
@@ -72,7 +72,7 @@ class Operation:
         """Print a note, once."""
         if text not in self._notes:
             self._notes.add(text)
-            notice(text)
+            logger.notice(text)
 
     # --- reading ---
     @property

@@ -23,6 +23,7 @@ from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import ConfigError
 from mpidl.former import provide_former_names
+from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
@@ -146,12 +147,14 @@ class Task(ABC):
         """
         for field in self.spec.features:
             field.check(manifest, where)
-        refuse_gaps(manifest, [field.name for field in self.spec.features], where)
+        with route_messages(None):  # choose_task has logged the notes
+            refuse_gaps(manifest, [field.name for field in self.spec.features], where)
         if needs_label:
             self.check_targets(manifest, where)
             for field in self.spec.target.fields:
                 refuse_other(field.name, manifest.fields[field.name], field, where, "training")
-            refuse_gaps(manifest, self.spec.field_names, where)
+            with route_messages(None):
+                refuse_gaps(manifest, self.spec.field_names, where)
 
     @abstractmethod
     def check_targets(self, manifest: Manifest, where: str) -> None:

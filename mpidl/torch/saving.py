@@ -24,7 +24,8 @@ from mpidl.comm import context as job
 from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.errors import ConfigError, MpidlError, notice
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.log import logger
 from mpidl.models.added import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
@@ -101,7 +102,7 @@ def save_model(
         raise
     if context.is_root:
         if saved.warning:
-            notice(saved.warning, "warning")
+            logger.warning(saved.warning)
         _write(path, saved, context.alone())
     return path
 

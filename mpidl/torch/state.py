@@ -16,8 +16,9 @@ from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.admission import Admission
-from mpidl.errors import CheckpointError, notice
+from mpidl.errors import CheckpointError
 from mpidl.fleet.stopping import stops
+from mpidl.log import logger, route_messages
 from mpidl.nn.torch.snapshot import codec
 from mpidl.storage import current_operation
 from mpidl.torch.gradients.exchange import exchanges_of
@@ -40,7 +41,7 @@ stops.poll = _any_rank
 
 def _warn_once(warned: set[str], text: str) -> None:
     if text not in warned and job.init().is_root:
-        notice(text, "warning")
+        logger.warning(text)
     warned.add(text)
 
 
@@ -188,16 +189,11 @@ class State:
         self._unsaved.advanced(self._generators())
         return bool(exists)
 
-    def _say(self, text: str) -> None:
-        if self._context.is_root:
-            notice(text)
-
     def _load_newest(self) -> None:
         context = self._context
         context.on_root(lambda: current_operation().require("resume"), "asking the policy")
-        path, snapshot = ckpt.load_newest(
-            self._folder, context, self._say, Admission.of_site().file
-        )
+        with route_messages(logger.notice if context.is_root else None):
+            path, snapshot = ckpt.load_newest(self._folder, context, Admission.of_site().file)
         if ckpt.TORCH not in snapshot.meta.own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",

@@ -41,7 +41,7 @@ from mpidl.data.loading.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.reference import is_cut
 from mpidl.data.storage.mixture import Mixture
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import Optimizer
@@ -71,8 +71,6 @@ from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.divided import DividedStep, check_divisible
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.step.rates import Rates
-
-Say = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -117,7 +115,7 @@ class Parts:
         return self.feed.loader.steps
 
 
-def assemble(config: Config, context: Context, observers: Observers, say: Say) -> Parts:
+def assemble(config: Config, context: Context, observers: Observers) -> Parts:
     """Open the data and build all parts. Collective.
 
     Args:
@@ -126,34 +124,34 @@ def assemble(config: Config, context: Context, observers: Observers, say: Say) -
     Raises:
         MpidlError: Something is missing or does not fit; on all ranks together.
     """
-    data, has_step = _open_data(config, context, say)
+    data, has_step = _open_data(config, context)
     division = divide_ranks(config.parallel, context)
     data_ranks = division.data_ranks if division else context
-    task, inputs, run = _build_model(config, data, division, say, has_step=has_step)
+    task, inputs, run = _build_model(config, data, division, has_step=has_step)
     model = inputs.model
-    teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context, say)
+    teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context)
     if config.privacy.is_on:
-        _check_private(config.model, data.train, teacher, context, say)
+        _check_private(config.model, data.train, teacher, context)
     private = _make_private(config.privacy, config.train, len(data.train), context)
     augmented = partial(augment, config.augment, config.model, config.train.seed, inputs, teacher)
     feed = _build_feed(config, data, inputs, data_ranks, private, augmented)
     run = _complete(run, feed, context, division)
     replicas = division.replicas if division else context
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
-    say_small_statistics(config.train, model, feed.own_micro_batches, context, say)
-    shares = None if division else choose_shares(config.train.shares, feed, strategy, context, say)
+    say_small_statistics(config.train, model, feed.own_micro_batches, context)
+    shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
     options = _step_options(config, feed, task.through_steps(model), private)
     if shares is not None:
         options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
-    optimizer = build_run_optimizer(config, model, strategy, context, say)
+    optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
     if isinstance(task, CustomTask):
-        step, evaluator = _build_custom(config, pieces, say)
+        step, evaluator = _build_custom(config, pieces)
     else:
         step, evaluator = _build_standard(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None)
-    rate, ema = build_rates_and_ema(config, step, task, evaluator, say)
+    rate, ema = build_rates_and_ema(config, step, task, evaluator)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
 
 
@@ -192,9 +190,7 @@ def _build_standard(
     return step, evaluator
 
 
-def _build_custom(
-    config: Config, pieces: _Pieces, say: Say
-) -> tuple[TrainingStep, Evaluator | None]:
+def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evaluator | None]:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
     from mpidl.assembly.custom.batches import BatchSource
     from mpidl.train.optimization.custom_phases import PhasedCustomStep
@@ -210,7 +206,7 @@ def _build_custom(
     step.position = describe_run(config, steps, step.context)
     source = BatchSource(config, pieces.data.train)
     step.probe = SplitProbe(step.layer, source, config.train, step.position).run
-    return step, open_step_evaluator(config, pieces.data, inputs, steps, say)
+    return step, open_step_evaluator(config, pieces.data, inputs, steps)
 
 
 def _build_loss(
@@ -227,7 +223,7 @@ def _build_loss(
         samples = read_trial_samples(reader, task, shape) if is_read else None
         try_loss(loss, task, shape, reader.fields, samples)
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
-        notice(f"{config.loss.name}: {text}", "warning")
+        logger.warning(f"{config.loss.name}: {text}")
     loss.runtime = model.runtime
     return loss
 
@@ -253,33 +249,33 @@ def _open_gate(security: SecurityConfig, context: Context) -> Admission:
     return gate
 
 
-def _open_data(config: Config, context: Context, say: Say) -> tuple[DataSets, bool]:
+def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     """Return the datasets, and whether the run has a custom step. Collective."""
     gate = _open_gate(config.security, context)
     with shard_modules(config, context), context.fail_together("setting up the model"):
         has_step = is_custom(config)
-    custom = open_custom_readers(config, context, say, collates=has_step)
+    custom = open_custom_readers(config, context, collates=has_step)
     return DataSets(config.data, config.stage, gate, context, custom), has_step
 
 
 def _build_model(
-    config: Config, data: DataSets, division: Division | None, say: Say, *, has_step: bool
+    config: Config, data: DataSets, division: Division | None, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
     """The task, this rank's layers with their inputs, and what is known of the run so far."""
     reader, context = data.train, data.context
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
-    loss = config.loss if not has_step and _has_trained_loss(config, ops, context, say) else None
+    loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with sharding, context.fail_together("setting up the model"):
         if has_step:
             task, model = _build_custom_model(config, reader, ops)
         else:
-            task, model = _build_standard_model(config, reader, division, ops, loss, say)
+            task, model = _build_standard_model(config, reader, division, ops, loss)
         if division is not None:
             division.connect(model)
             for note in division.notes():
-                say("note: " + note)
+                logger.info(note)
         run = config.run_info(
             ranks=context.size if division is None else division.replicas.size,
             needs_collective=model.needs_collective,
@@ -299,7 +295,7 @@ def _build_model(
     return task, Inputs(task, model, rows), run
 
 
-def _has_trained_loss(config: Config, ops: Ops, context: Context, say: Say) -> bool:
+def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
     """Return whether the loss has parameters, and name them. Collective."""
     if not is_code(config.loss.name):
         return False
@@ -308,7 +304,7 @@ def _has_trained_loss(config: Config, ops: Ops, context: Context, say: Say) -> b
         check_parameters(config, layers)
     for layer in layers:
         names = list_names([spec.name for spec in layer.declare(())])
-        say(f"note: the parameters of the loss are trained with the model: {names}")
+        logger.info(f"the parameters of the loss are trained with the model: {names}")
     return bool(layers)
 
 
@@ -318,9 +314,8 @@ def _build_standard_model(
     division: Division | None,
     ops: Ops,
     loss: LossConfig | None,
-    say: Say,
 ) -> tuple[Task, Model]:
-    task = choose_task(reader.manifest, config, lambda text: say("note: " + text))
+    task = choose_task(reader.manifest, config)
     if division is not None:
         check_divisible(config, task)
     reader.select(task.spec.field_names)
@@ -328,8 +323,8 @@ def _build_standard_model(
     model = build_for_data(config.model, task, ops, config.train.precision, part, loss)
     check_standard(config, model)
     verify_conversion(reader, task, model)
-    say_remarks(model, say)
-    _note_rounded_fields(model, task, reader.fields, say)
+    say_remarks(model)
+    _note_rounded_fields(model, task, reader.fields)
     return task, model
 
 
@@ -342,11 +337,11 @@ def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> t
     return config.task.create(SPEC), model
 
 
-def _note_rounded_fields(model: Model, task: Task, fields: Mapping[str, Field], say: Say) -> None:
+def _note_rounded_fields(model: Model, task: Task, fields: Mapping[str, Field]) -> None:
     """Name the fields that have fewer digits than a float64 model computes with."""
     names = [name for name in task.spec.field_names if fields[name].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":
-        say(f"note: the model computes in float64, but {', '.join(names)} are stored in float32")
+        logger.info(f"the model computes in float64, but {', '.join(names)} are stored in float32")
 
 
 def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | None) -> RunInfo:
@@ -364,11 +359,7 @@ def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | N
 
 
 def _check_private(
-    model: ModelConfig,
-    reader: Reader | Mixture,
-    teacher: Teacher | None,
-    context: Context,
-    say: Say,
+    model: ModelConfig, reader: Reader | Mixture, teacher: Teacher | None, context: Context
 ) -> None:
     """Say what differential privacy does not cover, and refuse a teacher that evades it."""
     readers = readers_of(reader)
@@ -376,9 +367,9 @@ def _check_private(
         context.on_root(lambda: teacher.check_private(readers), "checking the teacher")
     learned = {"the model of model.weights": model.weights, "the teacher": teacher}
     for who in [name for name, given in learned.items() if given]:
-        say(f"note: epsilon does not cover what {who} has learned from its data")
+        logger.info(f"epsilon does not cover what {who} has learned from its data")
     if any(map(is_cut, reader.fields.values())):
-        say("note: epsilon holds for a sample, and a step of the series may be in many samples")
+        logger.info("epsilon holds for a sample, and a step of the series may be in many samples")
 
 
 def _make_private(

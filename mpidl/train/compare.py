@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from mpidl.comm.context import Context
 from mpidl.config import Config, load_on_root
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.observe.metrics import read_metrics
 from mpidl.observe.table import markdown_table
 from mpidl.sync import STRATEGIES, StepScalars, mean_and_largest
@@ -145,7 +146,6 @@ def compare_strategies(
     context: Context,
     *,
     slow: tuple[int, float] | None = None,
-    say: Callable[[str], None] = lambda text: None,
 ) -> list[StrategyOutcome]:
     """Train once with each strategy. Collective.
 
@@ -154,7 +154,6 @@ def compare_strategies(
         overrides: Settings of all runs.
         out: Folder for the runs.
         slow: (rank, factor): repeat each run with that rank so many times slower.
-        say: Told of each outcome.
 
     Returns:
         One outcome for each strategy.
@@ -175,14 +174,14 @@ def compare_strategies(
             factor = slow[1] if context.rank == slow[0] else 1.0
             outcome = _add_kept(outcome, _run(spec, config, context, factor), slow[0])
         outcomes.append(outcome)
-        say(describe(outcome))
+        logger.status(describe(outcome))
     return outcomes
 
 
 def _run(spec: Spec, config: Config, context: Context, factor: float) -> StrategyOutcome:
     """Train once, this rank `factor` times slower. Collective."""
     meter = SpeedMeter()
-    observers = [*default_observers(config, context, lambda text: None), meter]
+    observers = [*default_observers(config, context), meter]
     if factor > 1:
         observers.append(SlowRank(factor))
     trainer = Trainer(config, context, observers=observers)

@@ -9,6 +9,7 @@ from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.monitoring import phases
 from mpidl.errors import CheckpointError, SecurityError
+from mpidl.log import logger
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.observers.events import FinalTest
 from mpidl.train.state.saver import Saver
@@ -40,7 +41,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
             _load(best, saver)
     except (CheckpointError, SecurityError) as error:
         # Training is complete and saved. A job may lack the key for its own encrypted files.
-        saver.say(
+        logger.status(
             f"warning: data.test was not evaluated: {error.where}: {error.what}; "
             f"evaluate it with 'mpidl evaluate {saver.output}'"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from mpidl.comm.monitoring import phases
 from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
 from mpidl.former import provide_former_names
+from mpidl.log import Writer, logger, route_messages
 from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
@@ -52,6 +53,7 @@ class Trainer:
 
     Args:
         context: The ranks; None: all of the job.
+        say: Receives the notes and status lines of the run, on every rank.
         observers: Told what happens; None: `default_observers`.
         callbacks: Callback objects, in addition to those of `train.callbacks`.
 
@@ -65,7 +67,7 @@ class Trainer:
         config: Config,
         context: Context | None = None,
         *,
-        say: Callable[[str], None] = lambda text: None,
+        say: Writer = lambda text: None,
         observers: list[Observer] | None = None,
         callbacks: Sequence[Any] = (),
     ) -> None:
@@ -85,18 +87,19 @@ class Trainer:
         self._lock.acquire(context)
         self.observers: list[Observer] = []
         with self._closing_if_failed():
-            usual = default_observers(config, context, say) if observers is None else observers
+            usual = default_observers(config, context) if observers is None else observers
             self.observers += usual
             self.observers += security_observers(config, context)
             self.callbacks = CallbackRunner(self, callbacks)
             self.observers += [self.callbacks, *self.callbacks.trackers]
-            self.parts = assemble(config, context, self.observers, say)
+            self.parts = assemble(config, context, self.observers)
             is_open = self.callbacks.adds_metrics
-            choose_best_metric(config.task.best, self.parts, context, say, is_open=is_open)
+            choose_best_metric(config.task.best, self.parts, context, is_open=is_open)
         self.at = Position()
         self._guard = ReplicaGuard(self.parts.step)
         self._average = EpochAverage(self.parts.task)
-        self.saver = Saver(config, context, self.parts, self._average, self.observers, say)
+        with route_messages(say):
+            self.saver = Saver(config, context, self.parts, self._average, self.observers)
         self.saver.add_callbacks = self.callbacks.add_state
         if config.checkpoint.memory_steps:
             self.observers.append(NodeSnapshots(self))
@@ -147,7 +150,7 @@ class Trainer:
             else:
                 strategy.initialize(self.config.train.seed)
                 weights, gate = self.config.model.weights, self.parts.data.gate
-                fill_model(self.parts.model, weights, gate, self.context, self._say)
+                fill_model(self.parts.model, weights, gate, self.context)
                 self.saver.check_protection()
                 self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
         self.start(state)
@@ -165,8 +168,9 @@ class Trainer:
         self.parts.step.optimizer.count = self.at.step
         self.parts.strategy.start()
         if state is not None:
-            self.saver.load_state(state)
-            self.callbacks.load_state(state, self._say)
+            with route_messages(self._say):
+                self.saver.load_state(state)
+                self.callbacks.load_state(state)
         if self.parts.ema is not None and not self.at.step:
             self.parts.ema.update(0)
 
@@ -174,7 +178,7 @@ class Trainer:
     def _closing_if_failed(self) -> Iterator[None]:
         """Tell observers of an error before the loop, which tells them of later ones."""
         try:
-            with self._operation:
+            with self._operation, route_messages(self._say):
                 yield
         except BaseException:
             self._close_observers()
@@ -198,7 +202,7 @@ class Trainer:
         Returns:
             The same on every rank.
         """
-        with self._operation:
+        with self._operation, route_messages(self._say):
             return self._run()
 
     def _run(self) -> RunResult:
@@ -259,7 +263,7 @@ class Trainer:
             if not self.saver.is_current(self.at):
                 self._save(state)
         if callbacks.has_stopped and self.at.step < self.planned_steps:
-            self._say(f"note: a callback has ended the run at step {self.at.step}")
+            logger.info(f"a callback has ended the run at step {self.at.step}")
         return stopped
 
     def _run_epoch(self) -> bool:
@@ -419,9 +423,7 @@ class Trainer:
         for observer in self.observers:
             observer.evaluated(record)
         if self.at.has_stalled(self.config.train.patience):
-            self._say(
-                f"note: no better for {self.at.stalled} epochs: the run ends (train.patience)"
-            )
+            logger.info(f"no better for {self.at.stalled} epochs: the run ends (train.patience)")
 
     def _is_warming(self, step: int) -> bool:
         """Whether the learning rate still rises at a step."""

@@ -10,7 +10,7 @@ from typing import Any
 
 import cupy as cp
 
-from mpidl.errors import notice
+from mpidl.log import logger
 
 Work = Callable[[], None]
 
@@ -40,7 +40,9 @@ class Graphs:
         except Exception as error:
             self.failed = True
             self._retire(pool)
-            notice(f"no CUDA graphs ({type(error).__name__}: {error}): work is launched singly")
+            logger.notice(
+                f"no CUDA graphs ({type(error).__name__}: {error}): work is launched singly"
+            )
             return work
 
         def launch() -> None:

@@ -146,7 +146,6 @@ def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
 def load_newest(
     folder: Path,
     context: Context,
-    warn: Callable[[str], None],
     admit: Admit = nullcontext,
     *,
     streamed: bool = False,
@@ -154,7 +153,7 @@ def load_newest(
     """The newest checkpoint that is intact, as `newest_intact` chooses. Collective."""
     paths = context.on_root(lambda: list_checkpoints(folder), f"looking into {folder}", list[Path])
     load = partial(load_snapshot, context=context, admit=admit, streamed=streamed)
-    return newest_intact(folder, paths, warn, load)
+    return newest_intact(folder, paths, load)
 
 
 @contextmanager

@@ -18,7 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl.checkpoint.lock.holder import LockHolder, flock_directory
-from mpidl.errors import CheckpointError, notice
+from mpidl.errors import CheckpointError
+from mpidl.log import logger
 
 LOCK_NAME = ".mpidl.lock"
 HEARTBEAT_SECONDS = 2.0
@@ -293,7 +294,7 @@ def _wait_until_stale(directory: Path, launch: str) -> bytes | None:
                 _known_stale[directory] = content
         elif waited > 2 * HEARTBEAT_SECONDS and not announced:
             announced = True
-            notice(
+            logger.notice(
                 f"{directory} is locked by {_describe(holder)}, which shows no heartbeat; taking "
                 f"over the lock in {STALE_SECONDS - waited:.0f} s unless it does"
             )

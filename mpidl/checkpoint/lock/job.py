@@ -11,7 +11,7 @@ from pathlib import Path
 
 from mpidl.checkpoint.lock.file import LockFile, RunLockError, acquire_lock, check_unlocked
 from mpidl.comm.context import Context
-from mpidl.errors import notice
+from mpidl.log import logger
 
 
 class RunLock:
@@ -92,7 +92,7 @@ class LoopLock:
         except RunLockError as error:
             self._conflict = directory, error
             if context.is_root:
-                notice(f"{directory}: {error.what}; reading is allowed, training is not")
+                logger.notice(f"{directory}: {error.what}; reading is allowed, training is not")
 
     def before_step(self) -> None:
         """Stop a second job before its first optimizer step. Not collective.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -23,6 +23,7 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.errors import NumericsError
+from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Place
@@ -210,12 +211,7 @@ class RunArrays:
             self.model.parameters.state[...] = to_device(whole["state"])
 
 
-Say = Callable[[str], None]
-
-
-def keep_usable(
-    state: RunState, meta: Meta, sync: SyncConfig, arrays: RunArrays, say: Say
-) -> RunState:
+def keep_usable(state: RunState, meta: Meta, sync: SyncConfig, arrays: RunArrays) -> RunState:
     """The state without what belongs to other settings or ranks; says what that is.
 
     Args:
@@ -226,20 +222,20 @@ def keep_usable(
     before = SyncConfig.read(meta.config["sync"], Place(("sync",)))
     if before.strategy != sync.strategy:
         dropped = state.take_section("strategy")
-        say_dropped(say, dropped.names(), f"the run had the strategy {before.strategy!r}")
+        say_dropped(dropped.names(), f"the run had the strategy {before.strategy!r}")
     elif _compressor(before) != _compressor(sync):
         dropped = state.take_section("strategy.compression")
-        say_dropped(say, dropped.names(), f"compression was {_compressor(before)!r}")
+        say_dropped(dropped.names(), f"compression was {_compressor(before)!r}")
     if not arrays.fits_own(meta):
         lost = [name for name in meta.own if name not in state.shared]
         now = f"there are {arrays.context.size}"
         if meta.ranks == arrays.context.size:
             now = "they have other parts of the model"
-        say_dropped(say, lost, f"each of {meta.ranks} ranks had its own, now {now}")
+        say_dropped(lost, f"each of {meta.ranks} ranks had its own, now {now}")
     return state
 
 
-def say_dropped(say: Say, names: Iterable[str], why: str) -> None:
+def say_dropped(names: Iterable[str], why: str) -> None:
     """Say which state cannot be used.
 
     Args:
@@ -247,7 +243,7 @@ def say_dropped(say: Say, names: Iterable[str], why: str) -> None:
     """
     short = dict.fromkeys(name.split(":")[0] for name in names)
     if short:
-        say(f"not used from the checkpoint: {', '.join(short)} ({why})")
+        logger.status(f"not used from the checkpoint: {', '.join(short)} ({why})")
 
 
 def _compressor(sync: SyncConfig) -> str:

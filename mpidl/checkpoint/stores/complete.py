@@ -8,7 +8,8 @@ from typing import NamedTuple, TypeVar
 
 from mpidl.checkpoint.snapshot.snapshot import Contents, Snapshot
 from mpidl.comm.context import Context
-from mpidl.errors import CheckpointError, notice
+from mpidl.errors import CheckpointError
+from mpidl.log import logger
 
 T = TypeVar("T")
 
@@ -85,7 +86,9 @@ def load_complete(
                 problem = f"{mine[key]} on node {socket.gethostname()}: {error}"
         problems = [text for text in context.allgather_object(problem, str) if text]
         if problems and context.is_root:
-            notice(f"WARNING: passing over the state of step {first.step} in memory: {problems[0]}")
+            logger.notice(
+                f"WARNING: passing over the state of step {first.step} in memory: {problems[0]}"
+            )
         if not problems:
             root = chosen[first]
             head = Contents(held[0].meta, held[0].datasets) if root == context.rank else None

@@ -26,9 +26,8 @@ from mpidl.checkpoint.stores.node_memory import local_disk
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import Admission
+from mpidl.log import current_writer, logger, route_messages
 from mpidl.storage import requiring
-
-Say = Callable[[str], None]
 
 
 class FileStore:
@@ -54,7 +53,6 @@ class FileStore:
         gate: Admission,
         seal_for: tuple[str, ...],
         background: bool,
-        say: Say,
     ) -> None:
         self.folder = folder
         self.saved: Path | None = None
@@ -65,7 +63,6 @@ class FileStore:
         self._gate = gate
         self._seal_for = seal_for
         self._background = background
-        self._say = say
         self._writing: Writing | None = None
         self._then: Callable[[], None] = lambda: None  # once that is complete
         self._begun = time.monotonic()
@@ -160,8 +157,8 @@ class FileStore:
         if hours and not self._suggested:
             self._suggested = True
             minutes = best_interval(self._cost, 3600 * hours) / 60
-            self._say(
-                f"note: a checkpoint costs {self._cost:.2g} s of the run; with a failure every "
+            logger.info(
+                f"a checkpoint costs {self._cost:.2g} s of the run; with a failure every "
                 f"{hours:g} h, checkpoint.every_minutes = {minutes:.2g} loses the least time"
             )
 
@@ -191,12 +188,12 @@ class FileStore:
             if file is not None:
                 self.saved = file
                 return [load_snapshot(file, context, self._gate.file, streamed=self.streamed)]
-            give_up = partial(give_up_bad, self.folder, self._say)
+            give_up = partial(give_up_bad, self.folder)
             context.on_root(give_up, f"looking into {self.folder}")
-            say = self._say if context.is_root else lambda text: None
-            self.saved, found = load_newest(
-                self.folder, context, say, self._gate.file, streamed=self.streamed
-            )
+            with route_messages(current_writer() if context.is_root else None):
+                self.saved, found = load_newest(
+                    self.folder, context, self._gate.file, streamed=self.streamed
+                )
             return [found]
 
     def go_on(self, step: int, *, former: bool) -> bool:
@@ -208,15 +205,13 @@ class FileStore:
         Returns:
             Whether there were files of later steps, which have other names now.
         """
-        loaded, later = self.saved, list[str]()
+        loaded, later = self.saved, list[Path]()
         assert loaded is not None
 
         def tidy() -> Path:
-            set_aside_later(self.folder, loaded, step, later.append)
-            for text in later:
-                self._say(text)
+            later.extend(set_aside_later(self.folder, loaded, step))
             self.remove_unfinished()
-            own = adopt(self.folder, loaded, step, self._say)
+            own = adopt(self.folder, loaded, step)
             if former:
                 keep_former(own)
             note_restart(own)

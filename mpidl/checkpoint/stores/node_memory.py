@@ -26,8 +26,9 @@ from mpidl.checkpoint.stores.partner import PartnerStore
 from mpidl.collectives.shared import FOLDER
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.errors import CollectiveError, ConfigError, notice
+from mpidl.errors import CollectiveError, ConfigError
 from mpidl.files import is_own, node_folder, partial_path
+from mpidl.log import logger
 
 MAGIC = b"mpidlNF1"
 HEAD = struct.Struct("<8sQ32s")  # magic, length of the contents, SHA-256 of all that follows
@@ -189,7 +190,9 @@ class NodeStore:
         problems = self._context.allgather_object(self._wait(), str)
         if any(problems):
             if self._context.is_root:
-                notice(f"no states are kept in memory any more: {next(filter(None, problems))}")
+                logger.notice(
+                    f"no states are kept in memory any more: {next(filter(None, problems))}"
+                )
             self.clear()
         return not any(problems)
 

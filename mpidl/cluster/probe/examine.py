@@ -6,7 +6,6 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +25,7 @@ from mpidl.cluster.script import Script, render_head
 from mpidl.comm.launcher import srun_types
 from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, PlatformError
+from mpidl.log import logger
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)
 SHOWN = 12  # modules
@@ -121,19 +121,15 @@ class ProbeOptions:
 
 
 def examine_cluster(
-    profile: ClusterProfile, order: ProbeOptions, say: Callable[[str], None]
+    profile: ClusterProfile, order: ProbeOptions
 ) -> tuple[list[Finding], ClusterProfile]:
-    """All findings: of the login node, then of compute nodes; and the profile with what they add.
-
-    Args:
-        say: Told what is waited for.
-    """
+    """Check the login node and compute nodes; return the findings and the updated profile."""
     scheduler = find_scheduler(profile.cluster.scheduler)
     found = check_login(scheduler, profile.partitions)
     skipped = Finding("compute nodes", "not examined (--nodes 0)")
     if order.nodes:
         try:
-            report = _run_job(scheduler, profile, order, say)
+            report = _run_job(scheduler, profile, order)
             return [*found, *advise_cluster(report)], add_measured(profile, order.partition, report)
         except PlatformError as error:
             skipped = Finding("compute nodes", error.what, "problem", error.remedy)
@@ -157,9 +153,7 @@ def add_measured(profile: ClusterProfile, partition: str, report: Report) -> Clu
     return replace(profile, partitions=profile.partitions | known)
 
 
-def _run_job(
-    scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions, say: Callable[[str], None]
-) -> Report:
+def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions) -> Report:
     """Submit the job and wait for its report.
 
     Raises:
@@ -194,7 +188,9 @@ def _run_job(
     try:
         output = ask(scheduler.submit(str(script)), source, script.parent, remedy=REFUSED)
         job = scheduler.job_number(output)
-        say(f"job {job} examines {order.nodes} node(s); waiting for at most {order.wait:.0f} s")
+        logger.status(
+            f"job {job} examines {order.nodes} node(s); waiting for at most {order.wait:.0f} s"
+        )
         _wait(scheduler, job, report, order.wait)
         found = _read(report, log, job)
     finally:

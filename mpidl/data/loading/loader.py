@@ -24,8 +24,9 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
-from mpidl.errors import DataError, notice
+from mpidl.errors import DataError
 from mpidl.former import with_former_names
+from mpidl.log import logger
 
 AHEAD = WINDOWS_HELD - 1  # windows that are read before they are needed
 
@@ -197,7 +198,9 @@ class Loader:
             if self._kept is None:
                 raise
             if not self._noted:
-                notice(f"{error.where}: {error.what}; this run goes on with what it has read")
+                logger.notice(
+                    f"{error.where}: {error.what}; this run goes on with what it has read"
+                )
             self._noted = True
 
     def _fetch(self, windows: Iterator[EpochWindow], waiting: deque[_Loaded]) -> _Loaded:

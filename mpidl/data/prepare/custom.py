@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +16,7 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, local_segments
 from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
 from mpidl.errors import DataError
+from mpidl.log import route_messages
 
 FEATURES, LABEL = "features", "label"  # as `mpidl.fit` names them
 SPATIAL = 4  # batches with this many axes or more have a channel axis that PyTorch puts second
@@ -100,9 +101,7 @@ def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str
     return fields
 
 
-def scan_fields(
-    reader: CustomReader, context: Context, note: Callable[[str], None]
-) -> dict[str, Field]:
+def scan_fields(reader: CustomReader, context: Context) -> dict[str, Field]:
     """Return the reader's fields with classes and statistics. Collective.
 
     The ranks share the reads, and the result does not depend on their number.
@@ -127,7 +126,8 @@ def scan_fields(
     parts = context.allgather_object(tallies, dict[str, Tally])
     with context.fail_together(f"scanning {reader.dataset.name}"):
         is_labeled = len(fields) > 1
-        fields = complete_fields(fields, parts, len(reader), note if is_labeled else lambda _: None)
+        with nullcontext() if is_labeled else route_messages(None):
+            fields = complete_fields(fields, parts, len(reader))
     return {
         name: msgspec.structs.replace(field, absent=absent_classes(field, name, parts))
         if is_labeled

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,13 +18,13 @@ from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.log import logger
 from mpidl.messages import MessageText, Option, Phrase
 
 # Labels with more classes must use a tenth of them, or they are something else: years, postcodes
 SPARSE_CLASSES = 1000
 MANY = 20_000  # different labels that a rank counts and sends to the others
 MAX_SEGMENTS = 1024  # bounds the moments that ranks exchange
-Note = Callable[[str], None]
 
 
 @dataclass
@@ -108,11 +108,8 @@ def has_statistics(field: Field) -> bool:
     return described and field.classes is None and not field.ragged
 
 
-def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Field]:
+def infer_fields(source: Source) -> dict[str, Field]:
     """The fields of a source, from its first sample; without classes and statistics.
-
-    Args:
-        note: Told of texts, which are left out unless they are to be features or labels.
 
     Raises:
         DataError: There are no samples, or a field cannot be stored.
@@ -123,7 +120,7 @@ def infer_fields(source: Source, note: Note = lambda text: None) -> dict[str, Fi
     for name, field in source.fields.items():
         kind = np.dtype(field.dtype).kind
         if kind in "SUO" and field.role == "other":
-            note(
+            logger.info(
                 MessageText(
                     f"{name!r} holds texts, and is left out; if they name classes, add ",
                     Option("--label", name),
@@ -157,7 +154,6 @@ def complete_fields(
     fields: Mapping[str, Field],
     parts: Sequence[Mapping[str, Tally]],
     samples: int,
-    note: Note,
     *,
     missing: bool = False,
     candidates: Sequence[str] = (),
@@ -169,7 +165,6 @@ def complete_fields(
         fields: What `infer_fields` returned.
         parts: The tallies of all ranks.
         samples: Number of samples that they have counted.
-        note: Called with a sentence for each anomaly in the data.
         missing: Features may lack values, see `Source.missing`.
         candidates: Names that a note suggests where no field is a label.
         optional: Labels that were inferred from their names, and need not be valid classes.
@@ -182,34 +177,38 @@ def complete_fields(
     for name, field in fields.items():
         tallies = [part[name] for part in parts]
         if field.ragged and (count := sum(tally.missing for tally in tallies)):
-            note(f"{name!r} holds {count:,} NaN or infinite value(s), which are stored as they are")
+            logger.info(
+                f"{name!r} holds {count:,} NaN or infinite value(s), which are stored as they are"
+            )
         if field.role == "label" and not field.ragged:
             try:
-                classes = _count_classes(name, field, tallies, samples, note)
+                classes = _count_classes(name, field, tallies, samples)
                 names = field.class_names if classes else None
                 field = msgspec.structs.replace(field, classes=classes, class_names=names)
             except DataError as error:
                 if name not in optional:
                     raise
-                note(f"{error.what}: it is stored for a training_step, but not as class labels")
+                logger.info(
+                    f"{error.what}: it is stored for a training_step, but not as class labels"
+                )
                 field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
-            field = _with_statistics(name, field, counted, note, missing=missing)
+            field = _with_statistics(name, field, counted, missing=missing)
             if not of_table:
-                _note_mark(name, field, counted, note)
+                _note_mark(name, field, counted)
         if not (counted and missing):
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
     if not any(field.ragged for field in fields.values()):  # else only custom steps can train
-        _note_roles(fields, note, candidates)
+        _note_roles(fields, candidates)
     return completed
 
 
-def _note_roles(fields: Mapping[str, Field], note: Note, candidates: Sequence[str]) -> None:
+def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
     """Note if no field is a feature or a label."""
     if not any(field.role == "feature" for field in fields.values()):
-        note(
+        logger.info(
             MessageText(
                 "no field is a feature, which every built-in task needs: name it with ",
                 Option("--feature", "NAME"),
@@ -219,7 +218,7 @@ def _note_roles(fields: Mapping[str, Field], note: Note, candidates: Sequence[st
     if not tokens and not any(field.role == "label" for field in fields.values()):
         others = [name for name, field in fields.items() if field.role == "other"]
         known = ", ".join(candidates or others or fields)
-        note(
+        logger.info(
             MessageText(
                 "no field is a label, which every built-in task but rollout and "
                 "language_model needs: name it with ",
@@ -229,15 +228,13 @@ def _note_roles(fields: Mapping[str, Field], note: Note, candidates: Sequence[st
         )
 
 
-def _with_statistics(
-    name: str, field: Field, tallies: Sequence[Tally], note: Note, *, missing: bool
-) -> Field:
+def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
     """A field with its statistics, and with its means for missing values where these are wanted."""
     segments = {number: part for tally in tallies for number, part in tally.segments.items()}
     moments = [segments[number] for number in sorted(segments)]
     elements = sum(each.count for each in moments)
     if not np.all(elements):
-        _report_empty(name, field, elements, note)
+        _report_empty(name, field, elements)
     extent = (
         float(min(each.smallest.min() for each in moments)),
         float(max(each.largest.max() for each in moments)),
@@ -260,29 +257,29 @@ def _with_statistics(
         field = msgspec.structs.replace(field, present=float(1 - lacking / total))
     if lacking:
         what = "models take their mean" if field.role == "feature" else "losses leave them out"
-        note(f"{name!r} lacks {lacking:,} of {total:,} values: {what}")
+        logger.info(f"{name!r} lacks {lacking:,} of {total:,} values: {what}")
     if statistics.std == 0:
-        note(
+        logger.info(
             f"the {field.role} {name!r} is {statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
-    _note_coarse(name, field, statistics, note)
+    _note_coarse(name, field, statistics)
     return field
 
 
-def _note_mark(name: str, field: Field, tallies: Sequence[Tally], note: Note) -> None:
+def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
     """Note -999 and the like in arrays; each column of a table was examined alone."""
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in field.extent or () if are_marks(np.array([end])).all()]
     if found := find_mark(marks, low, high):
-        note(
+        logger.info(
             f"{name!r} has {found[0]:g}, where all others lie between {low:g} and {high:g}: if it "
             f"stands for no value, add {write_option('--missing-value', name, f'{found[0]:g}')}"
         )
 
 
-def _report_empty(name: str, field: Field, elements: Any, note: Note) -> None:
+def _report_empty(name: str, field: Field, elements: Any) -> None:
     """Refuse a field, or a column, without any value; of a series another part may have some."""
     place = int(np.argmin(elements))
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
@@ -294,10 +291,10 @@ def _report_empty(name: str, field: Field, elements: Any, note: Note) -> None:
             remedy=MessageText("leave it out: name the others with ", Option("--feature")),
         )
     if field.columns:
-        note(f"{what}: models take the mean of all columns")
+        logger.info(f"{what}: models take the mean of all columns")
 
 
-def _note_coarse(name: str, field: Field, statistics: Statistics, note: Note) -> None:
+def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     """Note numbers so far from 0, beside how much they differ, that their dtype rounds them."""
     if np.dtype(field.dtype).kind != "f":
         return
@@ -308,7 +305,7 @@ def _note_coarse(name: str, field: Field, statistics: Statistics, note: Note) ->
     # of equal numbers the deviation is 0, but for rounding in float64
     for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
         which = f"column {columns[channel]!r} of " if columns else ""
-        note(
+        logger.info(
             f"{which}{name!r} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "
             "subtract a constant from them in the source"
@@ -330,9 +327,7 @@ def absent_classes(
     return tuple(number for number in range(field.classes) if number not in values)
 
 
-def _count_classes(
-    name: str, field: Field, tallies: list[Tally], samples: int, note: Note
-) -> int | None:
+def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) -> int | None:
     """The number of classes of a label; None for real numbers.
 
     Raises:
@@ -340,7 +335,7 @@ def _count_classes(
     """
     if np.dtype(field.dtype).kind == "f":
         text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
-        note(MessageText(Phrase("regression_note", text)))
+        logger.info(MessageText(Phrase("regression_note", text)))
         return None
     lowest = min(tally.lowest for tally in tallies)
     highest = max(tally.highest for tally in tallies)
@@ -362,10 +357,10 @@ def _count_classes(
         empty = [str(value) for value in range(classes) if value not in values]
         shown = ", ".join(empty[:10]) + (", ..." if len(empty) > 10 else "")
         have = "has" if len(empty) == 1 else "have"
-        note(f"{len(empty)} of the {classes} classes in {name!r} {have} no sample: {shown}")
+        logger.info(f"{len(empty)} of the {classes} classes in {name!r} {have} no sample: {shown}")
     if scalar and samples >= 20 and 2 * len(values) > samples:
         number = f"{'' if counted else 'at least '}{len(values):,}"
-        note(
+        logger.info(
             MessageText(
                 f"{name!r} has {number} different values in {samples:,} samples: with "
                 "one or two samples a class nothing can be learned; if these are "

@@ -17,7 +17,6 @@ from mpidl.comm.context import Context
 from mpidl.data.formats import with_named_roles
 from mpidl.data.formats.hdf5_samples import Hdf5Samples, SamplePer
 from mpidl.data.prepare.fields import (
-    Note,
     Tally,
     absent_classes,
     complete_fields,
@@ -45,6 +44,7 @@ from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
+from mpidl.log import Writer, logger, route_notes
 from mpidl.storage import choose_protection, content_sha256, current_operation
 
 READ_BYTES = 32 << 20  # of samples, in memory at a time
@@ -102,7 +102,7 @@ def index_files(
     options: IndexOptions,
     context: Context,
     *,
-    note: Note = lambda text: None,
+    note: Writer = lambda text: None,
     progress: Progress = lambda count, total: None,
 ) -> IndexResult:
     """Make the data set `folder` of files that stay where they are. Collective.
@@ -141,7 +141,8 @@ def index_files(
             save_manifest(unfinished, manifest, protection.create_key())
 
         context.on_root(lambda: save(plan.manifest), f"writing {unfinished}")
-        indexed = _Pass(unfinished, plan, options, context, progress).run(note)
+        with route_notes(note):
+            indexed = _Pass(unfinished, plan, options, context, progress).run()
         context.on_root(lambda: save(indexed.manifest), f"writing {folder}")
         context.on_root(
             lambda: finish_folder(unfinished, folder, overwrite=replaces), f"publishing {folder}"
@@ -349,7 +350,7 @@ class _Pass:
         self.progress = progress
         self.total = 0
 
-    def run(self, note: Note) -> IndexResult:
+    def run(self) -> IndexResult:
         """The complete manifest. Collective."""
         manifest = self.plan.manifest
         dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
@@ -365,7 +366,7 @@ class _Pass:
         for names, rows in parts:
             if names:
                 missing |= self._read(names, rows, tallies)
-        fields = self._complete(tallies, missing, note)
+        fields = self._complete(tallies, missing)
         shards = self._checksums() if self.options.checksum else manifest.shards
         sampled = count if self.options.statistics and count < samples else None
         manifest = replace(manifest, fields=fields, shards=shards, sampled=sampled)
@@ -405,7 +406,7 @@ class _Pass:
         return self.options.missing and has_statistics(self.plan.manifest.fields[name])
 
     def _complete(
-        self, tallies: dict[str, Tally], missing: Mapping[str, MissingValues], note: Note
+        self, tallies: dict[str, Tally], missing: Mapping[str, MissingValues]
     ) -> dict[str, Field]:
         """Classes and statistics of the fields that have good samples. Collective."""
         fields = self.plan.manifest.fields
@@ -422,11 +423,11 @@ class _Pass:
         samples = self.plan.manifest.samples
         with self.context.fail_together("describing the fields"):
             completed = complete_fields(
-                known, parts, samples, note, missing=bool(gaps), optional=self.plan.optional
+                known, parts, samples, missing=bool(gaps), optional=self.plan.optional
             )
         for name, found in missing.items():
             if found.samples and name not in gaps:
-                note(found.describe(name, fields[name].fill))
+                logger.info(found.describe(name, fields[name].fill))
         return {
             name: replace(
                 completed[name],

@@ -28,6 +28,7 @@ from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_d
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
+from mpidl.log import logger, route_messages
 from mpidl.storage import is_sealed, open_encrypted
 
 BLOCKS = 256  # parts of the data, evenly spaced, that the scanned samples come from
@@ -146,13 +147,12 @@ def affordable(part: FieldGroup, wanted: int) -> int:
     return max(1, min(wanted, part.samples, SCAN_BYTES // part.sample_bytes))
 
 
-def scan(part: FieldGroup, wanted: int, note: Callable[[str], None]) -> tuple[dict[str, Any], int]:
+def scan(part: FieldGroup, wanted: int) -> tuple[dict[str, Any], int]:
     """Look at the samples of a part.
 
     Args:
         part: Fields of equal length, and how to read them.
         wanted: Samples to look at, see `affordable`.
-        note: Told what could not be read.
 
     Returns:
         Field -> what it is and holds, for people and for --json; and the samples that were scanned.
@@ -174,7 +174,7 @@ def scan(part: FieldGroup, wanted: int, note: Callable[[str], None]) -> tuple[di
                     column.add(array[..., place])
             scanned += sum(stop - start for start, stop in pieces)
     except (MpidlError, OSError, MemoryError, ValueError, RuntimeError, KeyError) as error:
-        note(f"reading stopped after {scanned:,} samples: {wrap(error, 'reading samples')}")
+        logger.info(f"reading stopped after {scanned:,} samples: {wrap(error, 'reading samples')}")
     found = {
         name: _describe(known, values[name], part, name)
         | {"columns": _describe_columns(known.columns, columns[name])}
@@ -224,11 +224,10 @@ def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) ->
     return found
 
 
-Note = Callable[[str], None]
 SHOWN_REASONS = 8
 
 
-def open_parts(paths: Sequence[Path], note: Note, **options: Any) -> list[FieldGroup]:
+def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
     """Open data.
 
     Args:
@@ -244,16 +243,17 @@ def open_parts(paths: Sequence[Path], note: Note, **options: Any) -> list[FieldG
         return [_data_set(first)]
     # what the user says of columns and axes counts in a copy
     if len(paths) == 1 and not set(options) - {"label", "few"} and _is_hdf5(first):
-        return _hdf5(first, options.get("label") or (), note)
+        return _hdf5(first, options.get("label") or ())
     source = open_source(paths, missing=True, **options)
     for text in source.notes:
-        note(text)
+        logger.info(text)
 
     def read(pieces: Pieces) -> Arrays:
         parts = [source.read(start, stop) for start, stop in pieces]
         return {name: to_storable(join_samples([part[name] for part in parts])) for name in fields}
 
-    fields = infer_fields(source)
+    with route_messages(None):
+        fields = infer_fields(source)
     return [FieldGroup(source.samples, fields, read, plan=source.plan, total=source.total)]
 
 
@@ -287,7 +287,7 @@ def _data_set(folder: Path) -> FieldGroup:
     return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
 
 
-def _hdf5(path: Path, labels: Sequence[str], note: Note) -> list[FieldGroup]:
+def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
     """A part for each length of the datasets in a file."""
     variables, left_out = list_variables(path)
     for name, variable in list(variables.items()):
@@ -303,9 +303,11 @@ def _hdf5(path: Path, labels: Sequence[str], note: Note) -> list[FieldGroup]:
             remedy="see it with h5dump -H",
         )
     for text in reasons[:SHOWN_REASONS]:
-        note(text)
+        logger.info(text)
     if len(reasons) > SHOWN_REASONS:
-        note(f"{len(reasons) - SHOWN_REASONS:,} more datasets cannot be fields; {PER_SAMPLE}")
+        logger.info(
+            f"{len(reasons) - SHOWN_REASONS:,} more datasets cannot be fields; {PER_SAMPLE}"
+        )
     lengths: dict[int, dict[str, Hdf5Variable]] = {}
     for name, variable in variables.items():
         length = 1 if _is_one(variable) else variable.samples

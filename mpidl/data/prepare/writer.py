@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 import mpidl
 from mpidl.comm.context import Context
 from mpidl.data.prepare.fields import (
-    Note,
     Tally,
     absent_classes,
     complete_fields,
@@ -40,6 +39,7 @@ from mpidl.data.storage.chunks import CHUNK_BYTES
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing
+from mpidl.log import Writer, logger, route_notes
 from mpidl.messages import MessageText, Option
 from mpidl.storage import SealFor, choose_protection, content_sha256, content_size
 
@@ -100,7 +100,7 @@ def write_dataset(
     context: Context,
     progress: Progress,
     *,
-    note: Note = lambda text: None,
+    note: Writer = lambda text: None,
 ) -> Manifest:
     """Shard `source` into `folder`, which appears complete or not at all. Collective.
 
@@ -126,7 +126,7 @@ def write_parts(
     context: Context,
     progress: Progress,
     *,
-    note: Note = lambda text: None,
+    note: Writer = lambda text: None,
 ) -> dict[str, Manifest]:
     """Shard parts of one source into folders below `folder`, all or none of them. Collective.
 
@@ -145,12 +145,13 @@ def write_parts(
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
         parts = {name: one.source for name, one in stored.items()}
-    plans = {
-        name: context.on_root(
-            partial(_plan, part, options, note), "reading the first sample", dict[str, Field]
-        )
-        for name, part in parts.items()
-    }
+    with route_notes(note):
+        plans = {
+            name: context.on_root(
+                partial(_plan, part, options), "reading the first sample", dict[str, Field]
+            )
+            for name, part in parts.items()
+        }
     size = sum(stored_bytes(part, plans[name]) for name, part in parts.items())
     unfinished = context.on_root(
         lambda: _prepare(folder, options, parts, size), f"preparing {folder}", Path
@@ -162,9 +163,8 @@ def write_parts(
         }
         for writer in writers.values():
             writer.write()
-        found = {
-            name: stored[name].complete(writers[name].describe(writers, note)) for name in parts
-        }
+        with route_notes(note):
+            found = {name: stored[name].complete(writers[name].describe(writers)) for name in parts}
         manifests = {name: options.amend(manifest) for name, manifest in found.items()}
         context.on_root(
             lambda: _publish(folder, unfinished, manifests, options, seal), f"publishing {folder}"
@@ -185,8 +185,8 @@ def stored_bytes(source: Source, fields: Mapping[str, Field]) -> int:
     )
 
 
-def _plan(source: Source, options: WriteOptions, note: Note) -> dict[str, Field]:
-    fields = infer_fields(source, note)
+def _plan(source: Source, options: WriteOptions) -> dict[str, Field]:
+    fields = infer_fields(source)
     if not options.shared and not 1 <= options.shards <= source.samples:
         raise DataError(
             f"cannot divide {source.samples} samples into {options.shards} shards",
@@ -265,7 +265,7 @@ class _Writer:
         self.shards = tuple(shard for _, shard in ordered)
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
-    def describe(self, writers: Mapping[str, _Writer], note: Note) -> Manifest:
+    def describe(self, writers: Mapping[str, _Writer]) -> Manifest:
         """The manifest, after all writers wrote: its classes are those of all. Collective."""
         others = [
             {name: replace(tally, segments={}) for name, tally in part.items()}
@@ -281,25 +281,26 @@ class _Writer:
                 self.fields,
                 together,
                 samples,
-                note,
                 missing=self.source.missing,
                 candidates=self.source.candidates,
                 optional=self.source.optional_labels,
             )
             for name, field in fields.items():
-                fields[name] = self._with_absent(name, field, together, note)
+                fields[name] = self._with_absent(name, field, together)
         layout: Layout = "shared" if self.options.shared else "shards"
         return new_manifest(layout, fields, self.shards, self.source.plan)
 
     def _with_absent(
-        self, name: str, field: Field, together: Sequence[Mapping[str, Tally]], note: Note
+        self, name: str, field: Field, together: Sequence[Mapping[str, Tally]]
     ) -> Field:
         """A field with the classes that this part has no sample of; noted if others have some."""
         absent = absent_classes(field, name, self.everywhere)
         nowhere = set(absent_classes(field, name, together))
         if here := [str(number) for number in absent if number not in nowhere]:
             shown = ", ".join(here[:10]) + (", ..." if len(here) > 10 else "")
-            note(f"{self.folder.name}: {len(here)} class(es) of {name!r} have no sample: {shown}")
+            logger.info(
+                f"{self.folder.name}: {len(here)} class(es) of {name!r} have no sample: {shown}"
+            )
         return structs.replace(field, absent=absent)
 
     def _write_shards(self) -> list[tuple[int, Shard]]:

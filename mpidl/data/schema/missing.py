@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +14,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.packing import Fill, Marks, find_fill
 from mpidl.data.schema.reference import is_cut
 from mpidl.errors import DataError
+from mpidl.log import logger
 from mpidl.messages import MessageText, Option
 
 MARKS = (
@@ -172,18 +173,12 @@ def with_nan(array: NDArray[Any], fill: Fill | None) -> NDArray[Any]:
     return np.where(bad, np.nan, array) if bad.any() else array
 
 
-def refuse_gaps(
-    manifest: Manifest,
-    names: Sequence[str],
-    where: str,
-    note: Callable[[str], None] = lambda text: None,
-) -> None:
+def refuse_gaps(manifest: Manifest, names: Sequence[str], where: str) -> None:
     """Refuse fields with NaN or infinities, which would end a run when it comes to them.
 
     Args:
         manifest: The manifest of the data set.
         names: Names of the fields that are used; the data set may lack some.
-        note: Told of fill values, which a model takes for values.
 
     Raises:
         DataError: There are some; the message names the file and the first sample.
@@ -204,7 +199,7 @@ def refuse_gaps(
                 ),
             )
         if gaps is not None and gaps.filled:
-            note(
+            logger.info(
                 f"{where}: {gaps.filled:,} samples of {name!r} hold fill values, which the model "
                 "takes for values"
             )

@@ -24,8 +24,9 @@ from numpy.typing import NDArray
 from mpidl.comm.monitoring import losses
 from mpidl.comm.objects import ErrorRecord
 from mpidl.data.storage.native import Indices, read_rows
-from mpidl.errors import DataError, notice
+from mpidl.errors import DataError
 from mpidl.files import reading, write_file
+from mpidl.log import logger
 
 PIECE = 1 << 18  # bytes
 
@@ -233,7 +234,7 @@ class NodeCopy:
         try:
             write_file(self.folder / STATE / ERROR, msgspec.json.encode(ErrorRecord.of(error)))
         except OSError:  # the disk is full; the others have to know nevertheless
-            notice(str(error), "error")
+            logger.error(str(error))
         self._head[_FAILED] = 1
 
     def raise_failure(self) -> None:

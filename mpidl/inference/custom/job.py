@@ -16,7 +16,7 @@ from mpidl.assembly.custom.batches import BatchSource
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.inference.custom.data import evaluate_custom, open_batches
 from mpidl.inference.custom.outputs import output_error
 from mpidl.inference.custom.predictions import StepPredictions
@@ -35,6 +35,7 @@ from mpidl.inference.results.store import (
     Notes,
     PredictionLayout,
 )
+from mpidl.log import logger
 
 RESERVED = frozenset({SAMPLE, DONE, SUMS, PLACES, SEALS, HEADER, "", "."})
 
@@ -102,7 +103,7 @@ class CustomPredictionJob(PredictionJob):
                 layout = self._describe(steps, source)
                 _check_file(steps, layout, out)
             if steps.inseparable and context.is_root:
-                notice(
+                logger.notice(
                     f"{', '.join(steps.inseparable)}: the size depends on the sample, so each "
                     "sample is computed alone. It is faster to return a list with a tensor for "
                     "each sample from predict_step"

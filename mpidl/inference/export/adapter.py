@@ -6,10 +6,11 @@ import shutil
 import sys
 from typing import Any
 
-from mpidl.errors import ConfigError, SecurityError, notice
+from mpidl.errors import ConfigError, SecurityError
 from mpidl.files import partial_path, publish
 from mpidl.inference.export.formats import AUTO, EXPORTERS, Exporter
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.models.weights.module import find_submodule
 from mpidl.own.python_state import list_names
 from mpidl.storage import choose_protection
@@ -68,10 +69,9 @@ class PeftAdapter(Exporter):
         finally:
             shutil.rmtree(partial, ignore_errors=True)
         if omitted := _find_omitted(predictor, adapted, peft):
-            notice(
+            logger.warning(
                 f"the adapter lacks the trained parameters {list_names(omitted)}; list their "
-                "layers in modules_to_save, or export the whole module to a .safetensors file",
-                "warning",
+                "layers in modules_to_save, or export the whole module to a .safetensors file"
             )
         return "PEFT adapter"
 

@@ -16,7 +16,7 @@ from mpidl.comm.context import single_rank
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.errors import ConfigError, DataError, MpidlError, notice
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.extras import load_extra
 from mpidl.files import writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
@@ -32,6 +32,7 @@ from mpidl.inference.export.tasks import (
 from mpidl.inference.export.verify import verify_program
 from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.nn.verify.compare import count_samples
 from mpidl.storage import write_output
@@ -96,7 +97,9 @@ class Onnx(Exporter):
                 checked = CheckedReader(reader, task.missing_in(reader.manifest.fields))
                 return checked.read(0, count_samples(len(reader), elements))
         except MpidlError:
-            notice("verifying the export on random inputs only; --samples DATA adds real ones")
+            logger.notice(
+                "verifying the export on random inputs only; --samples DATA adds real ones"
+            )
             return None
 
     def _dtype(self, field: Field | None, *, ids: bool) -> str:

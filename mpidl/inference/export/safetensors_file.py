@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.models.added import shorten
 from mpidl.models.weights import check_weights, save_tensors, save_weights
 from mpidl.models.weights.module import find_module_source
@@ -42,7 +43,7 @@ class Safetensors(Exporter):
             save_tensors(tensors, self.path, about)
             return f"{len(tensors)} tensors of the module's state_dict"
         if has_module and self.names == AUTO:
-            notice("the tensors have mpidl's names; for load_state_dict, add --names module")
+            logger.notice("the tensors have mpidl's names; for load_state_dict, add --names module")
         save_weights(predictor.model, self.path, shorten(settings))
         parameters = predictor.model.parameters
         return f"{len(parameters.slots) + len(parameters.state_slots)} tensors"

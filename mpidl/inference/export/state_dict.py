@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.models.weights.module import find_converted, refresh_module
 from mpidl.nn import Model
 from mpidl.nn.torch.state_dict import find_aliases, from_numpy, tensor_to_numpy
@@ -23,14 +23,13 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
     state, names = module.state_dict(), find_aliases(module)
     tensors = {name: np.array(tensor_to_numpy(state[name].to_dense()), order="C") for name in names}
     if lost := _find_lost_state(model, state, tensors):
-        notice(
+        logger.warning(
             f"a new module that loads these weights differs from the trained one in "
             f"{list_causes(lost)}; mpidl.load(RUN).module has all state. A persistent buffer "
-            "would be exported",
-            "warning",
+            "would be exported"
         )
     if wide := [name for name, tensor in tensors.items() if tensor.dtype == np.complex128]:
-        notice(f"safetensors has no complex128: {list_causes(wide)} stored as complex64", "warning")
+        logger.warning(f"safetensors has no complex128: {list_causes(wide)} stored as complex64")
     return tensors | {name: tensors[name].astype(np.complex64) for name in wide}
 
 

@@ -9,8 +9,9 @@ from unittest.mock import patch
 
 import torch
 
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Shape, Value
+from mpidl.log import logger
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.nn.verify import watch
@@ -98,9 +99,9 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         )
     if findings.value_reads:
         line = findings.value_reads[0]
-        notice(f"the ONNX model has a constant for the input values that {line} reads", "warning")
+        logger.warning(f"the ONNX model has a constant for the input values that {line} reads")
     if findings.changed:
-        notice(f"the ONNX model does not update {list_causes(findings.changed)}", "warning")
+        logger.warning(f"the ONNX model does not update {list_causes(findings.changed)}")
     # Models of 0.3.0 truncate normalized values.
     pairs = zip(x.fields or [x.name], _input_dtypes(layer), strict=True)
     inputs = [graph.cast(name, dtype) if x.fields else name for name, dtype in pairs]

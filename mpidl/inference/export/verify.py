@@ -11,10 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.assembly.inputs import Inputs
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.inference.export.graph import ACTIVITY
 from mpidl.inference.export.tasks import RAW, input_name
+from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Embedding, Model
 from mpidl.nn.frozen import TORCH
@@ -54,7 +55,7 @@ def verify_program(
     tolerance = HALF_TOLERANCE if is_half else FLOAT32_TOLERANCE
     if _is_random(program):
         tolerance = np.inf
-        notice("the model draws random numbers in evaluation: only shapes are compared", "warning")
+        logger.warning("the model draws random numbers in evaluation: only shapes are compared")
     try:
         mismatch = find_mismatch(partial(_run_model, Inputs(task, model)), run, probes, tolerance)
     except Exception as error:

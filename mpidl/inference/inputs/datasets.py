@@ -18,8 +18,9 @@ from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError, DataError, notice
+from mpidl.errors import ConfigError, DataError
 from mpidl.inference.inputs.ids import Columns, make_ids
+from mpidl.log import logger
 from mpidl.task import Task
 
 
@@ -92,7 +93,9 @@ def open_custom_reader(
                 and not choice.arguments
                 and any(getattr(config.data, f"{key}_args") for key in stored)
             ):
-                notice(f"{choice.name} gets none of the run's arguments; pass them with --arg")
+                logger.notice(
+                    f"{choice.name} gets none of the run's arguments; pass them with --arg"
+                )
             code = {key: digest for key, digest in config.data.code.items() if key != "test"}
             data = replace(config.data, test=choice.name, test_args=dict(choice.arguments))
             config = replace(config, data=replace(data, code=code))

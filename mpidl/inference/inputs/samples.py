@@ -19,10 +19,11 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import label_kind, training_options
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, together
-from mpidl.errors import DataError, notice
+from mpidl.errors import DataError
 from mpidl.files import reading
 from mpidl.inference.inputs.ids import Columns, find_key, make_ids
 from mpidl.inference.inputs.raw import RawSamples
+from mpidl.log import logger
 from mpidl.storage import content_sha256
 from mpidl.task import InputSpec, Task
 
@@ -156,7 +157,7 @@ def open_raw(
     with together((options or {}).get("context"), f"opening {where}"):
         samples = RawSamples(source, task, where, scored=scored)
         for text in source.notes if loud else ():
-            notice(text)
+            logger.notice(text)
         return samples
 
 

@@ -31,6 +31,7 @@ from mpidl.files import partial_path, reading, writing
 from mpidl.inference.jobs.job import PredictionJob, hdf5_beside
 from mpidl.inference.jobs.sharded import PredictionResult
 from mpidl.inference.results.store import OtherPrediction
+from mpidl.log import logger
 
 STOP = "STOP"  # a file of this name ends the watch
 REPORT = "predictions.jsonl"
@@ -182,24 +183,15 @@ class Watch:
         inbox: The folder; None but on rank 0.
         out: Folder of the results.
         suffix: Suffix of the results.
-        say: Told what happens, on rank 0.
     """
 
-    def __init__(
-        self,
-        job: PredictionJob,
-        inbox: Inbox | None,
-        out: Path,
-        suffix: str,
-        say: Callable[[str], None],
-    ) -> None:
+    def __init__(self, job: PredictionJob, inbox: Inbox | None, out: Path, suffix: str) -> None:
         self.job = job
         self.context: Context = job.context
         self.done = self.failed = 0
         self._inbox = inbox
         self._out = out
         self._suffix = suffix
-        self._say = say
         self._tries: dict[Ready, int] = {}
 
     def run(self, stop: StopRequest) -> bool:
@@ -243,7 +235,7 @@ class Watch:
         if result.complete:
             self.done += 1
             self._record(one, "done", out=out.name, samples=result.samples)
-            self._say(f"{one.path.name}: {result.samples:,} samples, {out.name}")
+            logger.status(f"{one.path.name}: {result.samples:,} samples, {out.name}")
         return result
 
     def _fail(self, one: Ready, out: Path, error: MpidlError) -> None:
@@ -256,7 +248,7 @@ class Watch:
         partial = partial_path(hdf5_beside(out))
         self.context.on_root(lambda: partial.unlink(missing_ok=True), f"removing {partial}")
         self._record(one, "failed", error=str(error))
-        self._say(f"{one.path.name}: {error}")
+        logger.status(f"{one.path.name}: {error}")
 
     def _record(
         self,

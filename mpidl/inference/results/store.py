@@ -26,10 +26,11 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.errors import DataError, UnreadableError, notice
+from mpidl.errors import DataError, UnreadableError
 from mpidl.files import partial_path, reading, reserve, sync, write_atomically, writing
 from mpidl.inference.results.output import ABOUT, publish_result
 from mpidl.inference.results.parts import PartFiles
+from mpidl.log import logger
 from mpidl.storage import SealFor
 
 Columns = Mapping[str, NDArray[Any]]
@@ -252,7 +253,7 @@ class PredictionFile:
         known = self._read_about()
         wanted = json.loads(self._about())
         if known.pop("version", "") != wanted.pop("version", ""):
-            notice(
+            logger.notice(
                 f"{self.path}: this prediction was begun by another version of mpidl; it "
                 "continues, and the last digits of further results may differ (--restart starts "
                 "again)"

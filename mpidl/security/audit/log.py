@@ -17,7 +17,8 @@ from threading import Lock
 
 import msgspec
 
-from mpidl.errors import DataError, SecurityError, UnreadableError, notice, os_remedy, strerror
+from mpidl.errors import DataError, SecurityError, UnreadableError, os_remedy, strerror
+from mpidl.log import logger
 from mpidl.security.audit import chain
 from mpidl.security.audit.chain import (
     CLOSED,
@@ -156,7 +157,7 @@ class AuditLog:
         torn = self._go_on(handle)
         self.add("log.opened", object=signer.name, details={"known": known})
         if torn:
-            notice(f"{self.path}: {torn} bytes of a torn last line were left out", "audit")
+            logger.notice(f"{self.path}: {torn} bytes of a torn last line were left out", "audit")
             self.add("log.recovered", details={"bytes": torn})
 
     def _go_on(self, handle: int) -> int:

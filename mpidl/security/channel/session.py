@@ -14,7 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm import mpi
-from mpidl.errors import MpidlError, SecurityError, notice
+from mpidl.errors import MpidlError, SecurityError
+from mpidl.log import logger
 from mpidl.security.channel.handshake import Secrets
 from mpidl.security.channel.records import KeyLimits, Receiver, Sender
 
@@ -153,7 +154,7 @@ class Session:
 
     def fail(self, error: MpidlError) -> NoReturn:
         """End the job on all ranks: the others wait for this one, and cannot know why."""
-        notice(str(error), f"error on rank {self.rank}")
+        logger.error(str(error), rank=self.rank)
         sys.stdout.flush()
         self._abort(1)
 

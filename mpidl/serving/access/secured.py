@@ -18,8 +18,9 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
-from mpidl.errors import MpidlError, SecurityError, notice
+from mpidl.errors import MpidlError, SecurityError
 from mpidl.extras import load_extra
+from mpidl.log import logger
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import MALFORMED, dump_chain, fingerprint
 from mpidl.security.identity.identity import SiteIdentity, SiteTrust, load_identity, named_folder
@@ -185,7 +186,9 @@ async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> No
         except (MpidlError, OSError) as error:
             problem = str(error)
         if problem and problem == last != told:  # not only while files are being replaced
-            notice(f"{problem}\n  the server continues with its former certificate and roots")
+            logger.notice(
+                f"{problem}\n  the server continues with its former certificate and roots"
+            )
             told = problem
         last = problem
 
@@ -345,7 +348,7 @@ def open_secured(settings: SecuritySettings, record: Record) -> AccessControl:
     access = SecuredAccess(identity, site, settings, record)
     tls = ServerTls(site, folder, passphrase, settings.clients)
     if not (folder / BROWSER).exists():
-        notice(
+        logger.notice(
             "browsers do not accept this server's certificate: have one issued for them with "
             f"'mpidl keys rotate {identity.name}'"
         )

@@ -19,8 +19,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.errors import DataError, notice, wrap
+from mpidl.errors import DataError, wrap
 from mpidl.files import write_atomically, write_file, writing
+from mpidl.log import logger
 from mpidl.serving.client.folder import MODELS
 from mpidl.serving.client.query import DAMAGED, Arrays, convert_input, fit_inputs
 from mpidl.serving.client.rest import ModelDescription
@@ -81,7 +82,7 @@ class FileEndpoint:
             except (OSError, DataError) as error:  # a file system may come back
                 if str(error) != self._said:
                     self._said = str(error)
-                    notice(f"the channel {self._folder}: {error}", "error")
+                    logger.error(f"the channel {self._folder}: {error}")
             await asyncio.sleep(POLL)
 
     def _list(self) -> list[tuple[Path, str]]:
@@ -120,7 +121,7 @@ class FileEndpoint:
             try:
                 await asyncio.to_thread(write_file, out.with_suffix(".json"), body)
             except (OSError, DataError) as unwritten:  # the request stays until there is room
-                notice(f"the answer to {path} cannot be written: {unwritten}", "error")
+                logger.error(f"the answer to {path} cannot be written: {unwritten}")
                 await asyncio.sleep(PAUSE)
                 return
         self._attempts.pop(path, None)

@@ -14,9 +14,10 @@ import msgspec
 
 from mpidl import checkpoint as ckpt
 from mpidl.data.admission import Admission
-from mpidl.errors import MpidlError, SecurityError, notice, wrap
+from mpidl.errors import MpidlError, SecurityError, wrap
 from mpidl.generation.text import BYTES, Coder
 from mpidl.hub import MODEL
+from mpidl.log import logger
 from mpidl.serving.models.table import TableInput, list_classes, open_table_input
 from mpidl.serving.protocol.errors import NotFound, ServingError, Unavailable
 from mpidl.serving.protocol.messages import (
@@ -389,7 +390,7 @@ class Repository:
                 try:
                     await self._refill_version(version)
                 except (MpidlError, OSError) as error:
-                    notice(f"{version.model!r} cannot be opened on another rank: {error}", "error")
+                    logger.error(f"{version.model!r} cannot be opened on another rank: {error}")
 
     async def _refill_version(self, version: Version) -> None:
         workload = version.workload

@@ -15,8 +15,9 @@ from typing import Annotated
 
 import msgspec
 
-from mpidl.errors import ConfigError, DataError, notice, wrap
+from mpidl.errors import ConfigError, DataError, wrap
 from mpidl.files import partial_path, publish, read_error, writing
+from mpidl.log import logger
 
 FILE = "endpoint.json"
 MOST_BYTES = 1 << 16
@@ -143,14 +144,16 @@ def announced(
         DataError: `file` cannot be written. A folder of somebody else's is no error.
     """
     path = file or place_of(served)
-    notice(f"from a login node: {endpoint.tunnel}")
+    logger.notice(f"from a login node: {endpoint.tunnel}")
     try:
         with writing(path):
             write_endpoint(endpoint, path)
     except DataError as error:
         if file is not None:
             raise
-        notice(f"{error}\n  or name a file with --endpoint, for 'mpidl query' to find this server")
+        logger.notice(
+            f"{error}\n  or name a file with --endpoint, for 'mpidl query' to find this server"
+        )
 
     def renew(fingerprint: str) -> None:
         nonlocal endpoint

@@ -11,7 +11,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from mpidl.errors import MpidlError, notice
+from mpidl.errors import MpidlError
+from mpidl.log import logger
 from mpidl.serving.protocol.errors import ServingError, Unavailable
 from mpidl.serving.protocol.messages import (
     Buffer,
@@ -204,7 +205,7 @@ class Dispatcher:
         try:
             head, body = unpack(message)
         except MpidlError as broken:
-            notice(f"{broken}", f"error on rank {rank}")
+            logger.error(f"{broken}", rank=rank)
             self.lose(rank)
             return
         sent = self._sent.pop(head.number, None)
@@ -265,7 +266,7 @@ class Dispatcher:
             return
         worker.alive = False
         self.transport.forget(rank)
-        notice(f"rank {rank} is lost; the server continues with the others", "error")
+        logger.error(f"rank {rank} is lost; the server continues with the others")
         for number in sorted(worker.unanswered, reverse=True):
             self._return(self._sent.pop(number))
         worker.unanswered.clear()

@@ -10,7 +10,8 @@ import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from mpidl import distributed as dist
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
@@ -90,7 +91,7 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
             self._batches_to_inspect -= 1
             if problem := batch_problem(batch):
                 self._batches_to_inspect = 0
-                notice(problem, "warning")
+                logger.warning(problem)
 
 
 def share_batches(loader: Any) -> Any:
@@ -138,8 +139,7 @@ def _warn_if_subsets_differ(dataset: Any) -> None:
         checksum = zlib.crc32(np.asarray(dataset.indices).tobytes(), checksum)
         dataset = dataset.dataset
     if len(set(dist.all_gather_object(checksum))) > 1 and dist.rank() == 0:
-        notice(
+        logger.warning(
             "the loader's dataset is a different Subset on each rank, so training and validation "
-            "samples may overlap; pass generator=torch.Generator().manual_seed(0) to random_split",
-            "warning",
+            "samples may overlap; pass generator=torch.Generator().manual_seed(0) to random_split"
         )

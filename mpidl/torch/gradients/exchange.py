@@ -17,8 +17,9 @@ from mpidl import distributed as dist
 from mpidl.collectives import Group
 from mpidl.config import SyncConfig
 from mpidl.distributed.groups import resolve_group, world
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
+from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.sync import StepScalars, SynchronousStrategy
@@ -327,7 +328,7 @@ class GradientExchange(ABC):
         if text not in self._warnings and self.context.size > 1:
             self._warnings.add(text)
             if self.context.is_root:
-                notice(text, "warning")
+                logger.warning(text)
 
     def state(self) -> RunState:
         """Return this rank's state of the strategy, such as the residuals of a compressor."""

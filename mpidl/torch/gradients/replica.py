@@ -16,7 +16,7 @@ from torch.optim.optimizer import (
 
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
@@ -208,9 +208,8 @@ def _warn_of_unknown(optimizer: Any) -> None:
     if optimizer not in _unknown_optimizers and dist.size() > 1 and dist.rank() == 0:
         _unknown_optimizers.add(optimizer)
         if any(isinstance(tensor, torch.nn.Parameter) for tensor in optimized_tensors(optimizer)):
-            notice(
+            logger.warning(
                 f"an optimizer ({name}) updates parameters that use_all_ranks was not given, so "
                 "each rank trains its own copy; also call use_all_ranks for their module and this "
-                "optimizer",
-                "warning",
+                "optimizer"
             )

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.models.weights.module import find_converted, find_module_source
 from mpidl.nn import Model
 
@@ -72,4 +73,4 @@ class ModuleCopy:
         versions, self._versions = self._versions, None
         if versions is not None and not self._has_warned and versions != self._read_versions():
             self._has_warned = True
-            notice("run.module is a copy: changing it does not affect the training", "warning")
+            logger.warning("run.module is a copy: changing it does not affect the training")

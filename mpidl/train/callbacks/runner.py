@@ -19,6 +19,7 @@ from mpidl.comm import objects
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
 from mpidl.data.custom.seeding import private_generators, stream_seed
 from mpidl.errors import ConfigError, MpidlError, nearest
+from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task import Evaluation
@@ -288,14 +289,14 @@ class CallbackRunner(Observer):
         stopped_in = self._trainer.planned_steps if self.has_stopped else 0
         state.set_numbers(**{"hooks.ended_epoch": self._ended_epoch, "hooks.stopped": stopped_in})
 
-    def load_state(self, state: RunState, say: Callable[[str], None]) -> None:
+    def load_state(self, state: RunState) -> None:
         """Restore the callbacks from the state of a run."""
         section, step = state.take_section(STATE_SECTION), self._trainer.at.step
         self._root_states = {name: array.tobytes() for name, array in section.shared.items()}
         if missing := [name for name in self._root_states if name not in self._callbacks]:
-            text = f"note: the run had the callbacks {', '.join(missing)}, but this job does not"
+            text = f"the run had the callbacks {', '.join(missing)}, but this job does not"
             if self._context.is_root:
-                say(text)
+                logger.info(text)
         self._ended_epoch = int(state.take_number("hooks.ended_epoch", step))
         # A run that is given another length continues.
         was_stopped = state.take_number("hooks.stopped", 0) == self._trainer.planned_steps

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -21,11 +21,11 @@ from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
 from mpidl.errors import DataError
+from mpidl.log import logger
 from mpidl.storage import choose_protection, read_bytes, write_output
 
 SCAN_FILE = "dataset-statistics.json"
 SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
-Say = Callable[[str], None]
 
 
 class DatasetScan(msgspec.Struct, frozen=True):
@@ -36,7 +36,7 @@ class DatasetScan(msgspec.Struct, frozen=True):
 
 
 def open_custom_readers(
-    config: Config, context: Context, say: Say, *, collates: bool
+    config: Config, context: Context, *, collates: bool
 ) -> dict[str, CustomReader]:
     """Return the readers of the custom datasets by their settings. Collective.
 
@@ -56,13 +56,13 @@ def open_custom_readers(
             check_supported(config)
             for split in config.data.custom_splits:
                 readers[split] = open_reader(config, open_split(config, split), collates=collates)
-            if source := _open_source(config, say):
+            if source := _open_source(config):
                 readers[SOURCE] = source
         for split in config.data.custom_splits:
-            compare_ranks(readers[split], context, say)
+            compare_ranks(readers[split], context)
         if "train" in readers and not collates:
             train, run = readers["train"], Path(config.train.output)
-            train.describe(describe_training(train, config, run, context, say))
+            train.describe(describe_training(train, config, run, context))
             _write_scan(train, config, context)
     except BaseException:
         for reader in readers.values():
@@ -71,12 +71,12 @@ def open_custom_readers(
     return readers
 
 
-def _open_source(config: Config, say: Say) -> CustomReader | None:
+def _open_source(config: Config) -> CustomReader | None:
     """Open the object of which `mpidl.fit` has stored a copy, if this process has it."""
     if not config.data.source:
         return None
     if (source := find_object("data.source")) is None:
-        say(
+        logger.status(
             f"warning: this run began with the object {config.data.source} and continues on its "
             "stored copy, so random transforms repeat in each epoch. To avoid that, call mpidl.fit "
             "with the object and resume=True"
@@ -85,7 +85,7 @@ def _open_source(config: Config, say: Say) -> CustomReader | None:
     return CustomReader(source.dataset, "", source.stack, config.data.workers)
 
 
-def compare_ranks(reader: CustomReader, context: Context, say: Say) -> None:
+def compare_ranks(reader: CustomReader, context: Context) -> None:
     """Check that all ranks have constructed the same dataset. Collective.
 
     Raises:
@@ -109,7 +109,7 @@ def compare_ranks(reader: CustomReader, context: Context, say: Say) -> None:
     with context.fail_together(f"reading {dataset.name}"):
         _hash_values(dataset.read([0]), digest)
     if len(set(context.allgather_object(digest.hexdigest(), str))) > 1:
-        say(
+        logger.status(
             f"warning: sample 0 of {dataset.name} differs between ranks, so results depend on the "
             "ranks and on resuming. Sort lists of files, and draw random numbers from the global "
             "generators of PyTorch, NumPy or random, which mpidl seeds"
@@ -128,7 +128,7 @@ def _hash_values(value: Any, digest: Any) -> None:
 
 
 def describe_training(
-    reader: CustomReader, config: Config, run: Path | None, context: Context, say: Say
+    reader: CustomReader, config: Config, run: Path | None, context: Context
 ) -> dict[str, Field]:
     """Return the fields of (x, y) samples with the classes and statistics that the run needs.
 
@@ -148,9 +148,9 @@ def describe_training(
         fields = context.on_root(read, f"reading {run / SCAN_FILE}", dict[str, Field])
     if fields:
         return fields
-    say(f"note: reading {name} once for its classes and the statistics that normalize it")
+    logger.info(f"reading {name} once for its classes and the statistics that normalize it")
     reader.describe(first)
-    return scan_fields(reader, context, lambda text: say(f"note: {text}"))
+    return scan_fields(reader, context)
 
 
 def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:

@@ -22,6 +22,7 @@ import numpy as np
 from mpidl.comm.context import Context
 from mpidl.data.loading.drawing import apportion
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.nn import GradientsReady
 from mpidl.performance.slowness import NodeLoad
 from mpidl.sync import AnyStrategy, StepScalars
@@ -121,19 +122,12 @@ class Speedometer(Observer):
 
 
 class RankSpeeds:
-    """Says which ranks are slow, now and then. Batches stay as they are.
+    """Says which ranks are slow, now and then. Batches stay as they are."""
 
-    Args:
-        say: Told which ranks are slow.
-    """
-
-    def __init__(
-        self, feed: Feed, context: Context, speedometer: Speedometer, say: Callable[[str], None]
-    ) -> None:
+    def __init__(self, feed: Feed, context: Context, speedometer: Speedometer) -> None:
         self.feed = feed
         self.context = context
         self.speedometer = speedometer
-        self.say = say
         self._steps = 0
         self._told: set[int] = set()
 
@@ -150,7 +144,7 @@ class RankSpeeds:
         for rank, text in self._slow_ranks(self._gather()).items():
             if rank not in self._told:
                 self._told.add(rank)
-                self.say(f'{text}; train.shares = "measured" gives slow ranks fewer samples')
+                logger.info(f'{text}; train.shares = "measured" gives slow ranks fewer samples')
 
     def _gather(self) -> list[SpeedReport]:
         """The reports of all ranks; none if one cannot say. Collective."""
@@ -164,7 +158,7 @@ class RankSpeeds:
         times = sorted(report.seconds for report in reports) or [0.0]
         usual = times[(len(times) - 1) // 2]
         return {
-            rank: f"note: rank {rank} on {report.node} computes {report.seconds / usual:.1f} times "
+            rank: f"rank {rank} on {report.node} computes {report.seconds / usual:.1f} times "
             f"slower than the median{and_gets(rank)}: {report.reason}"
             for rank, report in enumerate(reports)
             if report.seconds > SLOW * usual
@@ -204,7 +198,7 @@ class MeasuredShares(RankSpeeds):
             reports, lambda rank: f", and gets {lanes[1][rank]} of {batch} samples of a batch"
         )
         for text in found.values():
-            self.say(text)
+            logger.info(text)
 
     @property
     def _borders(self) -> tuple[int, ...]:
@@ -214,11 +208,7 @@ class MeasuredShares(RankSpeeds):
 
 
 def choose_shares(
-    setting: str | Sequence[float],
-    feed: Feed,
-    strategy: AnyStrategy,
-    context: Context,
-    say: Callable[[str], None],
+    setting: str | Sequence[float], feed: Feed, strategy: AnyStrategy, context: Context
 ) -> RankSpeeds | None:
     """Divide the batches as `train.shares` says.
 
@@ -235,7 +225,7 @@ def choose_shares(
             return None
         if set(context.allgather_object(strategy.parameters.ops.name, str)) != {"numpy"}:
             return None
-        return RankSpeeds(feed, context, Speedometer(strategy), say)
+        return RankSpeeds(feed, context, Speedometer(strategy))
     if isinstance(setting, str):
         if feed.stages_empty:
             raise ConfigError(
@@ -244,7 +234,7 @@ def choose_shares(
                 setting="train.shares",
                 remedy="give a list of one number for each rank",
             )
-        return MeasuredShares(feed, context, Speedometer(strategy), say)
+        return MeasuredShares(feed, context, Speedometer(strategy))
     if len(setting) != context.size:
         raise ConfigError(
             f"train.shares has {len(setting)} entries for {context.size} rank(s)",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -21,6 +21,7 @@ from mpidl.config import TrainConfig
 from mpidl.data import Reader
 from mpidl.data.admission import Admission, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.log import logger
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.per_field import FieldBatch
 from mpidl.nn.model import ModelBackward
@@ -171,12 +172,7 @@ class TaughtForward:
 
 
 def open_teacher(
-    config: DistillConfig,
-    train: TrainConfig,
-    gate: Admission,
-    inputs: Inputs,
-    context: Context,
-    say: Callable[[str], None],
+    config: DistillConfig, train: TrainConfig, gate: Admission, inputs: Inputs, context: Context
 ) -> Teacher | None:
     """The teacher that a configuration names; None: it names none. Collective.
 
@@ -211,7 +207,7 @@ def open_teacher(
     saved = ckpt.load_for(context, read, f"loading the teacher {run}")
     with context.fail_together("building the teacher"):
         teacher = Teacher(saved, train.precision, task, inputs.model)
-    say(
+    logger.status(
         f"teacher: {teacher.config.model.name}, {teacher.model.parameters.count:,} parameters, "
         f"of {saved.path}"
     )

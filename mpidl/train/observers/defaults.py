@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from mpidl.comm.context import Context
@@ -17,9 +16,13 @@ from mpidl.train.observers.trace import TraceObserver, read_steps
 
 
 def default_observers(
-    config: Config, context: Context, say: Callable[[str], None], *, quiet: bool = False
+    config: Config, context: Context, say: object = None, *, quiet: bool = False
 ) -> list[Observer]:
-    """Signals on every rank; metrics, curves and, unless quiet, progress on rank 0."""
+    """Signals on every rank; metrics, curves and, unless quiet, progress on rank 0.
+
+    Args:
+        say: Ignored: observers log their messages, which `Trainer` passes to its own `say`.
+    """
     output = Path(config.train.output)
     found: list[Observer] = [FlightObserver(output, context)]
     if not context.is_root:
@@ -30,13 +33,13 @@ def default_observers(
         batch = config.train.global_batch
         title = f"{config.model.name}, {context.size} rank(s), global batch {batch}"
         found += [
-            MetricsObserver(output, config.train.log_every, lambda text: say("note: " + text)),
-            CurvesObserver(output, title, say),
-            ReportObserver(output, say),
+            MetricsObserver(output, config.train.log_every),
+            CurvesObserver(output, title),
+            ReportObserver(output),
             *([] if quiet else [ProgressObserver()]),
         ]
     if config.train.trace is not None:
         together = issubclass(config.sync.chosen, SynchronousStrategy)
         steps = read_steps(config.train.trace)
-        found.append(TraceObserver(output, context, steps, say, together=together))
+        found.append(TraceObserver(output, context, steps, together=together))
     return found

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import time
 
-from mpidl.errors import notice
 from mpidl.fault.injection import LOUD, Injector
+from mpidl.log import logger
 from mpidl.sync import StepScalars
 from mpidl.train.observers.events import Observer, RunResult
 
@@ -53,7 +53,7 @@ class SimulatedFaults(Observer):
     def run_finished(self, result: RunResult) -> None:
         """Say what has not happened: the job has not been tested with it."""
         for fault in self.injector.waiting:
-            notice(f"{fault.text} did not happen: the run has ended before", LOUD)
+            logger.notice(f"{fault.text} did not happen: the run has ended before", LOUD)
 
     def close(self) -> None:
         """Let nothing happen after the run."""

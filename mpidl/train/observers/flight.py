@@ -17,10 +17,10 @@ from mpidl.errors import (
     MpidlError,
     SecurityError,
     ShapeError,
-    notice,
 )
 from mpidl.fault.flight import FOLDER, jobs
 from mpidl.fault.recorder import Recorder
+from mpidl.log import logger
 from mpidl.train.observers.events import Observer, RunResult, RunStart
 
 KEPT = 5  # jobs of a run
@@ -52,7 +52,7 @@ class FlightObserver(Observer):
         except MpidlError as error:  # training needs no recorder; what else needs the disk will say
             self.close()
             if context.is_root:
-                notice(f"no flight recorder, so 'mpidl why' will know nothing: {error.what}")
+                logger.notice(f"no flight recorder, so 'mpidl why' will know nothing: {error.what}")
 
     def run_started(self, start: RunStart) -> None:
         """Delete the records of the oldest jobs."""

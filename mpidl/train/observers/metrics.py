@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.comm.monitoring import losses
-from mpidl.errors import PlatformError, notice, wrap
+from mpidl.errors import PlatformError, wrap
+from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.plot import plot_run
 from mpidl.observe.progress import Progress
@@ -33,12 +34,10 @@ class MetricsObserver(Observer):
     Args:
         folder: The output folder of the run.
         log_every: Steps between records.
-        note: Told where there can be no TensorBoard events.
     """
 
-    def __init__(self, folder: Path, log_every: int, note: Callable[[str], None] = notice) -> None:
+    def __init__(self, folder: Path, log_every: int) -> None:
         self._folder = folder
-        self._note = note
         self._every = log_every
         self._log: MetricsLog | None = None
         self._last: StepRecord | None = None  # the last step, where it is not written
@@ -58,7 +57,7 @@ class MetricsObserver(Observer):
     def run_started(self, start: RunStart) -> None:
         """Open the files; a resumed run says so, since its next steps replace earlier records."""
         # a run that goes on without lost ranks must not wait for an import on its new rank 0
-        self._log = MetricsLog(self._folder, self._note, wait=not losses.survivable())
+        self._log = MetricsLog(self._folder, wait=not losses.survivable())
         self._privacy = start.privacy
         if start.step:
             self._add("resume", start.step, {"ranks": start.ranks})
@@ -153,13 +152,11 @@ class CurvesObserver(Observer):
 
     Args:
         folder: The output folder of the run.
-        say: Told where there can be no picture.
     """
 
-    def __init__(self, folder: Path, title: str, say: Callable[[str], None]) -> None:
+    def __init__(self, folder: Path, title: str) -> None:
         self._folder = folder
         self._title = title
-        self._say = say
 
     def run_finished(self, result: RunResult) -> None:
         """Draw. The run is done and saved: a picture is no reason to call it failed."""
@@ -168,4 +165,4 @@ class CurvesObserver(Observer):
             path, percent = self._folder / "training.png", is_share(result.metric)
             plot_run(records, path, self._title, result.metric, percent=percent)
         except (OSError, PlatformError) as error:
-            self._say(f"note: the curves could not be drawn: {wrap(error, 'drawing')}")
+            logger.info(f"the curves could not be drawn: {wrap(error, 'drawing')}")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from mpidl.errors import MpidlError, wrap
+from mpidl.log import logger
 from mpidl.train.observers.events import Observer, RunResult
 
 
@@ -14,12 +14,10 @@ class ReportObserver(Observer):
 
     Args:
         folder: The output folder of the run.
-        say: Told where there can be no report.
     """
 
-    def __init__(self, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._say = say
 
     def run_finished(self, result: RunResult) -> None:
         """Write it. The run is done and saved: a page is no reason to call it failed."""
@@ -30,4 +28,4 @@ class ReportObserver(Observer):
             facts = read_facts(self._folder, "stopped" if result.stopped else "finished")
             write_report([facts], self._folder / FILE)
         except (OSError, MpidlError) as error:
-            self._say(f"note: there is no report: {wrap(error, 'writing the report')}")
+            logger.info(f"there is no report: {wrap(error, 'writing the report')}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import pairwise
 from pathlib import Path
@@ -25,6 +25,7 @@ from mpidl.comm.monitoring import journal, phases
 from mpidl.comm.monitoring.activity import numbers_in_world
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
+from mpidl.log import logger
 from mpidl.observe.perfetto import Slice, encode_trace
 from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
 
@@ -57,7 +58,6 @@ class TraceObserver(Observer):
         folder: The output folder of the run.
         steps: The first and the last one, from 1.
         together: Whether the ranks take each step together; else they write at their next meeting.
-        say: Told where the trace is, on rank 0.
     """
 
     def __init__(
@@ -65,14 +65,12 @@ class TraceObserver(Observer):
         folder: Path,
         context: Context,
         steps: tuple[int, int],
-        say: Callable[[str], None],
         *,
         together: bool = True,
     ) -> None:
         self._path = folder / f"trace-{steps[0]}-{steps[1]}.pftrace"
         self._context = context
         self._first, self._last = steps
-        self._say = say
         self._together = together
         self._on, self._shift = False, 0  # whether it records; ns from this clock to rank 0's
         self._written = False
@@ -171,7 +169,7 @@ class TraceObserver(Observer):
         for source, part in enumerate(parts, 1):
             self._context.comm.Recv(part, source=source)
         write_file(self._path, b"".join([own, *(part.data for part in parts)]))
-        self._say(f"trace: {self._path} (open it at ui.perfetto.dev)")
+        logger.status(f"trace: {self._path} (open it at ui.perfetto.dev)")
 
     def _slices(self) -> list[Slice]:
         """All that was recorded, by the clock of rank 0."""

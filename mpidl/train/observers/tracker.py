@@ -19,9 +19,9 @@ import msgspec
 from mpidl.comm.monitoring import losses
 from mpidl.config import Config
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
-from mpidl.errors import notice
 from mpidl.extras import load_extra
 from mpidl.files import write_file
+from mpidl.log import logger
 from mpidl.observe.trackers import follow
 from mpidl.observe.trackers.clients import Outcome, TrackerSpec
 from mpidl.options import Place, full_names
@@ -71,7 +71,7 @@ class TrackerObserver(Observer):
             process.stdin.write(msgspec.json.encode(spec) + b"\n")
             process.stdin.flush()
         except OSError as error:
-            notice(f"{self._name}: this job is not logged: {error}", "warning")
+            logger.warning(f"{self._name}: this job is not logged: {error}")
 
     def _describe(self, *, is_resumed: bool) -> TrackerSpec:
         parameters = {
@@ -109,7 +109,7 @@ class TrackerObserver(Observer):
         with messages:
             for message in messages:
                 text = message.decode(errors="replace").strip()
-                notice(f"{self._name}: cannot log; training continues. {text}", "warning")
+                logger.warning(f"{self._name}: cannot log; training continues. {text}")
 
     def run_finished(self, result: RunResult) -> None:
         """Record how the job has ended."""
@@ -129,8 +129,7 @@ class TrackerObserver(Observer):
         process.kill()
         self._relay.join(1)
         if process.wait() != 0:
-            notice(
+            logger.warning(
                 f"{self._name}: not all records were sent, see {self._log}. Resuming the run sends "
-                "them, even if it is complete",
-                "warning",
+                "them, even if it is complete"
             )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from mpidl.assembly.build import build_optimizer
 from mpidl.comm.context import Context
 from mpidl.config import Config, OptimConfig
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.torch.lightning.classes import defines
@@ -24,11 +24,9 @@ from mpidl.train.optimization.phases import PhasedStep
 from mpidl.train.step.engine import TrainingStep
 from mpidl.train.step.rates import Rates
 
-Say = Callable[[str], None]
-
 
 def build_run_optimizer(
-    config: Config, model: Model, strategy: AnyStrategy, context: Context, say: Say
+    config: Config, model: Model, strategy: AnyStrategy, context: Context
 ) -> Optimizer:
     """Return the optimizer; a `GradientRecorder` if the module has its own. Collective.
 
@@ -41,15 +39,15 @@ def build_run_optimizer(
             return GradientRecorder(strategy)
         modules = [getattr(layer, "module", None) for layer in model.layers]
         if any(defines(module, "configure_optimizers") for module in modules):
-            say("note: task.name is set, so training_step and configure_optimizers are not used")
+            logger.info("task.name is set, so training_step and configure_optimizers are not used")
         optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
         if config.optim.groups:
-            optimizer.groups = assign_groups(config.optim, model.parameters, say)
+            optimizer.groups = assign_groups(config.optim, model.parameters)
         return optimizer
 
 
 def build_rates_and_ema(
-    config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None, say: Say
+    config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None
 ) -> tuple[Rates | ModuleOptimizers, WeightAverage | None]:
     """Return what sets the learning rate, and the moving average of the weights if there is one."""
     ema = WeightAverage(config.optim.ema, engine, evaluator) if config.optim.ema else None
@@ -58,11 +56,11 @@ def build_rates_and_ema(
         return Rates(config.optim, config.train, steps, engine.optimizer, task), ema
     from mpidl.train.step.custom.assemble import describe_run  # imports PyTorch
 
-    say("note: the optimizer and the learning rate come from the module's configure_optimizers")
+    logger.info("the optimizer and the learning rate come from the module's configure_optimizers")
     engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
     layer = _find_configuring_layer(engine.model)
     position = describe_run(config, steps, engine.context)
-    engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator, say)
+    engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator)
     return engine.rates, ema
 
 

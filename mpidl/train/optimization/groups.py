@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from mpidl.config import OptimConfig
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.nn.frozen import check_patterns, is_selected
 from mpidl.nn.specs import ParameterSpec
@@ -16,9 +16,7 @@ from mpidl.own.python_state import list_names
 SETTING = "optim.groups"
 
 
-def assign_groups(
-    config: OptimConfig, parameters: FlatParameters, say: Callable[[str], None]
-) -> list[ParameterGroup]:
+def assign_groups(config: OptimConfig, parameters: FlatParameters) -> list[ParameterGroup]:
     """Return the configured groups and one for the remaining parameters.
 
     Raises:
@@ -35,7 +33,7 @@ def assign_groups(
                 setting=SETTING,
                 remedy="list it before them: a parameter belongs to the first group that matches",
             )
-        say(f"note: parameter group {number}: {list_names(names)}")
+        logger.info(f"parameter group {number}: {list_names(names)}")
         groups.append(ParameterGroup(frozenset(names), lr / config.lr, options))
         remaining = [spec for spec in remaining if spec.name not in groups[-1].names]
     return [*groups, ParameterGroup(frozenset(spec.name for spec in remaining))]

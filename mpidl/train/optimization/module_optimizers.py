@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, StepRate
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, nearest
+from mpidl.log import logger
 from mpidl.optim import Optimizer, RunState
 from mpidl.own.python_state import list_names
 from mpidl.step import EPOCH_MEAN, StepContext, activate
@@ -54,18 +55,12 @@ class ModuleOptimizers:
     warmup = 0
 
     def __init__(
-        self,
-        layer: Any,
-        context: Context,
-        position: StepContext,
-        evaluator: Evaluator | None,
-        say: Callable[[str], None],
+        self, layer: Any, context: Context, position: StepContext, evaluator: Evaluator | None
     ) -> None:
         self._layer = layer
         self._context = context
         self._position = position
         self._steps = position.epoch_steps
-        self._say = say
         self._bound: BoundOptimizers | None = None
         self._metrics: dict[str, dict[str, float]] = {"val": {}, "train": {}}  # the latest values
         self._evaluator = evaluator
@@ -86,9 +81,13 @@ class ModuleOptimizers:
             name for phase, _ in enumerate(bound.optimizers) for name in bound.tensors(phase)
         }
         if names := [name for name in self._layer.parameters.slots if name not in optimized]:
-            self._say(f"warning: no optimizer of configure_optimizers trains {list_names(names)}")
+            logger.status(
+                f"warning: no optimizer of configure_optimizers trains {list_names(names)}"
+            )
         if any(config.is_suspicious for config in bound.schedulers):
-            self._say('warning: OneCycleLR steps once per epoch; it may need "interval": "step"')
+            logger.status(
+                'warning: OneCycleLR steps once per epoch; it may need "interval": "step"'
+            )
 
     @contextmanager
     def together(self, activity: str, step: int, phase: int = 0) -> Iterator[None]:

@@ -22,10 +22,11 @@ from mpidl.comm.protected import is_protected
 from mpidl.config import Config
 from mpidl.data.staging.stage import close_stagings
 from mpidl.data.storage.locations import StageConfig, is_remote
-from mpidl.errors import CheckpointError, ConfigError, notice
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.pool import LostRanks
 from mpidl.fault.survive import check_reported, survive
+from mpidl.log import logger, route_messages
 from mpidl.optim import RunState
 from mpidl.parallel.fewer import count_fitting, divide_anew
 from mpidl.train.assemble import assemble
@@ -141,7 +142,7 @@ class TrainingJob(Generic[T]):
             held = PartnerStore(everyone, self._memory).load()
         except CheckpointError as error:
             if everyone.is_root:
-                notice(f"{error.what}; going on from the newest checkpoint, if there is one")
+                logger.notice(f"{error.what}; going on from the newest checkpoint, if there is one")
             held = []
         self._held = hand_over(held, everyone, training)
 
@@ -154,7 +155,8 @@ class TrainingJob(Generic[T]):
         if config.parallel.divides_model or any(map(is_remote, places)):
             return  # the whole model may not fit into its memory; copies are made when needed
         alone = init(mpi.load().COMM_SELF)
-        parts = assemble(replace(config, stage=StageConfig()), alone, [], lambda text: None)
+        with route_messages(None):
+            parts = assemble(replace(config, stage=StageConfig()), alone, [])
         parts.data.close()
 
     def train(self, context: Context, loss: LostRanks | None) -> T:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError
+from mpidl.log import logger
 from mpidl.models.added import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.own.code import is_code
@@ -30,7 +30,6 @@ LAMB_EPS = 1e-8
 def follow_checkpoint(
     config: Config,
     context: Context,
-    say: Callable[[str], None],
     *,
     resumes: bool = False,
     file: Path | None = None,
@@ -46,7 +45,7 @@ def follow_checkpoint(
     """
     if not resumes and file is None:
         forget_scan(config, context)
-    config = _follow_inputs(config, context, say, resumes=resumes, file=file)
+    config = _follow_inputs(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
     look = partial(_find_added, config, resumes=resumes, file=file)
@@ -57,7 +56,7 @@ def follow_checkpoint(
     if not changed:
         return config
     written = ", ".join(f"model.{key} = {write_value(value)}" for key, value in changed.items())
-    say(f"note: {written}, as in the checkpoint that the run begins from")
+    logger.info(f"{written}, as in the checkpoint that the run begins from")
     options = replace(config.model.options, **changed)
     return replace(config, model=replace(config.model, options=options))
 
@@ -65,7 +64,6 @@ def follow_checkpoint(
 def _follow_inputs(
     config: Config,
     context: Context,
-    say: Callable[[str], None],
     *,
     resumes: bool,
     file: Path | None,
@@ -88,7 +86,7 @@ def _follow_inputs(
 
     if not context.on_root(is_legacy, "looking for checkpoints", bool):
         return config
-    say("note: data.legacy_inputs = true, as in the checkpoint that the run begins from")
+    logger.info("data.legacy_inputs = true, as in the checkpoint that the run begins from")
     return replace(config, data=replace(data, legacy_inputs=True))
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import UNEVEN, count_class_samples
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
+from mpidl.log import logger
 from mpidl.task import AUTO, Evaluation
 from mpidl.train.assemble import Parts
 
@@ -67,7 +67,6 @@ def choose_best_metric(
     wanted: str,
     parts: Parts,
     context: Context,
-    say: Callable[[str], None],
     *,
     is_open: bool = False,
 ) -> None:
@@ -79,7 +78,6 @@ def choose_best_metric(
     Args:
         wanted: The setting.
         parts: Task and data. Without a validation set there is the loss of training batches only.
-        say: Told what is chosen in place of the usual metric.
         is_open: Callbacks may add metrics, so the name is checked after the first evaluation.
 
     Raises:
@@ -104,15 +102,15 @@ def choose_best_metric(
             variant.choose_best(wanted)
         if task.declares_metrics and wanted not in known and task.maximized is None:
             direction = "larger" if task.maximize else "smaller"
-            say(f"note: a {direction} {wanted!r} counts as better (see task.maximize)")
+            logger.info(f"a {direction} {wanted!r} counts as better (see task.maximize)")
     elif evaluator is not None and task.best == "accuracy" and RARE in known:
         label = task.spec.target.names
         reader, split = evaluator.reader, parts.data.config.selection_split
         spread = context.on_root(lambda: _spread(reader, label), "counting classes", float)
         if spread >= UNEVEN:
             task.choose_best(RARE)
-            say(
-                f"note: the largest class of the {split} data has {spread:.0f} times the samples "
+            logger.info(
+                f"the largest class of the {split} data has {spread:.0f} times the samples "
                 "of the smallest: best.h5 is the model of the highest macro F1 (see task.best)"
             )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
 from mpidl.privacy.steps import check_resumed
@@ -35,13 +36,7 @@ class Restorer:
     """
 
     def __init__(
-        self,
-        config: Config,
-        context: Context,
-        parts: Parts,
-        arrays: RunArrays,
-        files: FileStore,
-        say: Callable[[str], None],
+        self, config: Config, context: Context, parts: Parts, arrays: RunArrays, files: FileStore
     ) -> None:
         self.config = config
         self.context = context
@@ -54,7 +49,6 @@ class Restorer:
         self.arrays = arrays
         self.files = files
         self.folder = files.folder
-        self.say = say
 
     def _open_nodes(self) -> NodeStore | None:
         """Where a crashed job has left states, if it has kept any."""
@@ -97,8 +91,8 @@ class Restorer:
         meta = held[0].meta
         self._check(meta, set(held[0].datasets), str(self.files.saved))
         if self.files.go_on(meta.step, former=bool(meta.numbers)) and self.private:
-            self.say(
-                f"note: epsilon does not count the steps after step {meta.step} that were taken "
+            logger.info(
+                f"epsilon does not count the steps after step {meta.step} that were taken "
                 "before: delete the *.superseded checkpoints, or keep them as secret as the data"
             )
         return held, file or self.files.saved
@@ -107,7 +101,7 @@ class Restorer:
         """What a crashed job has left on its nodes, if it is later than any checkpoint."""
 
         def step_in_files() -> int:
-            return max(self.files.newest_here(), ckpt.bad_in_memory(self.folder, self.say))
+            return max(self.files.newest_here(), ckpt.bad_in_memory(self.folder))
 
         held = nodes.load(self.context.on_root(step_in_files, f"looking into {self.folder}", int))
         if held:
@@ -130,7 +124,7 @@ class Restorer:
         meta = held[0].meta
         state = self.arrays.fill(held)
         origin = file or "memory"
-        self.say(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
+        logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
         self._say_reordered(meta)
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best = self.context.on_root(find_best, "reading best.h5", float | None)
@@ -143,13 +137,13 @@ class Restorer:
             score = self.task.score(loss, metrics)
             at.last = Evaluation(loss, samples, metrics, score)
             if file is not None and self._has_new_validation_set(meta):
-                self.say(
-                    "note: data.validation is not the dataset that selected best.h5 so far: model "
+                logger.info(
+                    "data.validation is not the dataset that selected best.h5 so far: model "
                     "selection and early stopping start again from this checkpoint"
                 )
                 at = Position(meta.step)
                 state.take_number("rate.best", 0)  # discard the plateau schedule's reference
-        return at, keep_usable(state, meta, self.config.sync, self.arrays, self.say)
+        return at, keep_usable(state, meta, self.config.sync, self.arrays)
 
     def _has_new_validation_set(self, meta: ckpt.Meta) -> bool:
         """Check whether the stored scores were measured on another dataset. Collective."""
@@ -189,8 +183,8 @@ class Restorer:
         if changed and meta.epoch_step and self.private:
             self.private.check_order(", ".join(changed))
         if changed and meta.epoch_step:
-            self.say(
-                f"note: {', '.join(changed)} changed: in this epoch some samples come twice, and "
+            logger.info(
+                f"{', '.join(changed)} changed: in this epoch some samples come twice, and "
                 "others not at all"
             )
 
@@ -241,7 +235,7 @@ class Restorer:
         before, now = meta.config.get("data", {}), self.config.data.to_tree()
         keys = "train", "collate"
         if any(_describe_code(before, key) != _describe_code(now, key) for key in keys):
-            self.say(
+            logger.status(
                 "warning: the code or the arguments of data.train or data.collate have changed "
                 "since the checkpoint; the run continues with the new ones"
             )

@@ -23,6 +23,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
+from mpidl.log import logger
 from mpidl.models.added import shorten
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
@@ -50,7 +51,6 @@ class Saver:
         parts: Parts,
         average: Stateful,
         observers: Observers,
-        say: Callable[[str], None],
     ) -> None:
         self.config = config
         self.context = context
@@ -59,7 +59,6 @@ class Saver:
         self.arrays = RunArrays(
             parts.model, parts.step.optimizer, parts.strategy, context, parts.step.division
         )
-        self.say = say
         self._observers = observers
         self.stateful: dict[str, Stateful] = {
             "strategy": parts.strategy,
@@ -92,11 +91,10 @@ class Saver:
             parts.data.gate,
             config.security.seal_for,
             self._background,
-            say,
         )
         self.files.streamed = parts.model.parameters.on_demand
         self._constants = parts.step.shared.python.constants
-        self.restorer = Restorer(config, context, parts, self.arrays, self.files, say)
+        self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
     def is_current(self, position: Position) -> bool:
         """Whether the newest checkpoint has all of this."""
@@ -224,7 +222,7 @@ class Saver:
         for name, part in self.stateful.items():
             section = state.take_section(name)
             part.load_state(section)
-            say_dropped(self.say, section.names(), "the run has other buckets or settings now")
+            say_dropped(section.names(), "the run has other buckets or settings now")
 
     def select(self, position: Position, steps: int, state: RunState) -> ckpt.Snapshot:
         """What this rank saves of the run as it is now; the next step changes it. Collective.
@@ -304,8 +302,8 @@ class Saver:
         """A snapshot that can be written: a copy where the run goes on, or is on a device."""
         gib = sum(piece.values.nbytes for piece in selected.pieces) / 2**30
         if self._background and self.files.saved is None and gib > 1:
-            self.say(
-                f"note: a copy of {gib:.1f} GiB a rank is in memory while a checkpoint is written; "
+            logger.info(
+                f"a copy of {gib:.1f} GiB a rank is in memory while a checkpoint is written; "
                 'with checkpoint.mode = "sync" there is none'
             )
         copies = self._background or self.model.ops.name != "numpy"

@@ -26,7 +26,7 @@ def train(name: str, epochs: int, context: Context) -> dict[str, object]:
         f"train.output=runs/compression-{name}",
     ]
     config = load_config("examples/fashion-mnist/cnn.toml", settings)
-    observers = default_observers(config, context, print, quiet=True)
+    observers = default_observers(config, context, quiet=True)
     trainer = Trainer(config, context, observers=observers)
     trainer.prepare(overwrite=True)
     result = trainer.run()

@@ -118,7 +118,7 @@ def make_optimizer(config: Config, module: torch.nn.Module) -> torch.optim.Optim
 def theirs(path: Path, settings: list[str]) -> tuple[Evaluation, float]:
     """What PyTorch reaches with the same batches, and the seconds of its training."""
     config = load_config(path, settings)
-    parts = assemble(config, init(), [], lambda text: None)
+    parts = assemble(config, init(), [])
     parts.strategy.initialize(config.train.seed)
     module = twin(parts.model)
     optimizer = make_optimizer(config, module)

@@ -66,7 +66,7 @@ class Turns(Observer):
         self.times[self._trace is not None].append(spent)
         self.close()
         steps = (record.step + 1, record.step + STEPS)
-        self._trace = TraceObserver(self._folder, self._context, steps, lambda text: None)
+        self._trace = TraceObserver(self._folder, self._context, steps)
         self._trace.run_started(replace(self._start, step=record.step))
         if block % 4 in (0, 3):  # neither is always the first, and both begin alike
             self.close()

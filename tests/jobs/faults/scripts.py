@@ -15,17 +15,18 @@ def shorten_watchdog(seconds):
 LATE_RANK = """
 import faulthandler, pathlib, sys, time
 from mpidl.collectives import watchdog
-from mpidl.comm import arrival, mpi_init
-from mpidl.errors import notice
+from mpidl.comm import context, mpi
+import logging
 marker = pathlib.Path(sys.argv[1])
-def warn(*args):
-    notice(*args)
-    marker.touch()
+class Touch(logging.Handler):
+    def emit(self, record):
+        if record.label.startswith("warning on rank"):
+            marker.touch()
+logging.getLogger("mpidl").addHandler(Touch())
 def wait_for_warning(late):
     while late and not marker.exists():
         time.sleep(0.02)
-arrival.notice = mpi_init.notice = warn
-arrival.PATIENCE = mpi_init.PATIENCE = 1000
+context.PATIENCE = mpi.PATIENCE = 1000
 watchdog.Watchdog._stalled = lambda *args: False
 faulthandler.dump_traceback_later = lambda *args, **options: None
 """

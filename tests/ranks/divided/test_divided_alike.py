@@ -14,6 +14,7 @@ from mpidl.assembly.build import say_small_statistics
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import Group, all_reduce
 from mpidl.compression import COMPRESSORS, CompressionChoice
+from mpidl.log import route_messages
 from mpidl.nn import BatchNorm, CrossEntropy, Model
 from mpidl.optim import Adam, LossScaler
 from mpidl.options import Place
@@ -107,7 +108,8 @@ def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     train: Any = SimpleNamespace(global_batch=8, micro_batches=4)
     notes: list[str] = []
     model: Any = SimpleNamespace(walk=lambda: layers)
-    say_small_statistics(train, model, 4, context, notes.append)
+    with route_messages(notes.append):
+        say_small_statistics(train, model, 4, context)
     assert len(notes) == 1 and " 2 samples" in notes[0]
 
 

@@ -71,7 +71,7 @@ def test_copies_of_a_run_carry_the_file(context, shared_path):
     def copy():
         saved.copy_run(part, shared_path / "copy", about, overwrite=False)
         (shared_path / "other" / "checkpoints").mkdir(parents=True)
-        ckpt.adopt(shared_path / "other" / "checkpoints", part, 4, print)
+        ckpt.adopt(shared_path / "other" / "checkpoints", part, 4)
         shutil.rmtree(shared_path / "cut")
 
     about = saved.look_at(part)

@@ -165,7 +165,7 @@ def train(
         tree[section] = tree.get(section, {}) | {option: value}
     said: list[str] = []
     config = build_config(tree, "test")
-    observers = default_observers(config, context, said.append, quiet=True)
+    observers = default_observers(config, context, quiet=True)
     trainer = Trainer(config, context, say=said.append, observers=observers)
     trainer.prepare(resume=resume, overwrite=not resume)
     trainer.run()

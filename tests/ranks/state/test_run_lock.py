@@ -121,7 +121,7 @@ def test_a_job_that_was_suspended_writes_no_metrics(run, context, monkeypatch):
         settings = ["train.epochs=3", "train.global_batch=8"]
         config, alone = mpidl.load_config(run.path / "run.toml", settings), context.alone()
         takeover = Takeover(run.path)
-        observers = [*default_observers(config, alone, print), takeover]
+        observers = [*default_observers(config, alone), takeover]
         trainer = mpidl.Trainer(config, alone, observers=observers)
         trainer.prepare(overwrite=True)
         with pytest.raises(RunLockError, match="taken over"):

@@ -22,6 +22,7 @@ from mpidl.checkpoint.stores.complete import SnapshotKey
 from mpidl.checkpoint.stores.partner import PartnerStore
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import CheckpointError
+from mpidl.log import route_messages
 from tests.unit.checkpoint.test_checkpoint import meta
 
 pytestmark = pytest.mark.mpi
@@ -120,7 +121,8 @@ def test_damage_that_one_rank_finds_is_known_to_all(context: Any) -> None:
 
     context.on_root(damage, "damaging")
     said: list[str] = []
-    path, found = load_newest(folder, context, said.append)
+    with route_messages(said.append):
+        path, found = load_newest(folder, context)
     assert path == checkpoint_path(folder, 1) and found.meta.step == 1
     assert "checksum" in said[0] and " 1 step" in said[1] and "lost" in said[1]
     context.barrier()

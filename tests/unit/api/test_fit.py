@@ -16,7 +16,6 @@ import pandas as pd
 import pytest
 
 import mpidl
-from mpidl.api.progress import Teller
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError, DataError
 from mpidl.train.observers.events import Observer, StepRecord
@@ -269,7 +268,7 @@ def foreground() -> Any:
 @pytest.mark.usefixtures("foreground")
 def test_an_interrupt_keeps_what_was_learned(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(Teller, "observers", lambda self: [Interrupt()])
+        patch.setattr("mpidl.api.training.progress_observers", lambda enabled: [Interrupt()])
         run = mpidl.fit(X, NAMES, **FAST)
     assert run.stopped and "interrupted" in repr(run)
     assert run.predict(X).shape == (300,)
@@ -360,7 +359,7 @@ def test_a_batch_system_ends_the_script(monkeypatch: pytest.MonkeyPatch) -> None
     """Else it would go on as if the model were trained; `mpidl submit` heeds the status."""
     with monkeypatch.context() as patch:
         patch.setattr(Interrupt, "number", signal.SIGUSR1)
-        patch.setattr(Teller, "observers", lambda self: [Interrupt()])
+        patch.setattr("mpidl.api.training.progress_observers", lambda enabled: [Interrupt()])
         with pytest.raises(SystemExit) as ended:
             mpidl.fit(X, NAMES, **FAST, output="mine")
     assert ended.value.code == 75

@@ -128,6 +128,6 @@ def test_a_checkpoint_says_which_release_wrote_it(tmp_path: Path, context: Any) 
 @pytest.mark.parametrize(("resumed", "is_kept"), [(1, False), (2, True), (3, True)])
 def test_resuming_sets_aside_only_a_later_best_checkpoint(tmp_path, context, resumed, is_kept):
     paths = {step: save(tmp_path, step, context, keep=3, best=step == 2) for step in (1, 2, 3)}
-    set_aside_later(tmp_path, paths[resumed], resumed, print)
+    set_aside_later(tmp_path, paths[resumed], resumed)
     assert (tmp_path / ckpt.BEST).exists() == is_kept
     assert ckpt.list_checkpoints(tmp_path)[0] == paths[resumed]

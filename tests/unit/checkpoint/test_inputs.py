@@ -16,6 +16,7 @@ from mpidl.config import Config, ModelConfig, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.log import route_notes
 from mpidl.models import MODELS
 from mpidl.options import Place
 from mpidl.task import InputSpec, Task, TaskConfig
@@ -87,7 +88,8 @@ def test_a_model_is_a_classifier_of_the_samples_or_refused(
 
 def test_a_layout_for_other_extents_is_said_to_do_nothing() -> None:
     notes: list[str] = []
-    choose_task(manifest((20,)), config("mlp", layout="series"), notes.append)
+    with route_notes(notes.append):
+        choose_task(manifest((20,)), config("mlp", layout="series"))
     assert len(notes) == 1 and "data.layout" in notes[0]
 
 
@@ -102,7 +104,8 @@ def test_normalization(data: dict[str, float]) -> None:
     notes: list[str] = []
     for std in (0.0, 3.0):
         held = manifest((4,), statistics=Statistics.with_checksum(7.0, std))
-        found = choose_task(held, config("mlp", **data), notes.append).spec
+        with route_notes(notes.append):
+            found = choose_task(held, config("mlp", **data)).spec
         (field,) = found.features
         assert field.mean == (data.get("mean", 7.0),)
         assert field.std == (data.get("std", std or 1.0),)
@@ -246,7 +249,8 @@ def test_classes_without_a_sample_are_named() -> None:
     fields = manifest((9,)).fields | {"y": label}
     notes: list[str] = []
     found = new_manifest("shards", fields, (Shard("a.h5", 10, 1, "0" * 64),))
-    choose_task(found, config("mlp"), notes.append)
+    with route_notes(notes.append):
+        choose_task(found, config("mlp"))
     assert len(notes) == 1 and "1 (bee), 3 (dog)" in notes[0] and "'y'" in notes[0]
 
 

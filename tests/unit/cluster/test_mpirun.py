@@ -8,6 +8,7 @@ import pytest
 
 from mpidl.cluster.script import check_mpirun
 from mpidl.errors import ConfigError
+from mpidl.log import route_notes
 from tests.raising import raises
 
 OPEN_MPI_4 = "mpirun (Open MPI) 4.1.4\n\nReport bugs to http://www.open-mpi.org/community/help/"
@@ -23,7 +24,8 @@ def asked(folder: Path, answer: str, launcher: str) -> list[str]:
     (folder / "mpirun").write_text(f"#!/bin/sh\ncat {folder}/answer\n")
     (folder / "mpirun").chmod(0o755)
     notes: list[str] = []
-    check_mpirun(launcher, ["echo module loaded", f'PATH="{folder}:$PATH"'], notes.append)
+    with route_notes(notes.append):
+        check_mpirun(launcher, ["echo module loaded", f'PATH="{folder}:$PATH"'])
     return notes
 
 
@@ -55,4 +57,4 @@ def test_tested_ones_need_no_words_and_others_one_line(tmp_path: Path) -> None:
 
 def test_a_job_that_would_find_no_mpirun_is_refused() -> None:
     with raises(ConfigError, match="module load", setting="cluster.setup"):
-        check_mpirun("mpirun -n 2", ["PATH=/nowhere"], print)
+        check_mpirun("mpirun -n 2", ["PATH=/nowhere"])

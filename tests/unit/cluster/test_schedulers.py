@@ -348,7 +348,7 @@ def test_hardware_threads_are_no_cores(
     profile = ClusterProfile(cluster, slurm.partitions())
     assert [one.threads for one in profile.partitions.values()] == [2, 1]
     wish = JobOptions("run.toml", gpus=0)
-    request = plan_request(slurm, wish, profile, JobWorkload(), lambda text: None)
+    request = plan_request(slurm, wish, profile, JobWorkload())
     asked = " ".join(slurm.directives(request))
     assert request.ranks == 4  # one for each 4 of 28 cores, a power of two
     assert ("--cpus-per-task=7" if site else "--cpus-per-task=14") in asked

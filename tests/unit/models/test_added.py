@@ -14,6 +14,7 @@ from mpidl.config import Config, load_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
+from mpidl.log import route_messages
 from mpidl.train.state.former_release import follow_checkpoint
 from mpidl.train.trainer import Trainer
 
@@ -54,15 +55,16 @@ def test_a_run_of_an_earlier_release_goes_on_with_its_net(folder: Path, context:
     assert b"coordinates" not in saved.read_bytes()
     assert Predictor(folder / "run", context).model.layers[0].kind == "conv1d"
     said: list[str] = []
-    config = follow_checkpoint(read(folder, 4), context, said.append, resumes=True)
+    with route_messages(said.append):
+        config = follow_checkpoint(read(folder, 4), context, resumes=True)
     assert not asdict(config.model.options)["coordinates"]
     assert "model.coordinates = false" in said[0]
     train(config, context, resume=True)
-    assert follow_checkpoint(read(folder, 4), context, said.append) == read(folder, 4)
+    with route_messages(said.append):
+        assert follow_checkpoint(read(folder, 4), context) == read(folder, 4)
     from_weights = read(folder, 4, f', weights = "{saved}"')
-    assert not asdict(follow_checkpoint(from_weights, context, said.append).model.options)[
-        "coordinates"
-    ]
+    with route_messages(said.append):
+        assert not asdict(follow_checkpoint(from_weights, context).model.options)["coordinates"]
 
 
 def test_parts_of_samples_have_no_coordinates(folder: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
+from mpidl.log import route_messages
 from mpidl.models import build_layers
 from mpidl.models.own import as_stored
 from mpidl.models.summary import say_remarks
@@ -40,7 +41,8 @@ def build(folder: Path, **options: Any) -> tuple[Model, list[str]]:
     model = Model(build_layers(f"{path}:Net", (6,), 3, options), (6,), NumpyOps())
     model.parameters.initialize(4)
     notes: list[str] = []
-    say_remarks(model, notes.append)
+    with route_messages(notes.append):
+        say_remarks(model)
     return model, notes
 
 

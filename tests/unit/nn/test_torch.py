@@ -11,6 +11,7 @@ import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
+from mpidl.log import route_messages
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Dense, Flatten, Model, MSELoss
 from mpidl.testing import check_gradients
@@ -78,7 +79,8 @@ def test_parameters_and_gradients_are_those_of_the_module(
             wanted = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             np.testing.assert_allclose(own, stored(wanted), rtol=1e-5, atol=1e-6, err_msg=name)
     said: list[str] = []
-    say_remarks(made, said.append)
+    with route_messages(said.append):
+        say_remarks(made)
     assert "not trained: unused.weight, unused.bias" in said[0]
     assert final[0][1] == made.parameters.slots["torch1.unused.bias"].stop
     assert final[-1][0] == 0 and all(after[1] <= before[0] for before, after in pairwise(final))

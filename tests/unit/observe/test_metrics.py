@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from mpidl.log import route_notes
 from mpidl.observe import metrics
 from mpidl.observe.metrics import MetricsLog, read_metrics
 
@@ -92,7 +93,8 @@ def test_without_tensorboard_there_is_a_note(
 ) -> None:
     monkeypatch.setitem(sys.modules, "tensorboardX", None)
     notes: list[str] = []
-    log = MetricsLog(tmp_path, notes.append)
+    with route_notes(notes.append):
+        log = MetricsLog(tmp_path)
     log.add("step", 1, {"loss": 1.0})
     log.close()
     (note,) = notes

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.restarts import MOST
+from mpidl.log import route_messages
 from tests.unit.checkpoint.test_checkpoint import save
 
 
@@ -40,16 +41,19 @@ def test_a_checkpoint_is_given_up_after_restarts_that_failed(tmp_path: Path, con
     said: list[str] = []
     newest = [save(tmp_path, step, context) for step in (1, 2)][1]
     for _ in range(MOST):
-        ckpt.give_up_bad(tmp_path, said.append)
+        with route_messages(said.append):
+            ckpt.give_up_bad(tmp_path)
         assert newest.is_file() and not said
         ckpt.note_restart(newest)
-    ckpt.give_up_bad(tmp_path, said.append)
+    with route_messages(said.append):
+        ckpt.give_up_bad(tmp_path)
     assert "--resume-from" in said[0] and newest.name in said[0]
     assert ckpt.load_latest(tmp_path, print).meta.step == 1
     assert ckpt.read_checkpoint(tmp_path / f"{newest.name}.bad").meta.step == 2
     for _ in range(MOST + 1):  # the only one that is left stays
         ckpt.note_restart(tmp_path / "step-00000001.h5")
-    ckpt.give_up_bad(tmp_path, said.append)
+    with route_messages(said.append):
+        ckpt.give_up_bad(tmp_path)
     assert len(said) == 1 and len(ckpt.list_checkpoints(tmp_path)) == 1
 
 
@@ -58,9 +62,9 @@ def test_progress_clears_the_count(tmp_path: Path, context: Any) -> None:
     for _ in range(2 * MOST):
         ckpt.note_restart(newest)
         ckpt.forget_restarts(tmp_path)
-    ckpt.give_up_bad(tmp_path, print)
+    ckpt.give_up_bad(tmp_path)
     assert newest.is_file()
     (tmp_path / ckpt.RESTARTS).write_text("no JSON")
     ckpt.note_restart(newest)
-    ckpt.give_up_bad(tmp_path, print)
+    ckpt.give_up_bad(tmp_path)
     assert newest.is_file()

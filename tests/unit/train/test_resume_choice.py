@@ -17,6 +17,7 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
+from mpidl.log import route_messages
 from mpidl.optim import RunState
 from tests.raising import raises
 from tests.unit.checkpoint.test_checkpoint import meta, read_own, save
@@ -135,7 +136,8 @@ def test_a_newer_format_stops_the_job(tmp_path: Path, context: Any) -> None:
 def test_later_checkpoints_are_set_aside_not_dropped(two: Path, context: Any) -> None:
     """After resuming from step 846 that of step 940 belongs to another course of the run."""
     said: list[str] = []
-    ckpt.set_aside_later(two, two / "step-00000846.h5", 846, said.append)
+    with route_messages(said.append):
+        ckpt.set_aside_later(two, two / "step-00000846.h5", 846)
     save(two, 850, context)
     assert [path.name for path in ckpt.list_checkpoints(two)] == [
         "step-00000850.h5",
@@ -150,7 +152,8 @@ def test_nothing_that_was_set_aside_is_written_over(two: Path, context: Any) -> 
         newest = msgspec.structs.replace(meta(940), best_score=accuracy)
         ckpt.save(two, newest, {"parameters": np.zeros(3)}, context, keep=2, best=True)
         said: list[str] = []
-        ckpt.set_aside_later(two, two / "step-00000846.h5", 846, said.append)
+        with route_messages(said.append):
+            ckpt.set_aside_later(two, two / "step-00000846.h5", 846)
         assert len(said) == 2
     kept = [
         "best.h5.superseded",

@@ -50,7 +50,7 @@ def train(*observers, say=print, resume=False, data=None, best="loss", **setting
         "train": {"epochs": 4, "global_batch": 16, "output": "run"} | settings,
     }
     config = build_config(tree, "test")
-    usual = default_observers(config, mpidl.init(), say, quiet=True)
+    usual = default_observers(config, mpidl.init(), quiet=True)
     trainer = Trainer(config, say=say, observers=[*usual, *observers])
     trainer.prepare(resume=resume, overwrite=not resume)
     result = trainer.run()

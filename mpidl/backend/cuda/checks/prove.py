@@ -21,7 +21,8 @@ from mpidl.backend.cuda.checks.verdict import (
     save_verdict,
 )
 from mpidl.environment import outside_job
-from mpidl.errors import UNDECODABLE, BackendError, notice
+from mpidl.errors import UNDECODABLE, BackendError
+from mpidl.log import logger
 
 COMMAND = (sys.executable, "-m", "mpidl.backend.cuda.checks.trials")
 PATIENCE = 60.0  # seconds for one trial, in which its kernels may have to be compiled
@@ -60,7 +61,7 @@ def prove(device: int, *, again: bool = False) -> GpuVerdict:
     with alone(gpu):
         if not again and (held := load_verdict(gpu)) is not None:
             return held
-        notice(
+        logger.notice(
             f"trying the kernels on GPU {device}, once for this machine and these versions; "
             "with few cores that takes some minutes"
         )

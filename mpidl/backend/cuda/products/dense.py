@@ -17,7 +17,7 @@ from mpidl.backend.cuda.products.cublaslt import Epilogue
 from mpidl.backend.cuda.products.gemm import Products, align, gemm
 from mpidl.backend.cuda.products.plan import bytes_of_bits
 from mpidl.backend.cuda.products.stacks import MOST, StackedProducts
-from mpidl.errors import notice
+from mpidl.log import logger
 
 GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
 
@@ -27,7 +27,7 @@ def make_products(*, tf32: bool) -> Products | None:
     try:
         return Products(tf32=tf32)
     except (ImportError, OSError) as error:
-        notice(
+        logger.notice(
             f"cuBLASLt is not found ({error}): products go by cuBLAS, and no graphs are captured"
         )
         return None

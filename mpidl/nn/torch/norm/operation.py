@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from mpidl.errors import notice
+from mpidl.log import logger
 
 Reduce = Callable[[Any], Any]
 
@@ -48,7 +48,7 @@ class _Call(NamedTuple):
 @cache
 def warn_once(text: str) -> None:
     """Print a warning the first time that it applies."""
-    notice(text, "warning")
+    logger.warning(text)
 
 
 def global_batch_norm(

@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import all_gather, all_reduce, all_to_all
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError, notice
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Section
@@ -183,10 +184,9 @@ class Robust(SynchronousStrategy):
             self.quarantined.append(rank)
             if self.context.is_root:
                 steps = self.options.quarantine
-                notice(
+                logger.warning(
                     f"rank {rank} is in quarantine: its gradients have been outliers in {steps} "
-                    "steps in a row, and do not count any more; look at its data and its node",
-                    "warning",
+                    "steps in a row, and do not count any more; look at its data and its node"
                 )
 
     # --- checkpoints ---

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from mpidl.assembly.custom.batches import BatchSource, select_fields
@@ -10,6 +9,7 @@ from mpidl.assembly.custom.evaluate import EvaluationPlan
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.log import logger
 from mpidl.step import StepContext
 from mpidl.task import AUTO
 from mpidl.train.evaluator import Evaluator
@@ -25,7 +25,7 @@ def describe_run(config: Config, epoch_steps: int, context: Context) -> StepCont
 
 
 def open_step_evaluator(
-    config: Config, data: DataSets, inputs: Inputs, epoch_steps: int, say: Callable[[str], None]
+    config: Config, data: DataSets, inputs: Inputs, epoch_steps: int
 ) -> Evaluator | None:
     """Open the held-out datasets, as `open_evaluator` does for built-in tasks. Collective."""
     needed = {"task.best": "loss" if config.task.best == AUTO else config.task.best}
@@ -33,7 +33,7 @@ def open_step_evaluator(
         needed["optim.plateau.metric"] = config.optim.plateau.metric
     for name in sorted({*needed.values()} - {"loss"}):
         direction = "larger" if inputs.task.is_larger_better(name) else "smaller"
-        say(f"note: a {direction} {name!r} counts as better (see task.maximize)")
+        logger.info(f"a {direction} {name!r} counts as better (see task.maximize)")
     position, train = describe_run(config, epoch_steps, data.context), config.train
     evaluators: list[Evaluator] = []
     for split, where in config.data.held_out.items():

@@ -13,7 +13,7 @@ from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.forward import GatherPending
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
-from mpidl.errors import notice
+from mpidl.log import logger
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
 from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext
@@ -52,7 +52,7 @@ class SplitProbe:
                 layer.is_eager = False
                 restore()
                 if is_dependent and context.is_root:
-                    notice(f"{layer.title}: {_WARNING.format(parts=parts)}", "warning")
+                    logger.warning(f"{layer.title}: {_WARNING.format(parts=parts)}")
 
     def _depends_on_split(self, size: int) -> bool:
         indices = np.linspace(0, len(self._source) - 1, size).astype(np.int64)

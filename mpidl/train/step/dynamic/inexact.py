@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 
-from mpidl.errors import notice
+from mpidl.log import logger
 
 _SHOWN = 5
 
@@ -65,4 +65,4 @@ class Warnings:
         if new:
             self._reported.update((reason, name) for name in new)
             more = f" and {len(new) - _SHOWN} more" if len(new) > _SHOWN else ""
-            notice(reason.value.format(", ".join(new[:_SHOWN]) + more), "warning")
+            logger.warning(reason.value.format(", ".join(new[:_SHOWN]) + more))

@@ -83,8 +83,8 @@ def every_rule(tmp_path: Path) -> Path:
 @pytest.mark.full
 def test_files_are_copied_and_shown_by_these_rules(every_rule: Path) -> None:
     source = open_source([every_rule])
-    (part,) = (part for part in open_parts([every_rule], lambda text: None) if part.samples == 3)
-    shown, _ = scan(part, 0, lambda text: None)
+    (part,) = (part for part in open_parts([every_rule]) if part.samples == 3)
+    shown, _ = scan(part, 0)
     for number, (rule, (*_, values)) in enumerate(RULES.items()):
         found = source.read(0, 3)[f"v{number}"]
         np.testing.assert_allclose(found, values, rtol=1e-6, err_msg=rule)

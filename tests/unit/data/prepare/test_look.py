@@ -18,6 +18,7 @@ from mpidl.data.prepare.inspection import FieldGroup, FieldValues, choose, open_
 from mpidl.data.schema.field import Field
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import MpidlError
+from mpidl.log import route_notes
 
 
 @given(
@@ -76,11 +77,11 @@ def test_no_more_is_read_than_is_allowed(monkeypatch: pytest.MonkeyPatch) -> Non
         return {"x": np.zeros((reads[-1], 100), np.float32)}
 
     part = FieldGroup(100_000, {"x": Field("float32", (100,), "feature")}, read)
-    _, scanned = scan(part, 5000, lambda text: None)
+    _, scanned = scan(part, 5000)
     assert sum(reads) == scanned and 50 < scanned <= 100 and max(reads) <= 10
     reads.clear()
     part = FieldGroup(300, part.fields, read)
-    assert scan(part, 0, lambda text: None)[1] == 300 == sum(reads)  # all, if all are asked for
+    assert scan(part, 0)[1] == 300 == sum(reads)  # all, if all are asked for
 
 
 def test_labels_beyond_counting() -> None:
@@ -94,27 +95,26 @@ def test_a_read_that_fails_is_noted_with_what_was_seen() -> None:
         raise OSError(5, "Input/output error")
 
     notes: list[str] = []
-    fields, scanned = scan(
-        FieldGroup(9, {"x": Field("float32", (), "feature")}, read), 0, notes.append
-    )
+    with route_notes(notes.append):
+        fields, scanned = scan(FieldGroup(9, {"x": Field("float32", (), "feature")}, read), 0)
     assert scanned == 0 and fields["x"]["mean"] is None and "Input/output error" in notes[0]
 
 
 def test_files_of_any_kind(tmp_path: Path, make_dataset: Any) -> None:
     folder, x = make_dataset(50, 3)
-    (part,) = open_parts([folder], print)
-    fields, scanned = scan(part, 0, print)
+    (part,) = open_parts([folder])
+    fields, scanned = scan(part, 0)
     assert scanned == 50 and fields["x"]["mean"] == pytest.approx(x["x"].mean())
     assert list(part.files.values()) == [16, 17, 17]
     assert {key: entry["count"] for key, entry in fields["label"]["classes"].items()} == {
         str(value): 10 for value in range(5)
     }
     np.savez(tmp_path / "a.npz", x=x["x"], y=x["label"])
-    (part,) = open_parts([tmp_path / "a.npz"], print)
-    assert scan(part, 0, print)[0]["x"]["max"] == 49
+    (part,) = open_parts([tmp_path / "a.npz"])
+    assert scan(part, 0)[0]["x"]["max"] == 49
     (tmp_path / "a.csv").write_text("x,kind\n1,oak\n2,beech\n3,oak\n")
-    (part,) = open_parts([tmp_path / "a.csv"], print, label="kind")
-    classes = scan(part, 0, print)[0]["label"]["classes"]
+    (part,) = open_parts([tmp_path / "a.csv"], label="kind")
+    classes = scan(part, 0)[0]["label"]["classes"]
     assert [(entry["name"], entry["count"]) for entry in classes.values()] == [
         ("beech", 1),
         ("oak", 2),
@@ -123,7 +123,8 @@ def test_files_of_any_kind(tmp_path: Path, make_dataset: Any) -> None:
         file["g/x"], file["other"], file["y"] = x["x"], np.arange(7.0), x["label"]
         file["text"] = ["a"] * 50
     notes: list[str] = []
-    parts = open_parts([tmp_path / "without suffix"], notes.append)
+    with route_notes(notes.append):
+        parts = open_parts([tmp_path / "without suffix"])
     assert [sorted(part.fields) for part in parts] in (
         [["g/x", "y"], ["other"]],
         [["other"], ["g/x", "y"]],
@@ -153,8 +154,8 @@ def test_a_damaged_file_is_refused_or_shown(
         raw[position % min(len(raw), 4000)] = value
     path.write_bytes(raw)
     try:
-        for part in open_parts([path], lambda text: None):
-            fields, _ = scan(part, 10, lambda text: None)
+        for part in open_parts([path]):
+            fields, _ = scan(part, 10)
             json.dumps(fields, allow_nan=False)
     except MpidlError as error:
         assert error.remedy

@@ -17,6 +17,7 @@ from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from mpidl.log import route_notes
 from tests.raising import raises
 
 X = np.random.default_rng(0).normal(size=(37, 4)).astype(np.float32)
@@ -38,7 +39,8 @@ def choose(manifest: Manifest) -> list[str]:
     """What a run says at its start."""
     notes: list[str] = []
     tree = {"data": {"train": "set"}, "model": {"name": "mlp"}, "task": {"name": "regression"}}
-    choose_task(manifest, build_config(tree, "test"), notes.append)
+    with route_notes(notes.append):
+        choose_task(manifest, build_config(tree, "test"))
     return notes
 
 

@@ -55,7 +55,7 @@ def test_init_writes_a_job_that_trains(command, model):
 @pytest.mark.usefixtures("command")
 def test_submit_checks_datasets_and_settings():
     def check(*settings, **options):
-        return check_run(load_config("run.toml", settings), 2, print, **options)
+        return check_run(load_config("run.toml", settings), 2, **options)
 
     assert check() >= 3 * 4 * 41
     with raises(DataError, setting="data.validation", match="no such file"):

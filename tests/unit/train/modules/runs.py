@@ -4,6 +4,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
+from mpidl.log import route_messages
 from mpidl.train.state.former_release import follow_checkpoint
 from mpidl.train.trainer import Trainer
 
@@ -19,7 +20,8 @@ def train(output, context, *, resume=False, say=lambda text: None, **sections):
     """Train with plain SGD and return the last checkpoint."""
     sections["optim"] = {"lr": 0.1, "schedule": "constant"} | sections.get("optim", {})
     sections["train"] = {"global_batch": 16, "output": str(output)} | sections.get("train", {})
-    config = follow_checkpoint(build_config(sections, "test"), context, say, resumes=resume)
+    with route_messages(say):
+        config = follow_checkpoint(build_config(sections, "test"), context, resumes=resume)
     trainer = Trainer(config, context, say=say, observers=[])
     try:
         trainer.prepare(resume=resume)

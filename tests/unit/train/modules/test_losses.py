@@ -19,7 +19,7 @@ EXACT = ("weighted", "ignoring", "selected", "weighted_values", "summed", "sum_p
 @pytest.fixture
 def warnings(monkeypatch):
     texts = []
-    monkeypatch.setattr("mpidl.train.assemble.notice", lambda text, kind: texts.append(text))
+    monkeypatch.setattr("mpidl.log.logger.warning", texts.append)
     return texts
 
 

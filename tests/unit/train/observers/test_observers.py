@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.assembly.evaluate import EpochAverage
+from mpidl.log import route_messages
 from mpidl.observe.metrics import read_metrics
 from mpidl.sync import StepScalars
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec, Task
@@ -111,7 +112,8 @@ def test_progress_says_what_happens(capfd: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.usefixtures("curves")
 def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None:
     said: list[str] = []
-    CurvesObserver(tmp_path, "a run", said.append).run_finished(result())
+    with route_messages(said.append):
+        CurvesObserver(tmp_path, "a run").run_finished(result())
     assert len(said) == 1 and " curves" in said[0]
 
 
@@ -123,7 +125,7 @@ def test_curves_are_drawn(tmp_path: Path, accuracy: float | None) -> None:
     metrics.run_started(START)
     for step in range(1, 4):
         metrics.step_finished(record(step, accuracy))
-    CurvesObserver(tmp_path, "a run", print).run_finished(result(accuracy))
+    CurvesObserver(tmp_path, "a run").run_finished(result(accuracy))
     metrics.close()
     assert (tmp_path / "training.png").stat().st_size > 0
 

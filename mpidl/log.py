@@ -1,0 +1,159 @@
+"""The "mpidl" logger, through which all messages for users go; stdout is for results.
+
+`logger.notice`, `logger.warning` and `logger.error` always print "mpidl: LABEL: TEXT" to stderr.
+`logger.info` (a remark on the settings or the data) and `logger.status` (a line of progress) go to
+the innermost `route_messages` or `route_notes` block, and are dropped outside of one: the front end
+decides where they appear, and on which ranks.
+
+Records do not propagate to the root logger, so configuring it does not duplicate them. To copy them
+elsewhere, add a handler to `logging.getLogger("mpidl")`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+Writer = Callable[[str], object]
+
+NOTICE = 25  # between INFO and WARNING, as in syslog
+
+# Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
+_LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
+_RULE = "=" * 78
+_WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
+# Receives the label and the text of each INFO record
+_ROUTE: ContextVar[Callable[[str, str], object] | None] = ContextVar("route", default=None)
+
+
+class _Handler(logging.NullHandler):
+    """Prints or routes records. It has no lock: the watchdog logs while other threads hang."""
+
+    def handle(self, record: Any) -> bool:
+        label = getattr(record, "label", record.levelname.lower())
+        text = record.getMessage() if record.args else record.msg  # keeps a MessageText
+        if record.levelno < NOTICE:
+            if route := _ROUTE.get():
+                route(label, text)
+        elif not (label == "warning" and _WARNINGS_MUTED.get()):
+            message = f"mpidl: {label}: {text}\n"
+            if getattr(record, "framed", False):
+                message = _frame(message)
+            elif label.startswith("error"):
+                message = highlight_error(message)
+            _write(message)
+        return True
+
+
+class _Logger:
+    """Adds labels to the records of a standard logger."""
+
+    def __init__(self, name: str) -> None:
+        self._logger = logging.getLogger(name)
+        self._logger.setLevel(self._logger.level or logging.INFO)
+        self._logger.propagate = False
+        self._logger.addHandler(_Handler())
+
+    def log(self, level: int, text: str, label: str, *, framed: bool = False) -> None:
+        """Log a message; `framed` prints it between two rules, as errors are under a launcher."""
+        if level >= self._logger.level:
+            extra = {"label": label, "framed": framed}
+            name = self._logger.name
+            # Not Logger.log: logging.disable and dictConfig, which programs use to silence other
+            # libraries, must not hide why a job has failed.
+            self._logger.callHandlers(
+                self._logger.makeRecord(name, level, "", 0, text, (), None, extra=extra)
+            )
+
+    def status(self, text: str) -> None:
+        self.log(logging.INFO, text, "")
+
+    def info(self, text: str) -> None:
+        self.log(logging.INFO, text, "note")
+
+    def notice(self, text: str, label: str = "note") -> None:
+        self.log(NOTICE, text, label)
+
+    def warning(self, text: str, *, framed: bool = False) -> None:
+        self.log(logging.WARNING, text, "warning", framed=framed)
+
+    def error(self, text: str, rank: int | None = None) -> None:
+        self.log(logging.ERROR, text, "error" if rank is None else f"error on rank {rank}")
+
+
+logger = _Logger("mpidl")
+
+
+def route_messages(write: Writer | None) -> AbstractContextManager[None]:
+    """Pass this thread's status lines and notes ("note: TEXT") to `write`; None drops them."""
+    if write is None:
+        return _setting(_ROUTE, None)
+    return _setting(_ROUTE, lambda label, text: write(f"{label}: " + text if label else text))
+
+
+def route_notes(write: Writer) -> AbstractContextManager[None]:
+    """Like `route_messages`, but without the prefix: for notes that are collected as data."""
+    return _setting(_ROUTE, lambda label, text: write(text))
+
+
+def print_messages(*, enabled: bool = True) -> AbstractContextManager[None]:
+    """Print this thread's status lines and notes to stderr if `enabled`, or else drop them."""
+    return route_messages(print_line if enabled else None)
+
+
+def current_writer() -> Writer:
+    """Return a function that writes a line to where status lines go now."""
+    route = _ROUTE.get()
+    return lambda text: route and route("", text)
+
+
+def muted_warnings() -> AbstractContextManager[None]:
+    """Drop this thread's warnings, while repeating work that has already printed them."""
+    return _setting(_WARNINGS_MUTED, True)
+
+
+@contextmanager
+def _setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def print_line(text: str) -> None:
+    """Print a line to stderr."""
+    _write(f"{text}\n")
+
+
+def highlight_error(message: str) -> str:
+    """Frame the lines of an error message if a launcher will print its own report below them.
+
+    A rank cannot turn that report off without losing its nonzero exit status.
+    """
+    return _frame(message) if any(name in os.environ for name in _LAUNCHED) else message
+
+
+def print_traceback(error: BaseException) -> None:
+    """Print an exception as Python does, with its message highlighted; see `highlight_error`."""
+    text = "".join(traceback.format_exception(error))
+    message = "".join(traceback.format_exception_only(error))
+    if text.endswith(message):  # not for exception groups
+        text = text.removesuffix(message) + highlight_error(message)
+    _write(text)
+
+
+def _frame(lines: str) -> str:
+    return f"\n{_RULE}\n{lines}{_RULE}\n\n"
+
+
+def _write(text: str) -> None:
+    """Write to stderr in one call, so that lines of other ranks do not get in between."""
+    print(text, end="", file=sys.stderr, flush=True)
