@@ -40,7 +40,7 @@ def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
     return list(loss.layers())
 
 
-def check_parameters(config: Config, layers: list[Layer]) -> None:
+def reject_conflicts(config: Config, layers: list[Layer]) -> None:
     """Reject the settings with which the parameters of a loss cannot be trained."""
     conflicts = {"privacy": config.privacy.is_on, "parallel": config.parallel.divides_model}
     for section in (name for name, is_set in conflicts.items() if is_set and layers):

@@ -20,11 +20,11 @@ from mpidl.assembly.build import (
 from mpidl.assembly.custom.build import build_step_model, is_custom
 from mpidl.assembly.custom.settings import check_settings, check_standard
 from mpidl.assembly.custom_loss import (
-    check_parameters,
     describe_split,
     loss_of_model,
     parameter_layers,
     read_trial_samples,
+    reject_conflicts,
 )
 from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.assembly.own_rows import find_own_rows
@@ -301,7 +301,7 @@ def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
         return False
     with context.fail_together("constructing the loss"):
         layers = parameter_layers(config.loss, ops)
-        check_parameters(config, layers)
+        reject_conflicts(config, layers)
     for layer in layers:
         names = list_names([spec.name for spec in layer.declare(())])
         logger.info(f"the parameters of the loss are trained with the model: {names}")

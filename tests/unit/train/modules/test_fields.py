@@ -57,6 +57,7 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
     from mpidl.inference.export.onnx_file import build_program
+    from mpidl.serving.server import InvalidRequest, check_inputs
     from mpidl.serving.workers.worker import ServedModel
 
     path = fit(tmp_path / "run", context, data, name, model={"kernels": kernels})
@@ -69,8 +70,12 @@ def test_exported_and_served_models_take_the_same_values(tmp_path, context, data
     np.testing.assert_allclose(exported, predictor.outputs(stored), atol=1e-5)
     load = SimpleNamespace(outputs=("raw",), max_batch_size=32, cache_tokens=0, cache="")
     served = ServedModel(load, predictor)
-    (outputs,), _ = served.run([stored[s.name].astype(s.dtype) for s in served.about.inputs])
+    limits = SimpleNamespace(max_batch_size=32)
+    version = SimpleNamespace(about=served.about, model="m", settings=limits, table=None)
+    (outputs,), _ = served.run(check_inputs(version, list(stored.items())))
     np.testing.assert_allclose(outputs, exported, atol=1e-5)
+    with raises(InvalidRequest, column="mask"):
+        check_inputs(version, list((stored | {"mask": stored["mask"] / 2}).items()))
 
 
 @pytest.mark.full

@@ -43,7 +43,7 @@ def test_a_gpu_computes_the_same(tmp_path, context, gpu_ops, name):
 
 @pytest.mark.full
 def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
-    series = np.random.default_rng(0).normal(size=(16, 3, 8, 3)).astype(np.float32)
+    series = np.random.default_rng(0).normal(size=(16, 3, 32, 3)).astype(np.float32)
     data = store(tmp_path / "data", context, {"u": series, "label": np.zeros(16, np.int64)})
     sections = {"data": {"train": data}, "model": {"name": "fno"}}
     sections |= {"task": {"name": "rollout", "steps": 2, "dimensions": 1}}
