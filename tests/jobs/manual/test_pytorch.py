@@ -150,7 +150,7 @@ class Other(Net):
         ("net.py", ("+ 16, 1", "+ 16, 3"), ("--overwrite",), r"outputs.*\(3,\)"),
         ("net.py", ("", OTHER), ("--overwrite", "--set", "model.name=net.py:Other"), "on rank 1"),
         ("net.py", ("channels:", "width:"), ("--overwrite",), "argument 'channels'"),
-        ("loss.py", (".mean()", ""), ("--overwrite",), r"shape \(2, 1\)"),
+        ("loss.py", (".mean()", ""), ("--overwrite",), r"shape \(32, 1\)"),
     ],
 )
 @pytest.mark.full
