@@ -26,7 +26,8 @@ class PeftAdapter(Exporter):
             super().check()
         elif not self.path.is_dir() or (any(self.path.iterdir()) and not self._has_adapter()):
             what = "exists, and is not the folder of an adapter"
-            raise ConfigError(what, file=self.path, remedy="choose another name")
+            remedy = f"choose a new folder, or a file name that ends in {' or '.join(EXPORTERS)}"
+            raise ConfigError(what, file=self.path, remedy=remedy)
         options = {
             "--input-dtype": self.input_dtype != AUTO,
             "--names": self.names != AUTO,
