@@ -33,9 +33,11 @@ def example(terminal, monkeypatch):
 @pytest.mark.usefixtures("example")
 @checks(PAGE, data="class Tracks", job="class Job", commands="mpidl check", python="mpidl.load")
 def test_first_job(terminal, data, job, commands, python):
+    terminal.save("data.py", data)
+    terminal.save("job.py", job)
     output = terminal.run_pooled(commands)
     assert output.count("passed") == 6
-    exec(terminal.text(python).replace("from data import Tracks", terminal.text(data)) + USED, {})
+    terminal.python(python, USED)
     report = (terminal.folder / "runs/tracks/report.html").read_text()
     assert 'aria-label="mae"' in report and "data.py:Tracks" in report
 
