@@ -55,9 +55,11 @@ class StepLoss(torch.nn.Module):
 
 def make_ddp_epoch(trainer: Trainer) -> Callable[[int], None]:
     """Return a function that trains a new instance of the job's module for one epoch."""
-    config, dataset = trainer.config, trainer.parts.data.train
+    config, dataset = trainer.config, trainer.parts.data.train.dataset
     module = StepLoss(step_layer(trainer.parts.model).new_module()).train()
-    network = DistributedDataParallel(module, broadcast_buffers=False, gradient_as_bucket_view=True)
+    network = DistributedDataParallel(
+        module, forward_sync_buffers=False, gradient_as_bucket_view=True
+    )
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     kind = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}[config.optim.name]
     optimizer = kind(trained, config.optim.lr / 10, fused=True)  # lower: it has no schedule
