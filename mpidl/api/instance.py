@@ -31,7 +31,7 @@ from mpidl.log import logger, route_messages
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.verify.compare import Batch, Probe, real_probes
 from mpidl.storage import choose_protection, current_operation
 

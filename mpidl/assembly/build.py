@@ -27,7 +27,7 @@ from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
-from mpidl.models.base import Split
+from mpidl.models import Split
 from mpidl.models.weights import load_tensors, load_weights
 from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS

@@ -18,7 +18,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
-from mpidl.nn.losses.own import OwnLoss
+from mpidl.nn.losses.custom import OwnLoss
 from mpidl.nn.verify.compare import MAX_ELEMENTS, MAX_SAMPLES
 from mpidl.own.code import is_code
 from mpidl.task import Task

@@ -21,7 +21,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.own.code import is_code
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import channel_shape, normalization

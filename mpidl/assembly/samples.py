@@ -13,7 +13,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.models.weights.module import find_converted
 from mpidl.nn import Model
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.verify.compare import count_samples
 from mpidl.task import Task
 

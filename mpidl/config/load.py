@@ -38,7 +38,7 @@ from mpidl.errors import ConfigError
 from mpidl.fault.section import FaultConfig
 from mpidl.files import read_toml
 from mpidl.hub import find_file
-from mpidl.models.added import add_former_defaults, add_new_defaults
+from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.models.weights import check_model, read_settings
 from mpidl.options import Place, Section
 from mpidl.own.allowed import agreed, distrust, guarded

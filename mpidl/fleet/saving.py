@@ -25,7 +25,7 @@ from mpidl.distributed import values as plain
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fleet.described import describe_loop
 from mpidl.log import logger, route_messages
-from mpidl.models.added import shorten
+from mpidl.models.defaults import shorten
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.storage import current_operation

@@ -30,7 +30,7 @@ from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
 from mpidl.inference.predict import Predictor, read_trained_spec
-from mpidl.models.own import as_stored
+from mpidl.models.custom import as_stored
 from mpidl.parallel.ranks import Division
 
 PARAMETERS = ("parameters", "state", AVERAGE)  # what of a checkpoint is needed

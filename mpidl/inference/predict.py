@@ -28,7 +28,7 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
-from mpidl.models.own import as_stored
+from mpidl.models.custom import as_stored
 from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import RunState
 from mpidl.own.code import is_code

@@ -3,32 +3,36 @@
 from mpidl.former import provide_former_names
 from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax
-from mpidl.nn.layers.along import AlongAxis
 from mpidl.nn.layers.attention import SelfAttention
-from mpidl.nn.layers.batch_norm import BatchNorm
-from mpidl.nn.layers.composite import Concat, Identity, Residual, Sequential
-from mpidl.nn.layers.constant import Affine, Constant
-from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D, ConvTranspose2D
-from mpidl.nn.layers.coordinates import Coordinates
+from mpidl.nn.layers.constant import Affine, Constant, Coordinates
+from mpidl.nn.layers.containers import Concat, Identity, PerField, Recompute, Residual, Sequential
+from mpidl.nn.layers.conv import (
+    AvgPool2D,
+    Conv1D,
+    Conv2D,
+    Conv3D,
+    ConvTranspose2D,
+    GlobalAvgPool,
+    MaxPool2D,
+)
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.embedding import ClassToken, Embedding, PositionalEmbedding
 from mpidl.nn.layers.experts import MixtureOfExperts
 from mpidl.nn.layers.graph import LayerGraph, Node
-from mpidl.nn.layers.norm import GroupNorm, LayerNorm, RMSNorm
-from mpidl.nn.layers.per_field import PerField
-from mpidl.nn.layers.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
-from mpidl.nn.layers.recompute import Recompute
+from mpidl.nn.layers.norm import BatchNorm, GroupNorm, LayerNorm, RMSNorm
 from mpidl.nn.layers.recurrent import GRU, LSTM
-from mpidl.nn.layers.reshape import Flatten, Permute, Pick, Reshape
+from mpidl.nn.layers.reshape import AlongAxis, Flatten, Permute, Pick, Reshape
 from mpidl.nn.layers.spectral import SpectralConv
 from mpidl.nn.losses import LOSSES, Loss, LossResult
-from mpidl.nn.losses.bce import BCEWithLogitsLoss
-from mpidl.nn.losses.cross_entropy import CrossEntropy
-from mpidl.nn.losses.h1 import H1Loss
-from mpidl.nn.losses.huber import HuberLoss
-from mpidl.nn.losses.mae import MAELoss
-from mpidl.nn.losses.mse import MSELoss
-from mpidl.nn.losses.relative_l2 import RelativeL2Loss
+from mpidl.nn.losses.builtin import (
+    BCEWithLogitsLoss,
+    CrossEntropy,
+    H1Loss,
+    HuberLoss,
+    MAELoss,
+    MSELoss,
+    RelativeL2Loss,
+)
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
 from mpidl.nn.parameters import FlatParameters, ParameterShard
 from mpidl.nn.pytorch import from_torch, to_torch

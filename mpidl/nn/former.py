@@ -11,10 +11,7 @@ from mpidl.errors import ConfigError
 from mpidl.former.warning import warn
 from mpidl.migrations import parameters_1
 from mpidl.nn.losses.base import Loss, LossResult
-from mpidl.nn.losses.bce import BCEWithLogitsLoss
-from mpidl.nn.losses.cross_entropy import CrossEntropy
-from mpidl.nn.losses.huber import HuberLoss
-from mpidl.nn.losses.mse import MSELoss
+from mpidl.nn.losses.builtin import BCEWithLogitsLoss, CrossEntropy, HuberLoss, MSELoss
 
 
 def rename_parameter(name: str, known: Collection[str]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from typing import Any, cast
@@ -14,15 +14,46 @@ from numpy.typing import DTypeLike
 from mpidl.backend import Array, Ops
 from mpidl.errors import BackendError, ShapeError
 from mpidl.former import with_former_names
-from mpidl.nn.activations import ActivationPool
-from mpidl.nn.described import describe_layers
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
-from mpidl.nn.fuse import fuse
-from mpidl.nn.layer import Backward, Layer, Runtime, Shape, number_layers
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layer import ActivationPool, Backward, Layer, Runtime, Shape, number_layers
+from mpidl.nn.layers.containers import FieldBatch, fuse
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import Layout, ParameterSpec
 from mpidl.nn.tied import Ties, check_tied
+
+
+@dataclass(frozen=True)
+class Description:
+    """A ready-made model.
+
+    Attributes:
+        name: The model, as `model.name` calls it.
+        input_shape: Shape of an input sample that the layers were made for.
+    """
+
+    name: str
+    options: Mapping[str, Any]
+    input_shape: tuple[int, ...]
+
+
+class DescribedLayers(list[Layer]):
+    """The layers of a ready-made model: a list like any other."""
+
+    def __init__(self, layers: Iterable[Layer], description: Description) -> None:
+        super().__init__(layers)
+        self._made = tuple(self)
+        self._description = description
+
+    def description(self, input_shape: tuple[int, ...]) -> Description | None:
+        """What a model of these layers is; None: the list or the shape has changed since."""
+        same = tuple(self) == self._made and input_shape == self._description.input_shape
+        return self._description if same else None
+
+
+def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> Description | None:
+    """What a model of these layers is; None: no ready-made one."""
+    return layers.description(input_shape) if isinstance(layers, DescribedLayers) else None
+
 
 # Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
 GradientsReady = Callable[[int, int], None]

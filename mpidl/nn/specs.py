@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -12,7 +13,114 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.former import with_former_names
-from mpidl.nn.slab import ParameterPart
+
+Initializer = Callable[[np.random.Generator, tuple[int, ...], int], NDArray[Any]]
+
+
+def zeros(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
+    """All zero."""
+    return np.zeros(shape)
+
+
+def he_normal(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
+    """Normal with standard deviation sqrt(2 / fan_in), before a ReLU (He et al., 2015)."""
+    return np.asarray(generator.standard_normal(shape) * np.sqrt(2.0 / fan_in))
+
+
+def lecun_normal(
+    generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
+) -> NDArray[Any]:
+    """Normal with standard deviation sqrt(1 / fan_in), without a ReLU (LeCun et al., 1998)."""
+    return np.asarray(generator.standard_normal(shape) * np.sqrt(1.0 / fan_in))
+
+
+def ones(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
+    """All one."""
+    return np.ones(shape)
+
+
+def small_normal(
+    generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
+) -> NDArray[Any]:
+    """Normal with standard deviation 0.02 (Radford et al., 2019)."""
+    return np.asarray(generator.standard_normal(shape) * 0.02)
+
+
+def fan_uniform(
+    generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
+) -> NDArray[Any]:
+    """Uniform in +- sqrt(1 / fan_in), usual for recurrent layers."""
+    return np.asarray(generator.uniform(-1, 1, shape) * np.sqrt(1.0 / fan_in))
+
+
+INITIALIZERS: dict[str, Initializer] = {
+    "zeros": zeros,
+    "ones": ones,
+    "he_normal": he_normal,
+    "lecun_normal": lecun_normal,
+    "small_normal": small_normal,
+    "fan_uniform": fan_uniform,
+}
+
+
+Shape = tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class ParameterPart:
+    """A range along one axis of a parameter.
+
+    Attributes:
+        view: Another shape of the whole parameter, which has the axis that is cut: (width, 3,
+            heads, dim) for (width, 3 * width).
+        axis: The axis of `view` that is cut.
+        start: The first index that belongs to the part.
+        stop: The index behind the last one of the part.
+        among: Axis of the mesh whose ranks have the other parts, see `mpidl.parallel.mesh`.
+    """
+
+    whole: Shape
+    view: Shape
+    axis: int
+    start: int
+    stop: int
+    among: str = "tensor"
+
+    @property
+    def size(self) -> int:
+        """Number of elements of the part."""
+        return math.prod(self.whole) // max(self.view[self.axis], 1) * (self.stop - self.start)
+
+    def take(self, whole: Any) -> Any:
+        """The part of an array that has the shape of the whole parameter, flat."""
+        cut = (slice(None),) * self.axis + (slice(self.start, self.stop),)
+        return whole.reshape(self.view)[cut].reshape(-1)
+
+    def put(self, part: Any, whole: Any) -> None:
+        """Write a part, of any shape, to its place in the whole, which is contiguous."""
+        cut = (slice(None),) * self.axis + (slice(self.start, self.stop),)
+        place = whole.reshape(self.view)[cut]
+        place[...] = part.reshape(place.shape)
+
+    @cached_property
+    def _steps(self) -> tuple[int, int]:
+        """Elements of one index of the axis, and of all of them."""
+        inner = math.prod(self.view[self.axis + 1 :])
+        return inner, inner * self.view[self.axis]
+
+    def count_before(self, element: int) -> int:
+        """How many of the first `element` elements of the whole parameter the part has."""
+        inner, row = self._steps
+        rows, rest = divmod(element, row)
+        width = (self.stop - self.start) * inner
+        return rows * width + min(max(rest - self.start * inner, 0), width)
+
+    def contains(self, start: int, stop: int) -> NDArray[np.bool_]:
+        """Which of the elements [start, stop) of the whole parameter the part has."""
+        inner, row = self._steps
+        index = np.arange(start, stop) % row // inner
+        return (self.start <= index) & (index < self.stop)
+
 
 ALIGNMENT = 16  # elements: each float32 parameter starts on a 64-byte line
 
@@ -24,7 +132,7 @@ class ParameterSpec:
 
     Attributes:
         name: Unique within the layer.
-        init: The initializer (see mpidl.nn.init).
+        init: The initializer (see mpidl.nn.specs).
         fan_in: Number of inputs of an output, for the initializer.
         trainable: False for state without gradient, such as running means; it lies in a buffer of
             its own.

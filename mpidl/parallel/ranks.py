@@ -15,7 +15,7 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import losses
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.models.base import Split
+from mpidl.models import Split
 from mpidl.nn import FlatParameters, Layer, Model
 from mpidl.nn.layer import Shape
 from mpidl.parallel.layers.experts import divide_experts
@@ -152,7 +152,7 @@ class Division:
 
         Args:
             layers: All layers of the model; they are changed.
-            rules: How the model divides its layers, see `mpidl.models.base.ModelFunction.split`.
+            rules: How the model divides its layers, see `mpidl.models.ModelFunction.split`.
             ops: The backend, for stages that take equally long.
 
         Returns:

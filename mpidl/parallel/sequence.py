@@ -37,7 +37,7 @@ from mpidl.nn import (
     SpectralConv,
 )
 from mpidl.nn.layer import Shape
-from mpidl.nn.layers.composite import Composite
+from mpidl.nn.layers.containers import Composite
 from mpidl.nn.layers.embedding import Positions
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.layers.fields import (

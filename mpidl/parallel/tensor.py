@@ -1,6 +1,6 @@
 """Which layers of a model are divided among ranks, and how: found from the layers themselves.
 
-A model may have rules of its own (`mpidl.models.base.model`): patterns of layer names.
+A model may have rules of its own (`mpidl.models.model`): patterns of layer names.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import get_args
 
 from mpidl.collectives import Group
 from mpidl.errors import ConfigError
-from mpidl.models.base import Split
+from mpidl.models import Split
 from mpidl.nn import (
     Activation,
     AvgPool2D,
@@ -28,7 +28,7 @@ from mpidl.nn import (
     SelfAttention,
 )
 from mpidl.nn.layer import Shape
-from mpidl.nn.layers.composite import Composite
+from mpidl.nn.layers.containers import Composite
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.layers.heads import DividedHeads
 from mpidl.parallel.layers.linear import (

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, cast
 
-from mpidl.models.base import Split
+from mpidl.models import Split
 from mpidl.nn import Layer, ParameterSpec, SelfAttention
 from mpidl.nn.layer import Shape
-from mpidl.nn.layers.composite import Composite
+from mpidl.nn.layers.containers import Composite
 from mpidl.nn.model import declare_layers
 from mpidl.nn.tied import Ties
 from mpidl.parallel.layers.experts import DividedExperts
@@ -164,7 +164,7 @@ class Blueprint:
 
     Attributes:
         make: Gives its layers, each time others: dividing changes them.
-        split: Rules of the model, see `mpidl.models.base.ModelFunction`.
+        split: Rules of the model, see `mpidl.models.ModelFunction`.
         classes_apart: The loss takes logits whose classes are divided.
         config: Cut and schedule of a pipeline; the sizes of the axes do not matter.
     """

@@ -25,9 +25,9 @@ TASKS: Registry[type[Task]] = Registry(
     "task.name",
     {
         "classification": "mpidl.task.classification:Classification",
-        "multilabel": "mpidl.task.multilabel:Multilabel",
+        "multilabel": "mpidl.task.classification:Multilabel",
         "regression": "mpidl.task.regression:Regression",
-        "segmentation": "mpidl.task.segmentation:Segmentation",
+        "segmentation": "mpidl.task.classification:Segmentation",
         "rollout": "mpidl.task.rollout:Rollout",
         "language_model": "mpidl.task.language_model:LanguageModel",
         "custom": "mpidl.task.custom:CustomTask",

@@ -1,23 +1,27 @@
-"""Classification: one class for each sample."""
+"""Segmentation: a class for each pixel of an image, or for each point of a field or series."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 import numpy as np
+from msgspec import Meta
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
-from mpidl.options import NotNegative, Section
+from mpidl.nn import CrossEntropy, Loss
+from mpidl.nn.losses.base import squeeze
+from mpidl.options import Fraction, NotNegative, Section
 from mpidl.task.base import Task, TaskData
-from mpidl.task.distill import SoftClasses
-from mpidl.task.metrics import Accuracy, ConfusionMatrix, Metric, TopKAccuracy
+from mpidl.task.distill import SoftClasses, SoftLabels
+from mpidl.task.metrics import Accuracy, ConfusionMatrix, Metric, MultilabelF1, TopKAccuracy
 from mpidl.task.spec import OTHER_DATA, FieldSpec, Shape, TargetSpec
 
 COUNTED = 1000  # classes of a confusion matrix; more would be megabytes for each evaluation
@@ -203,4 +207,202 @@ def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
         "data",
         file=where,
         remedy=OTHER_DATA,
+    )
+
+
+class Multilabel(Task):
+    """Several labels of 0 or 1 for each sample; the fields of several names are joined.
+
+    Outputs are logits (n, labels) of independent binary decisions.
+    """
+
+    class Options(Section, frozen=True):
+        """Options of multilabel.
+
+        Attributes:
+            threshold: Probability from which a label counts as predicted.
+        """
+
+        threshold: Fraction = 0.5
+
+    losses = ("bce",)
+    soft = SoftLabels
+    best = "macro_f1"
+    maximize = True
+
+    @classmethod
+    def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
+        where = data.where
+        for name, field in data.labels.items():
+            if field.present < 1:
+                raise DataError(
+                    f"the label {name!r} lacks values, which the task 'multilabel' needs",
+                    file=where,
+                    column=name,
+                    remedy=MessageText(
+                        "leave out samples without all labels, and ",
+                        Phrase("shard_again", "shard the data again"),
+                    ),
+                )
+            if not is_real(field) and (field.classes or 2) > 2:
+                raise DataError(
+                    f"the label {name!r} holds numbers up to {(field.classes or 0) - 1}, but the "
+                    "task 'multilabel' takes labels of 0 and 1",
+                    file=where,
+                    column=name,
+                    remedy='set task.name = "classification" for one class of several, or shard '
+                    "one column of 0 and 1 for each label",
+                )
+        count = sum(math.prod(field.shape) for field in data.labels.values())
+        specs = tuple(FieldSpec.of(name, field) for name, field in data.labels.items())
+        return TargetSpec(specs, shape=(count,))
+
+    def check_targets(self, manifest: Manifest, where: str) -> None:
+        for own in self.spec.target.fields:
+            own.check(manifest, where)
+            if (manifest.fields[own.name].classes or 2) > 2:
+                raise DataError(
+                    f"the label {own.name!r} holds other numbers than 0 and 1",
+                    file=where,
+                    column=own.name,
+                    remedy=OTHER_DATA,
+                )
+
+    @property
+    def labels(self) -> int:
+        """Number of labels."""
+        return self.spec.target.shape[0]
+
+    @property
+    def output_sizes(self) -> Sequence[int]:
+        return [self.labels]
+
+    def fits(self, output_shape: Shape) -> bool:
+        return output_shape == (self.labels,)
+
+    def targets(self, arrays: Arrays) -> NDArray[Any]:
+        parts = [arrays[field.name] for field in self.spec.target.fields]
+        rows = [part.reshape(len(part), -1).astype(self.dtype) for part in parts]
+        return rows[0] if len(rows) == 1 else np.concatenate(rows, axis=1)
+
+    def make_metrics(self) -> list[Metric]:
+        share = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
+        return [MultilabelF1(self.labels, math.log(share / (1 - share)))]
+
+    def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
+        logits = outputs.reshape(len(outputs), self.labels).astype(np.float64)
+        probability = (0.5 * (1 + np.tanh(logits / 2))).astype(np.float32)  # does not overflow
+        return {
+            "label": (probability > self.options.threshold).astype(np.uint8),
+            "probability": probability,
+        }
+
+
+class Segmentation(ClassTask):
+    """A class for each pixel.
+
+    Outputs are logits (n, ..., classes), targets classes (n, ...).
+    """
+
+    class Options(Section, frozen=True):
+        """Options of segmentation.
+
+        Attributes:
+            ignore: Label of pixels that count neither in the loss nor in the metrics, for example
+                255; -1: there is none.
+            classes: Number of classes; 0: as in the data set. Needed beside `ignore`, which the
+                data set counts as a class.
+        """
+
+        ignore: Annotated[int, Meta(ge=-1, le=1 << 20)] = -1
+        classes: NotNegative = 0
+
+    best = "mean_iou"
+    has_rows = True
+
+    @classmethod
+    def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
+        where = data.where
+        name, field = one_label(data.labels, "segmentation", where)
+        refuse_real_labels(field, name, where)
+        classes = count_classes(field, name, where)
+        if options.ignore == classes - 1 and not options.classes:
+            raise ConfigError(
+                f"the masks {name!r} hold numbers up to {classes - 1}, which task.ignore leaves "
+                "out",
+                file=where,
+                column=name,
+                remedy="set task.classes to the number of the other classes",
+            )
+        if options.classes > classes or 0 <= options.ignore < options.classes:
+            raise ConfigError(
+                f"task.classes is {options.classes}, but the masks {name!r} hold numbers up to "
+                f"{classes - 1}, and task.ignore is {options.ignore}",
+                where=where,
+                setting="task.classes",
+                file=where,
+                column=name,
+                remedy="number the classes from 0, and ignore a larger number (for example 255)",
+            )
+        strays = set(range(options.classes, classes)) - {options.ignore, *field.absent}
+        if options.classes and field.absent and strays:  # without absent ones they may be unknown
+            raise _stray(min(strays), options.classes, where)
+        classes = options.classes or classes
+        if not squeeze(field.shape):
+            raise DataError(
+                f"the label {name!r} is one number for a sample, but a segmentation learns a class "
+                "for each pixel",
+                file=where,
+                column=name,
+                remedy='set task.name = "classification", or name the masks with data.label',
+            )
+        return TargetSpec((FieldSpec.of(name, field),), classes, field.class_names)
+
+    def check_targets(self, manifest: Manifest, where: str) -> None:
+        (own,) = self.spec.target.fields
+        label = manifest.fields.get(own.name)
+        if label is not None and self.options.classes:
+            label = msgspec.structs.replace(label, classes=self.options.classes)
+        check_classes(self.spec.target, label, where)
+
+    def fits(self, output_shape: Shape) -> bool:
+        mask = squeeze(self.spec.target.fields[0].shape)
+        return output_shape[-1:] == (self.classes,) and squeeze(output_shape[:-1]) == mask
+
+    def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
+        (own,) = self.spec.target.fields
+        return ConfigError(
+            f"{name!r} has outputs of shape {output_shape} for a sample, but the masks "
+            f"{own.name!r} have the shape {own.shape} with {self.classes} classes",
+            setting="model",
+            remedy="choose a model with an output for each pixel (unet or fno)",
+        )
+
+    def targets(self, arrays: Arrays) -> NDArray[Any]:
+        found = arrays[self.spec.target.fields[0].name].astype(np.int64)
+        if self.options.ignore >= 0:
+            found[found == self.options.ignore] = -1
+        if (highest := int(found.max(initial=-1))) >= self.classes:  # a GPU would read beyond a row
+            raise _stray(highest, self.classes, self.spec.target.names)
+        return found
+
+    def loss_of_sample(self, loss: Loss) -> Loss:
+        if isinstance(loss, CrossEntropy):
+            loss.lacks_labels = self.options.ignore >= 0
+        return loss
+
+    def make_metrics(self) -> list[Metric]:
+        return [ConfusionMatrix(self.classes, regions=True)]
+
+
+def _stray(number: int, classes: int, where: str) -> DataError:
+    return DataError(
+        f"masks hold the number {number}, which is neither one of the {classes} classes nor "
+        "task.ignore",
+        file=where,
+        remedy=MessageText(
+            f"find the masks with {number}, correct them and ",
+            Phrase("shard_again", "shard them again"),
+            "; or count it as a class in task.classes",
+        ),
     )

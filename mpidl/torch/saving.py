@@ -26,11 +26,11 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
-from mpidl.models.added import shorten
+from mpidl.models.defaults import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.state_dict import tensor_to_numpy
 from mpidl.nn.torch.tensors import to_channels_last
 from mpidl.nn.verify.compare import Batch, real_probes

@@ -10,7 +10,7 @@ from mpidl.assembly.build import model_of_layers
 from mpidl.backend import Ops
 from mpidl.config import Config, ModelConfig
 from mpidl.errors import ConfigError
-from mpidl.models.own import OwnModel
+from mpidl.models.custom import OwnModel
 from mpidl.nn import Model
 from mpidl.task import AUTO
 from mpidl.task.custom import CUSTOM

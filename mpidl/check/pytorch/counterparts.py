@@ -15,7 +15,7 @@ from mpidl.config import LossConfig
 from mpidl.nn import Loss
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.losses.base import squeeze
-from mpidl.nn.losses.own import OwnLoss
+from mpidl.nn.losses.custom import OwnLoss
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 
 Criterion = Callable[[Any, Any], Any]  # (the module's outputs, targets with channels last) -> loss

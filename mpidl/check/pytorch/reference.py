@@ -15,7 +15,7 @@ from mpidl.check.pytorch.randomness import ConstantRandomness
 from mpidl.check.pytorch.tensors import widen
 from mpidl.check.pytorch.training import Objective, PlainTraining
 from mpidl.config import Config
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.tensors import channels_second
 from mpidl.step import StepContext
 from mpidl.task import AUTO

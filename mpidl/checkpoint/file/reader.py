@@ -40,7 +40,7 @@ from mpidl.data.storage import hdf5
 from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
 from mpidl.files import reading
 from mpidl.messages import MessageText
-from mpidl.models.added import add_former_defaults
+from mpidl.models.defaults import add_former_defaults
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import EMA, RunState

@@ -20,8 +20,7 @@ from mpidl.collectives import all_gather
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters, Model
-from mpidl.nn.slab import ParameterPart
-from mpidl.nn.specs import Slot
+from mpidl.nn.specs import ParameterPart, Slot
 from mpidl.parallel.ranks import Division
 
 

@@ -21,7 +21,7 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm.context import Context
 from mpidl.comm.transport import is_device
 from mpidl.errors import CheckpointError
-from mpidl.nn.slab import ParameterPart
+from mpidl.nn.specs import ParameterPart
 
 ALIGNMENT = 64  # bytes
 WINDOW = 16 << 20  # bytes of one message of `distribute_pieces`, which every rank has room for

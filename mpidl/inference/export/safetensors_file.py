@@ -8,7 +8,7 @@ from mpidl.errors import ConfigError
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
-from mpidl.models.added import shorten
+from mpidl.models.defaults import shorten
 from mpidl.models.weights import check_weights, save_tensors, save_weights
 from mpidl.models.weights.module import find_module_source
 

@@ -14,12 +14,10 @@ import numpy as np
 from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import OnnxGraph, Value
 from mpidl.task import FieldSpec, Task
-from mpidl.task.classification import Classification, ClassTask
+from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
-from mpidl.task.multilabel import Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
-from mpidl.task.segmentation import Segmentation
 from mpidl.task.spec import channel_shape
 
 RAW = "raw"  # the output of the model itself

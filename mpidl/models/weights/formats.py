@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.former import provide_former_names
-from mpidl.models.added import add_former_defaults
+from mpidl.models.defaults import add_former_defaults
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.registry import Registry

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from mpidl.errors import CheckpointError
-from mpidl.models.resnet import BLOCKS, BOTTLENECKS_FROM
+from mpidl.models.architectures import BLOCKS, BOTTLENECKS_FROM
 from mpidl.models.weights.formats import (
     Format,
     Shapes,

@@ -7,8 +7,7 @@ from typing import Any
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError
-from mpidl.nn.activations import Activated
-from mpidl.nn.layer import Backward, Layer, Runtime, Shape
+from mpidl.nn.layer import Activated, Backward, Layer, Runtime, Shape
 from mpidl.nn.layers.activation import check_activation
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.parameters import FlatParameters
@@ -23,14 +22,14 @@ class Dense(Layer):
         relu: Short for activation="relu".
         activation: Activation function, a key of `mpidl.backend.contract.basic.ACTIVATIONS`.
         bias: Whether to add a bias.
-        init: Initializer of the weight, a key of `mpidl.nn.init.INITIALIZERS`; by default he_normal
+        init: Weight initializer, a key of `mpidl.nn.specs.INITIALIZERS`; by default he_normal
             with a ReLU, else lecun_normal.
         tied: An embedding before this layer whose weight is used here too, transposed: an output
             for each token (Press and Wolf, 2017).
 
     Attributes:
         feeds_dense: Whether its output goes to a dense layer and nowhere else; set by
-            `mpidl.nn.fuse`, as the next.
+            `mpidl.nn.layers.containers`, as the next.
         rectifies: Whether a ReLU follows, and then a dense layer: the product applies that ReLU
             where the backend has such products, which then changes nothing any more.
 

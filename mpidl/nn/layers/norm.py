@@ -6,9 +6,94 @@ import math
 from collections.abc import Callable
 
 from mpidl.backend import Array, accumulator
-from mpidl.backend.contract.normalization import GroupNormPass
+from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.nn.layer import Backward, Layer, Shape
 from mpidl.nn.specs import ParameterSpec
+
+
+class BatchNorm(Layer):
+    """Batch normalization of the channels (last axis), with scale and bias.
+
+    Ioffe and Szegedy, 2015. Statistics are taken over batch and positions; outside training the
+    running statistics replace them.
+
+    Args:
+        relu: Apply a ReLU to the output.
+        momentum: Weight of the latest batch in the running mean and (unbiased) variance.
+        eps: Added to the variance.
+        synchronized: Take the statistics over the batches of all ranks: one small all-reduce in
+            each forward and each backward pass. Otherwise every rank has its own, and the running
+            statistics are averaged over the ranks where they are used.
+
+    Attributes:
+        adds: While a pass goes forward: what is added to the output, and whether a ReLU follows.
+            The gradient of the output then becomes that of the addend, in place.
+    """
+
+    kind = "batch_norm"
+    capturable = True
+    has_batch_statistics = True
+
+    def __init__(
+        self,
+        *,
+        relu: bool = False,
+        momentum: float = 0.1,
+        eps: float = 1e-5,
+        synchronized: bool = True,
+    ) -> None:
+        super().__init__()
+        self.has_relu = relu
+        self.momentum = momentum
+        self.eps = eps
+        self.needs_collective = synchronized
+        self.state_differs = not synchronized
+        self.adds: tuple[Array, bool] | None = None
+
+    def output_shape(self, shape: Shape) -> Shape:
+        return shape
+
+    def declare(self, shape: Shape) -> list[ParameterSpec]:
+        c = (shape[-1],)
+        return [
+            ParameterSpec("weight", c, "ones"),
+            ParameterSpec("bias", c),
+            ParameterSpec("running_mean", c, trainable=False),
+            ParameterSpec("running_var", c, "ones", trainable=False),
+        ]
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        flat = x.reshape(1, math.prod(x.shape[:-1]), x.shape[-1])
+        addend, relu = self.adds or (None, self.has_relu)
+        norm = ChannelNorm(
+            weight=self.value("weight"),
+            bias=self.value("bias"),
+            running_mean=self.value("running_mean"),
+            running_var=self.value("running_var"),
+            space=self.workspace.get,
+            reduce=self._reduction(),
+            relu=relu,
+            momentum=0.0 if self.runtime.recomputing else self.momentum,
+            eps=self.eps,
+            addend=None if addend is None else addend.reshape(flat.shape),
+        )
+        y = self.workspace.get("y", x.shape, x.dtype)
+        self.ops.batch_norm_forward(norm, flat, y, train=train)
+
+        def backward(dy: Array) -> Array | None:
+            gradients = self.gradient("weight"), self.gradient("bias")
+            dy = dy.reshape(flat.shape)
+            needed, dx = self.needs_input_gradient, dy
+            if needed and addend is not None:
+                dx = self.workspace.passing("dx", flat.shape, x.dtype)
+            self.ops.batch_norm_backward(norm, dy, flat, y, gradients, to_input=needed, dx=dx)
+            return dx.reshape(x.shape) if needed else None
+
+        return y, backward
+
+    def _reduction(self) -> Callable[[Array], None] | None:
+        """Sums a float64 array over the ranks that share statistics, in place."""
+        return self.runtime.reduce if self.needs_collective else None
 
 
 class LayerNorm(Layer):

@@ -7,15 +7,15 @@ LOSSES: OpenRegistry[type[Loss]] = OpenRegistry(
     "loss",
     "loss.name",
     {
-        "bce": "mpidl.nn.losses.bce:BCEWithLogitsLoss",
-        "cross_entropy": "mpidl.nn.losses.cross_entropy:CrossEntropy",
-        "h1": "mpidl.nn.losses.h1:H1Loss",
-        "huber": "mpidl.nn.losses.huber:HuberLoss",
-        "mae": "mpidl.nn.losses.mae:MAELoss",
-        "mse": "mpidl.nn.losses.mse:MSELoss",
-        "relative_l2": "mpidl.nn.losses.relative_l2:RelativeL2Loss",
+        "bce": "mpidl.nn.losses.builtin:BCEWithLogitsLoss",
+        "cross_entropy": "mpidl.nn.losses.builtin:CrossEntropy",
+        "h1": "mpidl.nn.losses.builtin:H1Loss",
+        "huber": "mpidl.nn.losses.builtin:HuberLoss",
+        "mae": "mpidl.nn.losses.builtin:MAELoss",
+        "mse": "mpidl.nn.losses.builtin:MSELoss",
+        "relative_l2": "mpidl.nn.losses.builtin:RelativeL2Loss",
     },
-    "mpidl.nn.losses.own:adapt",
+    "mpidl.nn.losses.custom:adapt",
 )
 
 __all__ = ["LOSSES", "Loss", "LossResult"]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from mpidl.backend import Array
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
 from mpidl.nn.torch.tensors import channels_second, to_tensor
 

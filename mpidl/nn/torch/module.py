@@ -23,7 +23,7 @@ from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import FLOAT, Arguments

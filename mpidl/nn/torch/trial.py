@@ -15,7 +15,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.norm import BatchNormCalls, batch_norms

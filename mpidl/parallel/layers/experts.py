@@ -11,7 +11,7 @@ from mpidl.collectives import Group, all_reduce, all_to_all
 from mpidl.errors import ConfigError
 from mpidl.nn import Layer, MixtureOfExperts, ParameterSpec
 from mpidl.nn.layer import Shape
-from mpidl.nn.layers.composite import Composite
+from mpidl.nn.layers.containers import Composite
 from mpidl.parallel.layers.linear import cut_parameter
 
 

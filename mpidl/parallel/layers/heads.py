@@ -9,7 +9,7 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.errors import ConfigError
 from mpidl.nn import ParameterSpec, SelfAttention
 from mpidl.nn.layer import Shape
-from mpidl.nn.slab import ParameterPart
+from mpidl.nn.specs import ParameterPart
 
 
 class DividedHeads(SelfAttention):

@@ -27,7 +27,7 @@ from mpidl.nn import (
     SpectralConv,
 )
 from mpidl.nn.layer import Backward, Shape
-from mpidl.nn.slab import ParameterPart
+from mpidl.nn.specs import ParameterPart
 from mpidl.parallel.layers.wrapper import Wrapper
 
 # The attribute with the number of outputs, and the axes of the weight with inputs and outputs

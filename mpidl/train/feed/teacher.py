@@ -23,7 +23,7 @@ from mpidl.data.admission import Admission, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.nn import Forward, Loss, Model
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.model import ModelBackward
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.distill import DistillConfig, DistilledLoss

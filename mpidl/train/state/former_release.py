@@ -16,7 +16,7 @@ from mpidl.config import Config
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError
 from mpidl.log import logger
-from mpidl.models.added import ADDED, as_option
+from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.own.code import is_code
 from mpidl.toml import write_value

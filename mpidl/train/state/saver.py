@@ -24,7 +24,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.log import logger
-from mpidl.models.added import shorten
+from mpidl.models.defaults import shorten
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy

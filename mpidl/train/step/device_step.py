@@ -20,7 +20,7 @@ from mpidl.backend.kernels import codes
 from mpidl.comm.context import Context
 from mpidl.comm.monitoring import phases
 from mpidl.nn import Loss, Model
-from mpidl.nn.layers.per_field import FieldBatch
+from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.observers.events import Observers

@@ -15,7 +15,7 @@ from typing import Any
 from mpidl.backend import Array
 from mpidl.comm.monitoring import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
-from mpidl.nn.activations import Activations
+from mpidl.nn.layer import Activations
 from mpidl.nn.storage import Storage
 
 KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales

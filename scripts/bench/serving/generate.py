@@ -23,7 +23,7 @@ import numpy as np
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.generation import Request, Sampling
 from mpidl.generation.engine import generate
-from mpidl.models.transformer import gpt
+from mpidl.models.architectures import gpt
 from mpidl.nn import Model
 
 LENGTH, VOCABULARY = 256, 512

@@ -9,9 +9,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from mpidl.models.resnet import resnet50
-from mpidl.models.transformer import gpt
-from mpidl.models.unet import unet
+from mpidl.models.architectures import gpt, resnet50, unet
 from mpidl.nn import CrossEntropy, Layer, Model
 
 MULTIPROCESSORS = 132  # of an H100

@@ -10,7 +10,7 @@ import pytest
 from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import ROWS, Cache, Decoder
 from mpidl.generation.engine import BLOCK
-from mpidl.models.transformer import gpt
+from mpidl.models.architectures import gpt
 from mpidl.nn import Model, SelfAttention
 from tests.standin.counters import counted
 from tests.unit.generation.test_engine import LENGTH, VOCABULARY, prompts

@@ -11,7 +11,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.generation import Engine, Finished, Request, Sampling
 from mpidl.generation.engine import BLOCK, generate
-from mpidl.models.transformer import gpt
+from mpidl.models.architectures import gpt
 from mpidl.nn import LSTM, Dense, Embedding, Model, SelfAttention
 from tests.raising import raises
 

@@ -11,7 +11,7 @@ from mpidl.errors import MpidlError
 from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import Cache, Decoder
 from mpidl.generation.engine import generate
-from mpidl.models.transformer import gpt
+from mpidl.models.architectures import gpt
 from mpidl.nn import Model
 from tests.unit.generation.test_engine import GREEDY, LENGTH, MODEL, VOCABULARY, model
 

@@ -12,7 +12,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.log import route_messages
 from mpidl.models import build_layers
-from mpidl.models.own import as_stored
+from mpidl.models.custom import as_stored
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model, SelfAttention
 from mpidl.parallel.layers.heads import DividedHeads

@@ -11,9 +11,8 @@ import pytest
 from mpidl.backend import Ops
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.models import MODELS, build_layers
-from mpidl.models.base import Samples
-from mpidl.models.resnet import BLOCKS
+from mpidl.models import MODELS, Samples, build_layers
+from mpidl.models.architectures import BLOCKS
 from mpidl.nn import CrossEntropy, Dense, MixtureOfExperts, Model, MSELoss
 from mpidl.optim import SGD, Adam
 from mpidl.options import Place, documented

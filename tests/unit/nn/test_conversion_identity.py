@@ -14,7 +14,7 @@ from tests.raising import raises
 
 torch = pytest.importorskip("torch")
 from mpidl.nn.torch.convert.conversion import Conversion  # noqa: E402
-from mpidl.nn.torch.convert.own import OwnCounterpart  # noqa: E402
+from mpidl.nn.torch.convert.factory import OwnCounterpart  # noqa: E402
 
 nn, F = torch.nn, torch.nn.functional
 ROOT = math.sqrt(2 / math.pi)

@@ -15,12 +15,10 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.errors import DataError
 from mpidl.nn import LossResult
 from mpidl.task import FieldSpec, InputSpec, Scored, TargetSpec, Task, TaskData
-from mpidl.task.classification import Classification
+from mpidl.task.classification import Classification, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
 from mpidl.task.metrics import MEANINGS
-from mpidl.task.multilabel import Multilabel
 from mpidl.task.regression import Regression
-from mpidl.task.segmentation import Segmentation
 
 X = (FieldSpec("x", (4,)),)
 

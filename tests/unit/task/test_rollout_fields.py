@@ -11,7 +11,7 @@ from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import ConfigError, DataError
 from mpidl.task import FieldSpec
-from mpidl.task.trajectory import arrange_fields
+from mpidl.task.rollout import arrange_fields
 from tests.raising import raises
 
 CODE = """

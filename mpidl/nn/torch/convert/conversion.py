@@ -12,12 +12,11 @@ import torch
 from mpidl.backend import Ops
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Layer, Shape
-from mpidl.nn.layers.composite import Identity
+from mpidl.nn.layers.containers import Identity
 from mpidl.nn.model import Model, declare_layers
 from mpidl.nn.torch.arguments import Arguments
+from mpidl.nn.torch.convert.context import Counterpart, arrange, last, plain
 from mpidl.nn.torch.convert.graph import Nest
-from mpidl.nn.torch.convert.layout import arrange, last, plain
-from mpidl.nn.torch.convert.made import Counterpart
 from mpidl.nn.torch.convert.operations import make_all, rewrite_calls
 from mpidl.nn.torch.convert.static import RowArguments, check_tensor_hooks
 from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module

@@ -7,34 +7,167 @@ form of `algebra`, which is compared with the forms of the functions that have a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.convert import algebra
-from mpidl.nn.torch.convert.algebra import NoNormalForm, Polynomial, X
-from mpidl.nn.torch.convert.products import is_random
+from mpidl.nn.torch.convert.matmul import is_random
 from mpidl.nn.torch.convert.replay import replay
 from mpidl.nn.torch.convert.trace import TracedCall
 
+MAX_TERMS = 32
+MAX_POWER = 8
+DIGITS = 1e-5  # relative precision with which source code spells constants such as sqrt(2 / pi)
+
+
+class NoNormalForm(Exception):
+    """The expression is outside what `Polynomial` represents."""
+
+
+class Factor(NamedTuple):
+    """The variable, or a function of a polynomial."""
+
+    function: str
+    argument: Polynomial = ()  # type: ignore[assignment]
+
+
+Monomial = tuple[Factor, ...]  # sorted; a power repeats its factor
+
+
+class Polynomial(tuple[tuple[Monomial, float], ...]):
+    """Monomials with their nonzero coefficients, sorted."""
+
+    __slots__ = ()
+
+    @classmethod
+    def collect(cls, terms: Iterable[tuple[Monomial, float]]) -> Polynomial:
+        """Sum the coefficients of equal monomials."""
+        sums: dict[Monomial, float] = defaultdict(float)
+        for monomial, coefficient in terms:
+            sums[tuple(sorted(monomial))] += coefficient
+        if len(sums) > MAX_TERMS or not all(map(math.isfinite, sums.values())):
+            raise NoNormalForm
+        return cls(sorted(term for term in sums.items() if term[1]))
+
+    def plus(self, other: Polynomial, weight: float = 1.0) -> Polynomial:
+        """Return `self + weight * other`."""
+        return self.collect([*self, *other.scaled(weight)])
+
+    def times(self, other: Polynomial) -> Polynomial:
+        """Return the product."""
+        return self.collect(((*m, *n), a * b) for m, a in self for n, b in other)
+
+    def scaled(self, factor: float, shift: float = 0.0) -> Polynomial:
+        """Return `factor * self + shift`."""
+        return self.collect([*((monomial, factor * a) for monomial, a in self), ((), shift)])
+
+    def as_affine(self) -> tuple[float, float] | None:
+        """Return (a, b) if this is exactly a * x + b."""
+        terms = dict(self)
+        slope, shift = terms.pop((VARIABLE,), 0.0), terms.pop((), 0.0)
+        return None if terms else (slope, shift)
+
+    def matches(self, other: Polynomial) -> bool:
+        """Return whether both have the same terms, with constants that agree to `DIGITS`."""
+        return len(self) == len(other) and all(
+            math.isclose(a, b, rel_tol=DIGITS)
+            and [f.function for f in m] == [g.function for g in n]
+            and all(Polynomial.matches(f.argument, g.argument) for f, g in zip(m, n, strict=True))
+            for (m, a), (n, b) in zip(self, other, strict=True)
+        )
+
+
+VARIABLE = Factor("x")
+X = Polynomial([((VARIABLE,), 1.0)])
+
+
+def number(value: float) -> Polynomial:
+    """Return a constant."""
+    return Polynomial.collect([((), float(value))])
+
+
+def apply(function: str, u: Polynomial) -> Polynomial:
+    """Return `function(u)`. The odd functions tanh and erf get a positive leading coefficient."""
+    sign = -1.0 if function in ("tanh", "erf") and u and u[-1][1] < 0 else 1.0
+    return Polynomial([((Factor(function, u.scaled(sign)),), sign)])
+
+
+def sigmoid(u: Polynomial) -> Polynomial:
+    """Return the logistic function of `u`."""
+    return apply("tanh", u.scaled(0.5)).scaled(0.5, 0.5)
+
+
+def gelu(u: Polynomial, approximate: str = "none") -> Polynomial:
+    """Return the GELU of `u`, exact or with the "tanh" approximation."""
+    if approximate == "tanh":
+        gate = apply("tanh", u.plus(power(u, 3), 0.044715).scaled(math.sqrt(2 / math.pi)))
+    else:
+        gate = apply("erf", u.scaled(math.sqrt(0.5)))
+    return u.times(gate.scaled(0.5, 0.5))
+
+
+def power(u: Polynomial, exponent: float) -> Polynomial:
+    """Return `u` to an integer power."""
+    if not abs(exponent) <= MAX_POWER or exponent != int(exponent):
+        raise NoNormalForm
+    base, product = u if exponent >= 0 else reciprocal(u), number(1)
+    for _ in range(abs(int(exponent))):
+        product = product.times(base)
+    return product
+
+
+def reciprocal(u: Polynomial) -> Polynomial:
+    """Return 1 / u for a constant, or for c * (1 + exp(v)), which gives a sigmoid."""
+    match u:
+        case [((), value)]:
+            return number(1 / value)
+        case [((), value), ((Factor("exp", argument),), weight)] if value == weight:
+            return sigmoid(argument.scaled(-1)).scaled(1 / value)
+    raise NoNormalForm
+
+
+def ramp(u: Polynomial) -> Polynomial:
+    """Return max(u, 0) for an affine `u`, in terms of max(x + b, 0)."""
+    affine = u.as_affine()
+    if affine is None or not affine[0]:
+        raise NoNormalForm
+    slope, shift = affine
+    rising = apply("ramp", X.scaled(1, shift / slope)).scaled(abs(slope))
+    return rising if slope > 0 else rising.plus(u)
+
+
+def clamp(u: Polynomial, low: float, high: float) -> Polynomial:
+    """Return min(max(u, low), high); a bound may be infinite."""
+    if not low < high:
+        raise NoNormalForm
+    bounded = u if low == -math.inf else ramp(u.scaled(1, -low)).scaled(1, low)
+    return bounded if high == math.inf else bounded.plus(ramp(u.scaled(1, -high)), -1)
+
+
+def hard_sigmoid(u: Polynomial) -> Polynomial:
+    """Return relu6(u + 3) / 6."""
+    return clamp(u.scaled(1, 3), 0, 6).scaled(1 / 6)
+
+
 UNARY: dict[str, Callable[[Polynomial], Polynomial]] = {
     "neg": lambda u: u.scaled(-1),
-    "reciprocal": algebra.reciprocal,
+    "reciprocal": reciprocal,
     "square": lambda u: u.times(u),
-    "exp": lambda u: algebra.apply("exp", u),
-    "erf": lambda u: algebra.apply("erf", u),
-    "tanh": lambda u: algebra.apply("tanh", u),
-    "sigmoid": algebra.sigmoid,
-    "silu": lambda u: u.times(algebra.sigmoid(u)),
-    "hardsigmoid": algebra.hard_sigmoid,
-    "hardswish": lambda u: u.times(algebra.hard_sigmoid(u)),
+    "exp": lambda u: apply("exp", u),
+    "erf": lambda u: apply("erf", u),
+    "tanh": lambda u: apply("tanh", u),
+    "sigmoid": sigmoid,
+    "silu": lambda u: u.times(sigmoid(u)),
+    "hardsigmoid": hard_sigmoid,
+    "hardswish": lambda u: u.times(hard_sigmoid(u)),
 }
 KERNELS = {
-    "relu": algebra.ramp(X),
-    "gelu": algebra.gelu(X),
-    "gelu_tanh": algebra.gelu(X, "tanh"),
+    "relu": ramp(X),
+    "gelu": gelu(X),
+    "gelu_tanh": gelu(X, "tanh"),
     "hard_sigmoid": UNARY["hardsigmoid"](X),
     "hard_swish": UNARY["hardswish"](X),
     **{name: UNARY[name](X) for name in ("silu", "tanh", "sigmoid")},
@@ -102,7 +235,7 @@ def _normalize(value: Any, source: TracedCall) -> Polynomial:
     if value is source:
         return X
     if not isinstance(value, TracedCall) or not value.varies:
-        return algebra.number(_constant(value))
+        return number(_constant(value))
     if value.op in CLAMPS:
         return _normalize_clamp(value, source)
     if value.op not in ELEMENTWISE:
@@ -113,9 +246,9 @@ def _normalize(value: Any, source: TracedCall) -> Polynomial:
     if value.op in BINARY:
         return _normalize_binary(value, u, _normalize(value["other"], source))
     if value.op == "gelu":
-        return algebra.gelu(u, value["approximate"])
+        return gelu(u, value["approximate"])
     if value.op == "pow":
-        return algebra.power(u, _constant(value["exponent"]))
+        return power(u, _constant(value["exponent"]))
     if value.op == "to" and value.arguments.get("dtype") in (torch.float32, torch.float64):
         return u
     raise NoNormalForm
@@ -127,7 +260,7 @@ def _normalize_binary(call: TracedCall, u: Polynomial, v: Polynomial) -> Polynom
     if call.op == "div":
         if call.arguments.get("rounding_mode") is not None:
             raise NoNormalForm
-        return u.times(algebra.reciprocal(v))
+        return u.times(reciprocal(v))
     alpha = call["alpha"] if call.op == "add" else -call["alpha"]
     return v.plus(u, alpha) if call.op == "rsub" else u.plus(v, alpha)
 
@@ -138,7 +271,7 @@ def _normalize_clamp(call: TracedCall, source: TracedCall) -> Polynomial:
     while operand is not source and isinstance(operand, TracedCall) and operand.op in CLAMPS:
         inner_low, inner_high = _bounds(operand)
         low, high, operand = max(low, inner_low), min(high, inner_high), operand["self"]
-    return algebra.clamp(_normalize(operand, source), low, high)
+    return clamp(_normalize(operand, source), low, high)
 
 
 def _bounds(call: TracedCall) -> tuple[float, float]:

@@ -11,13 +11,12 @@ from collections.abc import Iterable, Mapping
 
 from mpidl.nn.layer import Layer
 from mpidl.nn.layers.activation import Activation
-from mpidl.nn.layers.batch_norm import BatchNorm
-from mpidl.nn.layers.composite import Concat, Identity, Residual, as_layer
+from mpidl.nn.layers.containers import Concat, Identity, Residual, as_layer
 from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D, ConvTranspose2D
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.graph import LayerGraph, Node
-from mpidl.nn.layers.norm import GroupNorm
-from mpidl.nn.torch.convert.made import Counterpart
+from mpidl.nn.layers.norm import BatchNorm, GroupNorm
+from mpidl.nn.torch.convert.context import Counterpart
 from mpidl.nn.torch.convert.trace import TracedCall
 
 RECTIFIERS = Conv1D, Conv2D, Conv3D, ConvTranspose2D, BatchNorm, GroupNorm, Residual

@@ -8,15 +8,27 @@ from typing import Any
 import numpy as np
 
 from mpidl.nn.layer import Layer, Shape
-from mpidl.nn.layers.along import AlongAxis
-from mpidl.nn.layers.batch_norm import BatchNorm
-from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D, ConvTranspose2D
-from mpidl.nn.layers.norm import GroupNorm
-from mpidl.nn.layers.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
-from mpidl.nn.layers.reshape import Reshape
-from mpidl.nn.torch.convert import parts
-from mpidl.nn.torch.convert.layout import Axes, last, ours, plain
-from mpidl.nn.torch.convert.made import Counterpart, TracedOperation, weighted
+from mpidl.nn.layers.conv import (
+    AvgPool2D,
+    Conv1D,
+    Conv2D,
+    Conv3D,
+    ConvTranspose2D,
+    GlobalAvgPool,
+    MaxPool2D,
+)
+from mpidl.nn.layers.norm import BatchNorm, GroupNorm
+from mpidl.nn.layers.reshape import AlongAxis, Reshape
+from mpidl.nn.torch.convert import axes as parts
+from mpidl.nn.torch.convert.context import (
+    Axes,
+    Counterpart,
+    TracedOperation,
+    last,
+    ours,
+    plain,
+    weighted,
+)
 from mpidl.nn.torch.convert.trace import Tensor
 from mpidl.nn.torch.convert.weights import WeightOrigin, source
 

@@ -6,12 +6,14 @@ from collections import Counter
 from collections.abc import Callable
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.convert import attention, images, joined, parts, plain, recurrent
-from mpidl.nn.torch.convert.einsum import spell_einsums
+from mpidl.nn.torch.convert import attention, images, recurrent
+from mpidl.nn.torch.convert import axes as parts
+from mpidl.nn.torch.convert import joins as joined
+from mpidl.nn.torch.convert import unary as plain
+from mpidl.nn.torch.convert.context import Counterpart, TracedOperation
 from mpidl.nn.torch.convert.functions import join_functions
-from mpidl.nn.torch.convert.made import Counterpart, TracedOperation
-from mpidl.nn.torch.convert.major import put_samples_first
-from mpidl.nn.torch.convert.products import join_products, spell_sums
+from mpidl.nn.torch.convert.matmul import join_products, spell_sums
+from mpidl.nn.torch.convert.rewrites import put_samples_first, spell_einsums
 from mpidl.nn.torch.convert.trace import REMEDY, TracedCall
 
 Operation = Callable[[TracedOperation], Counterpart]

@@ -8,12 +8,10 @@ from typing import Any
 import numpy as np
 
 from mpidl.nn.layer import Layer
-from mpidl.nn.layers.along import AlongAxis
 from mpidl.nn.layers.recurrent import GRU, LSTM
-from mpidl.nn.layers.reshape import Pick
-from mpidl.nn.torch.convert import parts
-from mpidl.nn.torch.convert.layout import plain
-from mpidl.nn.torch.convert.made import Counterpart, TracedOperation
+from mpidl.nn.layers.reshape import AlongAxis, Pick
+from mpidl.nn.torch.convert import axes as parts
+from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, plain
 from mpidl.nn.torch.convert.trace import TracedCall
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin, source
 

@@ -19,8 +19,8 @@ import msgspec
 
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.extras import load_extra
+from mpidl.models import Samples, Shape, Split
 from mpidl.models.arguments import FieldArguments
-from mpidl.models.base import Samples, Shape, Split
 from mpidl.nn import Layer
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.torch.lightning.classes import defines
@@ -89,7 +89,7 @@ def _call_for_layers(make: Callable[[], Any]) -> list[Layer] | None:
 
 
 class OwnModel:
-    """A model function as `mpidl.models.base.ModelFunction` describes them.
+    """A model function as `mpidl.models.ModelFunction` describes them.
 
     Args:
         code: Source of the function or module.
@@ -264,7 +264,7 @@ class OwnModel:
         self, make: Callable[[], Any], shape: Any, fields: Mapping[str, Shape], own: dict[str, Any]
     ) -> list[Layer]:
         """Our layers in place of a module."""
-        from mpidl.nn.torch.convert.own import OwnCounterpart
+        from mpidl.nn.torch.convert.factory import OwnCounterpart
 
         if own.get("compile"):
             remedy = 'set model.kernels = "pytorch"'

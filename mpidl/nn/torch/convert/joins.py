@@ -9,14 +9,20 @@ import numpy as np
 
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.layers.activation import Dropout
-from mpidl.nn.layers.along import AlongAxis
 from mpidl.nn.layers.constant import Constant
 from mpidl.nn.layers.embedding import ClassToken, PositionalEmbedding
-from mpidl.nn.layers.reshape import Permute, Reshape
+from mpidl.nn.layers.reshape import AlongAxis, Permute, Reshape
+from mpidl.nn.torch.convert.context import (
+    Axes,
+    Branch,
+    Counterpart,
+    TracedOperation,
+    arrange,
+    plain,
+    weighted,
+)
 from mpidl.nn.torch.convert.images import scale
-from mpidl.nn.torch.convert.layout import Axes, arrange, plain
-from mpidl.nn.torch.convert.made import Branch, Counterpart, TracedOperation, weighted
-from mpidl.nn.torch.convert.products import constant, is_random
+from mpidl.nn.torch.convert.matmul import constant, is_random
 from mpidl.nn.torch.convert.replay import MOVES
 from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, flat
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin

@@ -1,16 +1,51 @@
-"""Containers: layers made of layers."""
+"""Samples of several fields: their batches, and layers for each field."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from math import prod
+
+import numpy as np
 
 from mpidl.backend import Array, Ops
-from mpidl.errors import ShapeError
-from mpidl.nn.fuse import fuse
+from mpidl.errors import DataError, ShapeError
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape, number_layers
-from mpidl.nn.layers.batch_norm import BatchNorm
+from mpidl.nn.layers.activation import Activation
+from mpidl.nn.layers.conv import Conv2D, MaxPool2D
+from mpidl.nn.layers.dense import Dense
+from mpidl.nn.layers.norm import BatchNorm
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
+
+
+def fuse(layers: Sequence[Layer]) -> None:
+    """Fuse adjacent layers of a sequence; called once for every sequence of layers.
+
+    A max-pool that directly follows a convolution with ReLU applies the gradient of that ReLU while
+    it scatters its own gradient: one pass over the large array instead of two. Likewise a dense
+    layer behind an activation, where the backend has products that do so.
+    """
+    for layer in layers:  # it may have been fused in a former model, with another neighbor
+        if isinstance(layer, Conv2D):
+            layer.relu_gradient_is_fused = False
+        elif isinstance(layer, MaxPool2D):
+            layer.applies_relu_gradient = False
+        elif isinstance(layer, Activation):
+            layer.feeds_dense = False
+        elif isinstance(layer, Dense):
+            layer.feeds_dense = layer.rectifies = False
+    for before, layer in pairwise(layers):
+        if isinstance(before, Conv2D) and isinstance(layer, MaxPool2D):
+            fused = before.has_relu and layer.is_tiled
+            before.relu_gradient_is_fused = layer.applies_relu_gradient = fused
+        if isinstance(before, Dense | Activation):
+            before.feeds_dense = isinstance(layer, Dense)
+    for before, layer in pairwise(layers):
+        if isinstance(before, Dense) and isinstance(layer, Activation) and layer.feeds_dense:
+            before.rectifies = layer.function == "relu" and before.is_linear
 
 
 class Composite(Layer, base=True):
@@ -290,3 +325,162 @@ class Identity(Layer):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         return x, lambda dy: dy
+
+
+class Recompute(Composite):
+    """Activation checkpointing (Chen et al., 2016).
+
+    Recomputes the activations of the body in the backward pass instead of keeping them. All such
+    layers of a model share the memory of these activations: each keeps its output only, and bodies
+    of the same structure use one set of activations.
+
+    Args:
+        body: One or more layers.
+    """
+
+    kind = "recompute"
+    defers_gradients = False  # the next block overwrites what that work would read
+
+    def __init__(self, body: Layer | Sequence[Layer]) -> None:
+        super().__init__([as_layer(body)], ["body"])
+
+    def output_shape(self, shape: Shape) -> Shape:
+        return self._part_shape("body", self.parts[0][1], shape)
+
+    def activation_elements(self, shape: Shape) -> int:
+        return math.prod(self.output_shape(shape))
+
+    def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
+        super().bind(ops, parameters, runtime)
+        for layer in self.parts[0][1].walk():
+            layer.workspace_name = f"recomputed {layer.kind}{layer.name[len(self.name) :]}"
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        body = self.parts[0][1]
+        output, _ = body.forward(x, train=train)
+        y = self.workspace.get("y", output.shape, output.dtype)
+        y[...] = output
+
+        def backward(dy: Array) -> Array | None:
+            # dy may be in memory that the body is about to overwrite
+            shared = self.runtime.activations.workspace("recomputed")
+            kept = shared.get("dy", dy.shape, dy.dtype)
+            kept[...] = dy
+            self.runtime.recomputing = True
+            try:
+                _, step = body.forward(x, train=train)
+            finally:
+                self.runtime.recomputing = False
+            return step(kept)
+
+        return y, backward
+
+
+@dataclass(frozen=True)
+class FieldBatch:
+    """A batch of several fields, each in its own dtype, as a PyTorch module takes them.
+
+    Attributes:
+        arrays: (n, *field shape) by name, channels last.
+    """
+
+    arrays: dict[str, Array]
+
+    def __len__(self) -> int:
+        return len(next(iter(self.arrays.values())))
+
+    def __getitem__(self, samples: slice) -> FieldBatch:
+        return FieldBatch({name: array[samples] for name, array in self.arrays.items()})
+
+    @property
+    def shape(self) -> Shape:
+        """Return the number of samples, and the number of elements in a sample."""
+        return len(self), sum(prod(array.shape[1:]) for array in self.arrays.values())
+
+    @classmethod
+    def of_rows(cls, rows: Array, fields: Mapping[str, Shape]) -> FieldBatch:
+        """Return the fields of the rows that `PerField` takes."""
+        ends = accumulate(map(prod, fields.values()))
+        return cls(
+            {
+                name: rows[:, end - prod(shape) : end].reshape(len(rows), *shape)
+                for (name, shape), end in zip(fields.items(), ends, strict=True)
+            }
+        )
+
+    def write_rows(self, rows: Array) -> Array:
+        """Fill and return the rows (n, elements) that `PerField` and converted modules take.
+
+        Raises:
+            DataError: The dtype of the rows cannot represent an integer exactly.
+        """
+        start = 0
+        for name, array in self.arrays.items():
+            flat = array.reshape(len(array), prod(array.shape[1:]))
+            part = rows[:, start : start + flat.shape[1]]
+            part[...] = flat
+            start += flat.shape[1]
+            if flat.dtype.kind == "i" and bool((part.astype(flat.dtype) != flat).any()):
+                raise DataError(
+                    f"mpidl's layers take {name!r} as {rows.dtype}, which rounds its integers",
+                    column=name,
+                    setting="model.kernels",
+                    remedy='use a PyTorch module with model.kernels = "pytorch"',
+                )
+        return rows
+
+
+class PerField(Concat):
+    """Passes each field of a sample through layers of its own, and concatenates their outputs.
+
+    The first layer of a model whose samples are rows with all elements of their fields, one field
+    behind the other.
+
+    Args:
+        fields: Shapes of the fields by name, as the function of the model gets them.
+
+    Attributes:
+        branches_take_ids: Whether each field is one of whole numbers.
+    """
+
+    kind = "per_field"
+
+    def __init__(
+        self, fields: Mapping[str, Shape], branches: Mapping[str, Sequence[Layer]]
+    ) -> None:
+        super().__init__([Sequential(branches[name]) for name in fields], list(fields))
+        self._shapes = list(fields.values())
+        self._ends = list(accumulate(map(prod, self._shapes)))
+        inner = [[one for one in part.walk() if one.takes_ids] for _, part in self.parts]
+        self.branches_take_ids = [bool(found) for found in inner]
+        pairs = zip(fields, self.branches_take_ids, strict=True)
+        self.field_dtypes = {name: "int64" for name, takes_ids in pairs if takes_ids}
+        for one in (one for found in inner for one in found):
+            one.takes_ids = False  # a whole sample is a row of real numbers
+
+    def input_shapes(self, shape: Shape) -> list[Shape]:
+        return self._shapes
+
+    def output_shape(self, shape: Shape) -> Shape:
+        if shape != (self._ends[-1],):
+            raise self.shape_error(shape, f"the fields have {self._ends[-1]} elements")
+        pairs = zip(self.parts, self._shapes, strict=True)
+        return self._joined_shape([self._part_shape(*part, own) for part, own in pairs])
+
+    def _inputs(self, x: Array) -> list[Array]:
+        found = []
+        for index, (shape, end) in enumerate(zip(self._shapes, self._ends, strict=True)):
+            dtype = np.dtype(np.int64) if self.branches_take_ids[index] else x.dtype
+            part = self.workspace.get(f"x{index}", (len(x), prod(shape)), dtype)
+            part[...] = x[:, end - prod(shape) : end]
+            found.append(part.reshape(len(x), *shape))
+        return found
+
+    def _add(self, total: Array | None, gradient: Array, index: int, x: Array) -> Array:
+        """Gradients of fields lie one behind the other, as the fields do."""
+        if total is None:
+            total = self.workspace.passing("dx", x.shape, x.dtype)
+            total[...] = 0  # tokens have no gradient
+        size, end = prod(self._shapes[index]), self._ends[index]
+        total[:, end - size : end] = gradient.reshape(len(x), size)
+        return total

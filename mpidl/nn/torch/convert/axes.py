@@ -14,10 +14,8 @@ from numpy.typing import NDArray
 from torch.nn import functional as F
 
 from mpidl.nn.layer import Layer
-from mpidl.nn.layers.along import AlongAxis
-from mpidl.nn.layers.reshape import Reshape
-from mpidl.nn.torch.convert.layout import Axes, arrange, last, plain
-from mpidl.nn.torch.convert.made import Counterpart, TracedOperation
+from mpidl.nn.layers.reshape import AlongAxis, Reshape
+from mpidl.nn.torch.convert.context import Axes, Counterpart, TracedOperation, arrange, last, plain
 from mpidl.nn.torch.convert.trace import TracedCall
 
 SEVERAL = "chunk", "split", "split_with_sizes", "unbind", "tensor_split"  # results, from one

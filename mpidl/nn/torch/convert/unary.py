@@ -9,14 +9,22 @@ import numpy as np
 
 from mpidl.nn.layer import Layer
 from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax
-from mpidl.nn.layers.composite import Residual
 from mpidl.nn.layers.constant import Affine
+from mpidl.nn.layers.containers import Residual
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.layers.norm import LayerNorm, RMSNorm
 from mpidl.nn.layers.reshape import Reshape
-from mpidl.nn.torch.convert.layout import Axes, arrange, last, plain, reshape
-from mpidl.nn.torch.convert.made import Counterpart, TracedOperation, weighted
+from mpidl.nn.torch.convert.context import (
+    Axes,
+    Counterpart,
+    TracedOperation,
+    arrange,
+    last,
+    plain,
+    reshape,
+    weighted,
+)
 from mpidl.nn.torch.convert.weights import source
 
 AXES = 3  # of samples that a dense layer does not take
