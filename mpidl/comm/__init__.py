@@ -1,1 +1,1 @@
-"""The ranks of a job, their placement, and how buffers reach MPI."""
+"""MPI initialization, the job context, rank placement and buffer transport."""

@@ -1,4 +1,4 @@
-"""Divides the cores of a node among its ranks, and sets the BLAS threads to match."""
+"""Binds each rank to its part of a node's cores, and sets the BLAS thread count to match."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from mpidl.errors import PlatformError
 
 @dataclass(frozen=True)
 class Cores:
-    """The cores of a rank.
+    """The number of CPU cores of a rank.
 
     Attributes:
-        used: How many cores it runs on.
-        allotted: How many of the job's cores are its share.
+        used: Number of cores that the rank runs on.
+        allotted: Number of cores that the job allocation provides per rank.
     """
 
     used: int
     allotted: int
 
     def problem(self) -> PlatformError | None:
-        """What keeps a rank from its share and how to mend it; None if nothing does."""
+        """Return an error if the rank can use fewer cores than allotted, else None."""
         if self.used >= self.allotted:
             return None
         return PlatformError(
@@ -41,7 +41,7 @@ class Cores:
 
 
 def allowed_cores() -> tuple[int, ...]:
-    """The cores in the affinity mask of this process, ordered by socket and physical core."""
+    """Return the cores in this process's affinity mask, by socket and physical core."""
     if hasattr(os, "sched_getaffinity"):
         return tuple(sorted(os.sched_getaffinity(0), key=_place))
     return tuple(range(os.cpu_count() or 1))
@@ -49,7 +49,7 @@ def allowed_cores() -> tuple[int, ...]:
 
 @cache
 def _place(core: int) -> tuple[int, int, int]:
-    """Socket, physical core, number.
+    """Return the sort key (socket, physical core, logical core) of a logical core.
 
     Linux often numbers the first hardware threads of all cores before all second ones.
     """
@@ -63,36 +63,36 @@ def _place(core: int) -> tuple[int, int, int]:
 
 
 def divide_cores(local_rank: int, allowed: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
-    """The cores for one rank of a node.
+    """Return the cores assigned to one rank of a node.
 
     Ranks with the same affinity mask split it into equal contiguous blocks; with more ranks than
     cores they are assigned round-robin.
 
     Args:
         local_rank: The rank within the node.
-        allowed: The allowed cores of every local rank.
+        allowed: Affinity mask of each rank on the node.
     """
-    mine = allowed[local_rank]
-    sharing = [rank for rank, cores in enumerate(allowed) if cores == mine]
+    mask = allowed[local_rank]
+    sharing = [rank for rank, cores in enumerate(allowed) if cores == mask]
     index = sharing.index(local_rank)
     count = len(sharing)
-    if count > len(mine):
-        return (mine[index % len(mine)],)
-    return mine[index * len(mine) // count : (index + 1) * len(mine) // count]
+    if count > len(mask):
+        return (mask[index % len(mask)],)
+    return mask[index * len(mask) // count : (index + 1) * len(mask) // count]
 
 
 def slurm_cores(local_size: int) -> int | None:
-    """How many cores SLURM has allotted to each of a node's ranks; None outside SLURM."""
+    """Return the number of cores that SLURM allotted per rank, or None outside SLURM."""
     on_node = launcher.read_count(["SLURM_CPUS_ON_NODE"], 0)
     return launcher.read_count(["SLURM_CPUS_PER_TASK"], on_node // local_size) or None
 
 
 def allotted_cores(local_size: int, allowed: int) -> int:
-    """The share of a rank: by SLURM, else an equal part of the launcher's own affinity mask.
+    """Return the cores per rank: from SLURM, else an equal part of the launcher's affinity mask.
 
     Args:
-        local_size: Ranks of this node.
-        allowed: Cores that this process may run on: the answer where neither says more.
+        local_size: Number of ranks on this node.
+        allowed: Size of this process's affinity mask, returned if neither source is available.
     """
     slurm = slurm_cores(local_size)
     if slurm is not None:
@@ -102,7 +102,7 @@ def allotted_cores(local_size: int, allowed: int) -> int:
 
 
 def _launcher_cores() -> int:
-    """How many cores the launcher itself may use on this node; 0 if it does not say."""
+    """Return the size of the launcher's affinity mask on this node, or 0 if unknown."""
     if launcher.is_launched() and hasattr(os, "sched_getaffinity"):
         with suppress(OSError):  # a launcher of another user cannot be asked
             return len(os.sched_getaffinity(os.getppid()))
@@ -112,36 +112,35 @@ def _launcher_cores() -> int:
 def _with_others(
     local_rank: int, allowed: Sequence[tuple[int, ...]]
 ) -> tuple[int, Sequence[tuple[int, ...]]]:
-    """The same for all ranks of the node, where `allowed` is of a part of them.
+    """Extend `local_rank` and `allowed` to all ranks of the node if they cover only a subset.
 
-    Others, such as those of a simulation, need cores too. Where the launcher has bound nobody, all
-    may use the same ones. Where it has, this rank keeps what it has got.
+    Ranks outside the communicator, such as those that run a simulation, need cores too. If the
+    launcher bound no rank, all ranks have the same mask. If it did, this rank keeps its mask.
     """
-    mine, size, place = allowed[local_rank], launcher.local_size(), launcher.local_rank()
-    if size <= len(allowed) or place is None or place >= size:
+    mask, size, node_rank = allowed[local_rank], launcher.local_size(), launcher.local_rank()
+    if size <= len(allowed) or node_rank is None or node_rank >= size:
         return local_rank, allowed
-    if len(mine) < _launcher_cores():
-        return 0, [mine]
-    return place, [mine] * size
+    if len(mask) < _launcher_cores():
+        return 0, [mask]
+    return node_rank, [mask] * size
 
 
 def bind(
     local_rank: int, allowed: Sequence[tuple[int, ...]], *, pin: bool = True
 ) -> tuple[Cores, int]:
-    """Bind all threads of this process to its share of cores and limit BLAS to it.
+    """Bind all threads of this process to its cores, and limit the BLAS threads accordingly.
 
-    MPIDL_BIND=none leaves affinity alone. It is also left to the operating system where ranks
-    outnumber the cores, and where this process may use more cores than SLURM has allotted to it:
-    SLURM then does not say which ones other jobs use. Ranks of the node that take no part keep
-    their share.
+    The affinity is unchanged if MPIDL_BIND=none, if there are more ranks than cores, or if the mask
+    has more cores than SLURM allotted (the cores used by other jobs are then unknown). Cores are
+    also reserved for ranks on the node that are outside the communicator.
 
     Args:
-        local_rank: The rank within the node.
-        allowed: The allowed cores of every local rank.
-        pin: False limits the BLAS threads only, and leaves the affinity unchanged.
+        local_rank: Rank within the node.
+        allowed: Affinity mask of each rank on the node.
+        pin: If False, only limit the BLAS threads and leave the affinity unchanged.
 
     Returns:
-        The cores, and the number of BLAS threads, see `choose_threads`.
+        The core counts and the number of BLAS threads (see `choose_threads`).
     """
     local_size = max(len(allowed), launcher.local_size())  # `allowed` may be of some ranks only
     local_rank, allowed = _with_others(local_rank, allowed)
@@ -158,14 +157,14 @@ def bind(
 
 
 def choose_threads(share: Sequence[int], used: int) -> int:
-    """How many threads compute on a rank: one for each physical core, or OMP_NUM_THREADS.
+    """Return the number of compute threads: OMP_NUM_THREADS, or one per physical core.
 
-    A value above `used` is nobody's choice for this rank, nor is one that NCPUS has too: PBS sets
-    both, by itself to all cores of a node.
+    OMP_NUM_THREADS is ignored if it exceeds `used` or equals NCPUS, because PBS sets both variables
+    to the node's core count by default.
 
     Args:
-        share: The cores of the rank, with each hardware thread as one.
-        used: How many of them it may use.
+        share: Logical cores assigned to the rank.
+        used: Number of these cores that the rank may use.
     """
     wanted = os.environ.get("OMP_NUM_THREADS", "").split(",")[0]
     chosen = wanted.isdecimal() and wanted != os.environ.get("NCPUS")
@@ -175,7 +174,7 @@ def choose_threads(share: Sequence[int], used: int) -> int:
 
 
 def _set_affinity(share: tuple[int, ...]) -> None:
-    """Of all threads: a BLAS starts its own when it is loaded, and they keep the old mask."""
+    """Set the affinity of all threads, including those that BLAS has already started."""
     if not hasattr(os, "sched_setaffinity"):
         return
     os.sched_setaffinity(0, share)

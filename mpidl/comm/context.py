@@ -1,4 +1,4 @@
-"""The ranks of a job: placement, threads, and how all ranks stop together when one fails."""
+"""The job context: MPI start-up, rank placement, and raising errors on all ranks together."""
 
 from __future__ import annotations
 
@@ -35,77 +35,76 @@ if TYPE_CHECKING:
 
 @cache
 def hold_environment(prefix: str = sys.prefix) -> None:
-    """Share the lock on the copy that this process runs from, if it is one, until it ends.
+    """Keep a shared lock on a `mpidl stage-env` copy, so that it is not deleted while in use.
 
-    Args:
-        prefix: Folder of the Python environment (`sys.prefix`).
+    Does nothing if the environment at `prefix` is not a staged copy.
     """
     with suppress(OSError):  # no copy
         using = os.open(f"{Path(prefix).parent}.use", os.O_RDWR | os.O_CLOEXEC)
         fcntl.flock(using, fcntl.LOCK_SH)
 
 
-CALLERS = 2  # ranks that know of all others
-PAUSE = 0.005  # seconds between two looks
-NAMED = 20  # ranks in a message
+CALLERS = 2  # ranks that track the arrival of all others
+PAUSE = 0.005  # polling interval in seconds
+NAMED = 20  # maximum number of ranks listed in a message
 
 
-class _Meeting:
-    """Who has come, by collectives that are begun and not waited for.
+class _Rendezvous:
+    """Tracks which ranks have called `init`, using non-blocking collectives.
 
-    The first two ranks get a byte of each rank as it comes, and each rank one of them.
+    Point-to-point messages are avoided because they could be confused with the user's messages on
+    the same communicator. Each of the first `CALLERS` ranks exchanges one byte with every rank.
     """
 
     def __init__(self, comm: MPITypes.Intracomm) -> None:
         MPI, size, rank = mpi.load(), comm.Get_size(), comm.Get_rank()
         layout = [1] * size, list(range(size)), MPI.BYTE
         self.rank = rank
-        self._one, self._came = np.ones(size, np.uint8), np.zeros(size, np.uint8)
+        self._ones, self._arrived = np.ones(size, np.uint8), np.zeros(size, np.uint8)
         self._called = np.zeros((CALLERS, 1), np.uint8)
         self._requests = []
         for caller in range(min(CALLERS, size)):
-            calling = (self._one, *layout) if rank == caller else None
-            told = (self._came, *layout) if rank == caller else None
+            scattered = (self._ones, *layout) if rank == caller else None
+            gathered = (self._arrived, *layout) if rank == caller else None
             self._requests += [
-                comm.Iscatterv(calling, self._called[caller], root=caller),
-                comm.Igatherv(self._one[:1], told, root=caller),
+                comm.Iscatterv(scattered, self._called[caller], root=caller),
+                comm.Igatherv(self._ones[:1], gathered, root=caller),
             ]
         self._requests.append(comm.Ibarrier())
 
     def is_complete(self) -> bool:
-        """Whether all ranks have come."""
         return bool(mpi.load().Request.Testall(self._requests))
 
     @property
     def missing(self) -> list[int]:
-        """Who has not come, as far as this rank knows."""
-        known = self._came if self.rank < CALLERS else self._called
+        """Ranks that this rank has not seen arrive."""
+        known = self._arrived if self.rank < CALLERS else self._called
         return [int(rank) for rank in np.flatnonzero(known == 0)]
 
     @property
     def knows_best(self) -> bool:
-        """Whether no rank has come that knows more."""
+        """Whether none of the lower tracking ranks has arrived, so this rank reports."""
         return not self._called[: min(self.rank, CALLERS)].any()
 
 
 def meet(comm: MPITypes.Intracomm, limit: float) -> None:
-    """Return once all ranks have come.
+    """Block until all ranks of `comm` have called this function.
 
     Args:
-        limit: Seconds after which it is said who has not come; after `PATIENCE` times as many the
-            job ends. 0: never.
+        limit: Seconds after which missing ranks are reported. The job is aborted after `PATIENCE`
+            times as long. 0 skips the wait.
     """
     if comm.Get_size() == 1 or not limit:
         return
-    meeting, begun, said = _Meeting(comm), time.monotonic(), False
-    while not meeting.is_complete():
-        waited = time.monotonic() - begun
-        if waited > limit and not said:
-            said = True
-            if meeting.knows_best and meeting.rank <= CALLERS:
-                _say_missing(comm, meeting.missing, limit, "warning")
-        if waited > PATIENCE * limit and meeting.knows_best:
-            _say_missing(comm, meeting.missing, PATIENCE * limit, "error")
+    rendezvous, start, warned = _Rendezvous(comm), time.monotonic(), False
+    while not rendezvous.is_complete():
+        waited = time.monotonic() - start
+        if waited > limit and not warned:
+            warned = True
+            if rendezvous.knows_best and rendezvous.rank <= CALLERS:
+                _say_missing(comm, rendezvous.missing, limit, "warning")
+        if waited > PATIENCE * limit and rendezvous.knows_best:
+            _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
             with ends_process(ABORT_LIMIT):
                 comm.Abort(LOST)
         time.sleep(0 if waited < PAUSE else PAUSE)
@@ -125,39 +124,39 @@ def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kin
 
 
 CLOCK_TAG = 77
-CLOCK_TRIES = 50  # messages of a rank: the fastest one counts
+CLOCK_TRIES = 50  # round trips per rank; the fastest is used
 
 
 def clock_offset(
     context: Context, ranks: Iterable[int], clock: Callable[[], float] = time.time
 ) -> tuple[float, float]:
-    """How far the clock of this rank is ahead of that of rank 0, and the error. Collective.
+    """Estimate how far this rank's clock is ahead of rank 0's (Cristian, 1989). Collective.
 
     Args:
-        ranks: Those that ask rank 0, one after another; it is none of them.
-        clock: Gives seconds.
+        ranks: Ranks that measure their offset, one after another. Must not include rank 0.
+        clock: Function that returns the time in seconds.
 
     Returns:
-        Both in seconds; zeros on ranks that do not ask.
+        The offset and its error bound in seconds; zeros on ranks that are not in `ranks`.
     """
     comm: Any = context.comm
-    sent, there = np.zeros(1), np.zeros(1)
-    found: list[tuple[float, float]] = []
+    sent, root_time = np.zeros(1), np.zeros(1)
+    estimates: list[tuple[float, float]] = []
     for rank in ranks:
         for _ in range(CLOCK_TRIES):
             if context.rank == rank:
                 before = clock()
-                comm.Sendrecv(sent, 0, CLOCK_TAG, there, 0, CLOCK_TAG)
+                comm.Sendrecv(sent, 0, CLOCK_TAG, root_time, 0, CLOCK_TAG)
                 after = clock()
-                found.append(((before + after) / 2 - float(there[0]), (after - before) / 2))
+                estimates.append(((before + after) / 2 - float(root_time[0]), (after - before) / 2))
             elif context.is_root:
-                comm.Recv(there, rank, CLOCK_TAG)
+                comm.Recv(root_time, rank, CLOCK_TAG)
                 comm.Send(np.array([clock()]), rank, CLOCK_TAG)
-    return min(found, key=lambda one: one[1], default=(0.0, 0.0))
+    return min(estimates, key=lambda estimate: estimate[1], default=(0.0, 0.0))
 
 
 T = TypeVar("T")
-HEAD_START = 2.0  # seconds in which all ranks come to their end with an error that all have
+HEAD_START = 2.0  # seconds to wait for all ranks to exit after an error that all of them raised
 # One per process, as MPI itself: it can be initialized once, and the except hook needs to find it.
 _context: Context | None = None
 
@@ -165,7 +164,7 @@ _context: Context | None = None
 @with_former_names
 @dataclass(frozen=True)
 class Context:
-    """One rank's view of the job.
+    """This process's rank and placement in the job, and its communicator. Returned by `init`.
 
     Attributes:
         comm: A private clone of the communicator mpidl was started with.
@@ -173,11 +172,11 @@ class Context:
         local_rank: Rank of this process among those of its node.
         local_size: Number of ranks on this node.
         node: Index of this rank's node.
-        threads: Number of threads that BLAS and kernels of this rank use.
-        cores: Cores of the rank that may use the smallest part of its share, of all ranks of the
-            job.
+        threads: Number of BLAS and kernel threads of this rank.
+        cores: Core counts of the job's rank that can use the smallest fraction of its allotted
+            cores.
         thread_level: The level of thread support that MPI has granted.
-        channel: What is encrypted: "off", "nodes" or "all".
+        channel: Which messages are encrypted: "off" (none), "nodes" (between nodes) or "all".
     """
 
     comm: MPITypes.Intracomm
@@ -203,12 +202,12 @@ class Context:
         return bool(self.thread_level >= mpi.load().THREAD_MULTIPLE)
 
     def select(self, color: int) -> Context:
-        """The ranks that give the same color, in order. Collective."""
+        """Split the communicator; return the context of the ranks with `color`. Collective."""
         comm: Any = self.comm.Split(color, self.rank)
         return replace(self, comm=comm, rank=comm.Get_rank(), size=comm.Get_size())
 
     def alone(self) -> Context:
-        """This rank by itself, for what others may not do at the same time. Not collective."""
+        """Return a context that contains only this rank. Not collective."""
         return replace(self, comm=mpi.load().COMM_SELF, rank=0, size=1, channel="off")
 
     def barrier(self) -> None:
@@ -216,22 +215,22 @@ class Context:
         self.comm.Barrier()
 
     def bcast_object(self, value: Any, kind: type[T], root: int = 0) -> T:
-        """`value` of rank `root`, of type `kind`, on every rank (see `mpidl.comm.objects`)."""
+        """Broadcast `value`, of type `kind`, from rank `root` and return it. Collective."""
         return objects.bcast(self.comm, value, kind, root)
 
     def allgather_object(self, value: Any, kind: type[T]) -> list[T]:
-        """The values of all ranks, each of type `kind`, in rank order, on every rank."""
+        """Return every rank's `value`, of type `kind`, in rank order. Collective."""
         return objects.allgather(self.comm, value, kind)
 
     def join_arrays(self, arrays: dict[str, NDArray[Any]]) -> None:
-        """Put the arrays (n,) of all ranks behind one another, in place of the own. Collective."""
+        """Replace each array (n,) in `arrays` with its concatenation over ranks. Collective."""
         objects.join_arrays(self.comm, arrays)
 
     def raise_on_all(self, error: Exception | None, activity: str) -> None:
         """Raise on every rank if any rank passes an error. Collective.
 
         Args:
-            activity: What was going on ("reading shards"), for errors that do not say so.
+            activity: Description of the operation ("reading shards"), added to the error message.
 
         Raises:
             MpidlError: The error of the lowest failing rank.
@@ -248,12 +247,12 @@ class Context:
 
     @contextmanager
     def fail_together(self, activity: str) -> Iterator[None]:
-        """Collective block: an exception of one rank inside is raised on all ranks at its end.
+        """Run a block, then raise on all ranks if it raised on any rank. Collective.
 
         The block itself must not wait for other ranks.
 
         Args:
-            activity: What was going on, as in `raise_on_all`.
+            activity: Description of the operation ("reading shards"), added to the error message.
         """
         error: Exception | None = None
         try:
@@ -269,12 +268,12 @@ class Context:
     def on_root(self, function: Callable[[], T], activity: str, kind: Any) -> T: ...
 
     def on_root(self, function: Callable[[], Any], activity: str, kind: Any = None) -> Any:
-        """Run `function` on rank 0 only; its error reaches every rank.
+        """Run `function` on rank 0 only, and raise its error on every rank. Collective.
 
         Args:
             function: Function that rank 0 calls without arguments.
-            activity: What was going on, as in `raise_on_all`.
-            kind: The type of its result; None: the result does not travel.
+            activity: Description of the operation ("reading shards"), added to the error message.
+            kind: Type of the result. If None, the result is not broadcast and None is returned.
 
         Returns:
             The result, on every rank.
@@ -286,7 +285,7 @@ class Context:
         return None if kind is None else self.bcast_object(result, kind)
 
     def abort(self, status: int = 1) -> NoReturn:
-        """End the whole job immediately; for errors that the other ranks cannot know of."""
+        """Abort the whole job immediately. Use it for errors that cannot be raised on all ranks."""
         sys.stdout.flush()
         sys.stderr.flush()
         self.comm.Abort(status)
@@ -294,38 +293,50 @@ class Context:
 
 
 def _shared_error(error: MpidlError, rank: int) -> MpidlError:
-    """A copy of `error` for all ranks, which names the rank that raised it."""
+    """Return a copy of `error` to raise on all ranks, tagged with the originating rank."""
     shared = error.replace(agreed=True)
     return shared if error.where.startswith("rank ") else shared.with_rank(rank)
 
 
 def current() -> Context | None:
-    """The context of this process if `init` has been called."""
+    """Return the context of this process, or None if `init` has not been called."""
     return _context
 
 
-def init(comm: MPITypes.Intracomm | None = None, *, patience: float | None = None) -> Context:
-    """Initialize MPI once and describe this rank. Collective at the first call.
+def init(
+    comm: MPITypes.Intracomm | None = None,
+    *,
+    timeout: float | None = None,
+    patience: float | None = None,
+) -> Context:
+    """Initialize MPI and return this rank's context. The first call is collective.
 
-    Processor cores and BLAS threads are divided among the ranks of a node (see
-    mpidl.comm.binding). Later calls without `comm` return the context of the first one, and
-    wait for nobody.
+    The cores of each node are partitioned among its ranks, and the BLAS thread count is set to
+    match. Later calls without `comm` return the same context without communicating.
 
     Args:
-        comm: Used, as a clone, instead of COMM_WORLD: a part of the ranks.
-        patience: Seconds after which the ranks that wait name those that have not come; after ten
-            times as many the job ends. 0: never; None: MPIDL_WATCHDOG or 300.
+        comm: Communicator to use instead of COMM_WORLD, to run on a subset of ranks. It is cloned.
+        timeout: Seconds after which ranks that have not called `init` are reported. The job is
+            aborted after ten times as long. 0 disables the timeout. Defaults to MPIDL_WATCHDOG or
+            300.
+        patience: Older name of `timeout`.
 
     Raises:
-        ConfigError: `comm` is no communicator, or does not have this rank.
+        ConfigError: `comm` is not a communicator, or does not contain this rank.
+
+    Example:
+        >>> import mpidl
+        >>> context = mpidl.init()
+        >>> context.rank, context.size
+        (0, 1)
     """
     global _context
     hold_environment()
     if _context is not None and comm is None:
         return _context
-    context = _make_context(comm, patience)
+    context = _make_context(comm, patience if timeout is None else timeout)
     if CHANNEL.value != CHANNEL.default:
-        # before any value of the job travels
+        # enable encryption before any job data is sent
         context = CHANNELS["tls-like"].from_environment().open(context)
     if context.is_root and (problem := context.cores.problem()):
         logger.notice(str(problem))
@@ -365,10 +376,10 @@ def single_rank() -> Context:
 
 
 def renew(comm: MPITypes.Intracomm) -> Context:
-    """Describe the ranks that are left, also for those who call `init` later. Collective.
+    """Replace the process's context after ranks have failed, and return it. Collective.
 
     Args:
-        comm: Communicator of the ranks that are left; it is cloned.
+        comm: Communicator of the surviving ranks. It is cloned.
     """
     global _context
     _context = _make_context(comm)
@@ -376,11 +387,11 @@ def renew(comm: MPITypes.Intracomm) -> Context:
 
 
 def protect(context: Context, comm: Any, channel: str) -> Context:
-    """The same ranks with another communicator, also for those who call `init` later.
+    """Return `context` with an encrypted communicator. Later calls to `init` return it too.
 
     Args:
-        comm: Communicator that protects their messages.
-        channel: Which messages are protected, as in `Context.channel`.
+        comm: Encrypted communicator of the same ranks.
+        channel: Which messages are encrypted: "nodes" or "all".
     """
     global _context
     protected = replace(context, comm=comm, channel=channel)
@@ -389,29 +400,29 @@ def protect(context: Context, comm: Any, channel: str) -> Context:
     return protected
 
 
-def _make_context(comm: MPITypes.Intracomm | None, patience: float | None = None) -> Context:
-    limit = set_limit(patience)
+def _make_context(comm: MPITypes.Intracomm | None, timeout: float | None = None) -> Context:
+    limit = set_limit(timeout)
     MPI = mpi.initialize(limit)
     launcher.check(MPI.COMM_WORLD.Get_size(), MPI.Get_library_version())
     given = MPI.COMM_WORLD if comm is None else comm
     _check_usable(given)
     meet(given, limit)
-    own = given.Clone()
-    own = watched(own, Activity(own, "job"))
-    node_comm = own.Split_type(MPI.COMM_TYPE_SHARED, own.Get_rank())
+    job_comm = given.Clone()
+    job_comm = watched(job_comm, Activity(job_comm, "job"))
+    node_comm = job_comm.Split_type(MPI.COMM_TYPE_SHARED, job_comm.Get_rank())
     allowed = objects.allgather(node_comm, binding.allowed_cores(), tuple[int, ...])
     cores, threads = binding.bind(node_comm.Get_rank(), allowed)
-    mine = node_comm.Get_rank() == 0, cores, CHANNEL.value
-    ranks = objects.allgather(own, mine, tuple[bool, Cores, str])
+    local = node_comm.Get_rank() == 0, cores, CHANNEL.value
+    ranks = objects.allgather(job_comm, local, tuple[bool, Cores, str])
     _check_channels([channel for _, _, channel in ranks])
     leaders = [rank for rank, (leads, _, _) in enumerate(ranks) if leads]
     context = Context(
-        comm=own,
-        rank=own.Get_rank(),
-        size=own.Get_size(),
+        comm=job_comm,
+        rank=job_comm.Get_rank(),
+        size=job_comm.Get_size(),
         local_rank=node_comm.Get_rank(),
         local_size=node_comm.Get_size(),
-        node=leaders.index(objects.bcast(node_comm, own.Get_rank(), int)),
+        node=leaders.index(objects.bcast(node_comm, job_comm.Get_rank(), int)),
         nodes=len(leaders),
         threads=threads,
         cores=min((cores for _, cores, _ in ranks), key=lambda cores: cores.used / cores.allotted),
@@ -422,22 +433,22 @@ def _make_context(comm: MPITypes.Intracomm | None, patience: float | None = None
 
 
 def _check_usable(comm: Any) -> None:
-    """Refuse what is no communicator, or one without this rank."""
+    """Raise ConfigError unless `comm` is an intracommunicator that contains this rank."""
     MPI = mpi.load()
     if isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL:
         return
     none = isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL
     raise ConfigError(
-        "this rank is not in the communicator" if none else f"{comm!r} is no communicator of ranks",
+        "this rank is not in the communicator" if none else f"{comm!r} is not an MPI communicator",
         where="init(comm)",
         remedy="call init only on the ranks that take part"
         if none
-        else "pass one of mpi4py, such as COMM_WORLD.Split(color)",
+        else "pass an mpi4py communicator, such as COMM_WORLD.Split(color)",
     )
 
 
 def _check_channels(channels: list[str]) -> None:
-    """Refuse ranks that would encrypt differently: they would wait for each other for ever."""
+    """Reject different encryption settings among ranks, which would deadlock."""
     for rank, channel in enumerate(channels):
         if channel != channels[0]:
             raise SecurityError(
@@ -451,12 +462,12 @@ def _check_channels(channels: list[str]) -> None:
 def _abort_job(
     kind: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
-    """End all ranks after an uncaught exception on one: the others would wait for it forever.
+    """Abort the job after an uncaught exception, since other ranks would wait forever.
 
-    Where all of them raise the same error, they end in order: launchers have less to say then.
+    If all ranks raise the same error, they finalize MPI instead, which keeps the launcher quiet.
     """
     agreed = isinstance(error, MpidlError) and error.agreed
-    prints = not agreed or _context is None or _context.is_root  # rank 0 what all ranks raise
+    prints = not agreed or _context is None or _context.is_root  # print a shared error once
     if prints:
         print_traceback(error)
     if _context is None:
@@ -466,7 +477,7 @@ def _abort_job(
     if agreed and mpi.all_end(HEAD_START):
         with ends_process(ABORT_LIMIT):
             mpi.finalize()
-        os._exit(1)  # as `abort` does: nothing of the program runs any more
+        os._exit(1)  # like `abort`, skip the program's exit handlers
     if not prints:  # rank 0 may have caught it
         print_traceback(error)
     _context.abort(1)

@@ -1,4 +1,4 @@
-"""Describes the batch job that this process runs in, from the scheduler's environment variables."""
+"""Reads what the launcher (mpirun, srun) and the batch scheduler set in the environment."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from pathlib import Path
 from mpidl.environment import JOB_ID_VARIABLES, RANK_VARIABLES
 from mpidl.errors import PlatformError
 
-# In this order: an mpirun within a task of srun knows better than SLURM how many processes form
-# one job.
+# In order of precedence: if mpirun runs inside an srun task, mpirun's size is the right one.
 SIZE_VARIABLES = (
     "OMPI_COMM_WORLD_SIZE",
     "PMI_SIZE",
@@ -20,7 +19,7 @@ SIZE_VARIABLES = (
     "FLUX_JOB_SIZE",
     "JSM_NAMESPACE_SIZE",
 )
-# Launchers of batch systems, which may not offer what the MPI library speaks
+# Launchers of batch systems, which may not support the MPI library's PMI protocol
 STARTERS = {
     "SLURM_STEP_NUM_TASKS": "srun",
     "FLUX_JOB_SIZE": "flux run",
@@ -32,7 +31,7 @@ LOCAL_SIZE_VARIABLES = (
     "SLURM_STEP_TASKS_PER_NODE",
 )
 LOCAL_RANK_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
-# Within the shell of `srun -n 4 --pty bash` these tell of its four tasks, of which one is the shell
+# Ignored in the shell of `srun -n 4 --pty bash`, as they describe srun's four tasks, not this job
 STEP_VARIABLES = frozenset(
     {"SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_PROCID", "SLURM_LOCALID"}
 )
@@ -40,10 +39,10 @@ SRUN_TIMEOUT = 10  # seconds
 
 
 def in_shell_of_srun() -> bool:
-    """Whether this process runs in an interactive shell that srun has opened.
+    """Return whether this process runs in an interactive shell opened by srun.
 
-    Such a shell has a terminal, which no other task of srun has. SLURM_PTY_PORT is no mark of it:
-    an srun within the shell hands it on.
+    Only such a task has a terminal. SLURM_PTY_PORT is not a reliable sign, because tasks of a
+    nested srun inherit it.
     """
     task = os.environ.get("SLURM_TASK_PID", "")
     if not task.isdecimal() or int(task) == os.getpid():
@@ -57,49 +56,49 @@ def in_shell_of_srun() -> bool:
 
 
 def read_variable(name: str) -> str:
-    """What a launcher has put into the environment for this process; empty if nothing."""
+    """Return a launcher variable, or "" if it is unset or describes an srun shell."""
     value = os.environ.get(name, "")
     return "" if value and name in STEP_VARIABLES and in_shell_of_srun() else value
 
 
 def read_count(names: Iterable[str], default: int) -> int:
-    """The leading digits ("2", or "2(x3)" of SLURM) of the first variable that has any."""
-    found = (re.match(r"\d{1,9}", read_variable(name)) for name in names)
-    return next((int(match.group()) for match in found if match), default)
+    """Return the leading integer of the first variable that has one ("2(x3)" gives 2)."""
+    matches = (re.match(r"\d{1,9}", read_variable(name)) for name in names)
+    return next((int(match.group()) for match in matches if match), default)
 
 
 def rank() -> int:
-    """The rank that the launcher gave this process; 0 without a launcher."""
+    """Return the rank assigned by the launcher, or 0 without a launcher."""
     return read_count(RANK_VARIABLES, 0)
 
 
 def is_launched() -> bool:
-    """Whether an MPI launcher or srun started this process."""
+    """Return whether an MPI launcher or srun started this process."""
     return any(read_variable(name) for name in RANK_VARIABLES)
 
 
 def size() -> int:
-    """How many processes of the job the launcher started; 1 without a launcher."""
+    """Return the number of processes that the launcher started, or 1 without a launcher."""
     return max(1, read_count(SIZE_VARIABLES, 1))
 
 
 def local_size() -> int:
-    """How many processes of the job the launcher started on this node; 1 without a launcher."""
+    """Return the number of processes started on this node, or 1 without a launcher."""
     return max(1, read_count(LOCAL_SIZE_VARIABLES, 1))
 
 
 def local_rank() -> int | None:
-    """The number that the launcher gave this process on its node; None: it gave none."""
-    found = read_count(LOCAL_RANK_VARIABLES, -1)
-    return found if found >= 0 else None
+    """Return the node-local rank assigned by the launcher, or None if there is none."""
+    index = read_count(LOCAL_RANK_VARIABLES, -1)
+    return index if index >= 0 else None
 
 
 def check(size: int, library: str) -> None:
-    """Refuse N processes that each see an MPI job of one rank: all would write to one folder.
+    """Reject N processes that each run as a singleton MPI job and would all write to one folder.
 
     Args:
         size: Number of ranks in COMM_WORLD.
-        library: What the MPI library says of itself (`MPI_Get_library_version`).
+        library: Result of `MPI_Get_library_version`.
 
     Raises:
         PlatformError: The launcher started more than one process, and MPI sees one.
@@ -109,20 +108,20 @@ def check(size: int, library: str) -> None:
 
 
 def can_connect(library: str) -> bool:
-    """Whether this MPI speaks a process-management interface that the launcher offers.
+    """Return whether the MPI library and the launcher have a PMI protocol in common.
 
     For commands that do not start MPI.
     """
-    spoken = (
+    variables = (
         ("OMPI_COMM_WORLD_RANK", "PMIX_RANK")
         if "Open MPI" in library
         else ("PMI_RANK", "PMIX_RANK")
     )
-    return read_count(SIZE_VARIABLES, 1) == 1 or any(name in os.environ for name in spoken)
+    return read_count(SIZE_VARIABLES, 1) == 1 or any(name in os.environ for name in variables)
 
 
 def singletons_error(library: str) -> PlatformError:
-    """The error for N processes that are no job: who started them, and the command that works."""
+    """Return the error for processes that MPI failed to connect into one job."""
     name = library.splitlines()[0].strip("\0 ,")
     count = read_count(SIZE_VARIABLES, 1)
     batch = (
@@ -163,8 +162,8 @@ def _srun_remedy(library: str, count: int) -> str:
 
 
 def srun_types() -> list[str]:
-    """What `srun --mpi=list` offers; empty where there is no srun or it does not answer."""
-    import shutil  # neither is needed where a program starts
+    """Return the plugins listed by `srun --mpi=list`, or [] if srun is missing or fails."""
+    import shutil  # imported here to keep start-up fast
     import subprocess
 
     srun = shutil.which("srun")

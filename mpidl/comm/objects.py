@@ -1,8 +1,8 @@
-"""Small values between ranks: typed MessagePack, no pickle.
+"""Sends small Python values between ranks as typed MessagePack.
 
-What comes is decoded into the type that the receiver names, and anything else is refused: a message
-can never run code. The functions need nothing of a communicator but collectives on buffers, so that
-they work with whatever stands in for one (an encrypted channel).
+A message is decoded into the type that the receiver specifies, and anything else is rejected, so
+unlike pickle it cannot run code. Only buffer collectives are used, so these functions also work
+with encrypted communicators.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _DTYPE = re.compile(r"[<>|][biufcV]\d{1,2}|bfloat16")
 
 
 class _Array(msgspec.Struct, frozen=True, array_like=True):
-    """A NumPy array as it travels."""
+    """Serialized form of a NumPy array."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -42,24 +42,22 @@ class _Array(msgspec.Struct, frozen=True, array_like=True):
 
 
 def pack(value: Any) -> bytes:
-    """A value as bytes: plain values, tuples, structs, dataclasses, paths, NumPy arrays."""
+    """Serialize a value: primitives, containers, structs, dataclasses, paths or NumPy arrays."""
     return _encoder().encode(value)
 
 
 def unpack(raw: Any, kind: Any) -> Any:
-    """A value from bytes.
-
-    Args:
-        raw: Bytes that `pack` has returned.
+    """Deserialize the output of `pack` as type `kind`.
 
     Raises:
-        CollectiveError: The bytes are no value of that type.
+        CollectiveError: The bytes do not encode a value of type `kind`.
     """
     try:
         return _decoder(kind).decode(raw)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
         raise CollectiveError(
-            f"a value of another rank is not what was expected ({type(error).__name__})",
+            "a value received from another rank does not have the expected type "
+            f"({type(error).__name__})",
             remedy="run the same version of mpidl on all ranks",
         ) from error
 
@@ -77,29 +75,29 @@ def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
 def _encode(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         name = value.dtype.name if value.dtype.kind == "V" else value.dtype.str
-        if not _DTYPE.fullmatch(name):  # nobody would take it
-            raise TypeError(f"arrays of {value.dtype} do not travel")
+        if not _DTYPE.fullmatch(name):  # the receiver would reject it
+            raise TypeError(f"arrays of {value.dtype} cannot be sent between ranks")
         raw = np.ascontiguousarray(value).reshape(-1).view(np.uint8).data
         return msgspec.msgpack.Ext(_ARRAY, pack(_Array(name, value.shape, raw)))
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, Path):
-        return os.fsencode(value)  # names of files may be no Unicode
+        return os.fsencode(value)  # file names need not be valid Unicode
     if isinstance(value, MessageText):
         return str(value)
-    raise TypeError(f"a {type(value).__name__} does not travel between ranks")
+    raise TypeError(f"a {type(value).__name__} cannot be sent between ranks")
 
 
 def _extension(code: int, data: memoryview) -> NDArray[Any]:
     if code != _ARRAY:
-        raise ValueError("an unknown extension")
-    found = msgspec.msgpack.decode(data, type=_Array)
-    if not _DTYPE.fullmatch(found.dtype) or any(length < 0 for length in found.shape):
-        raise ValueError("no array of numbers")
-    dtype = np.dtype(found.dtype)
-    if math.prod(found.shape) * dtype.itemsize != len(found.data):
-        raise ValueError("an array of another length")
-    return np.frombuffer(bytearray(found.data), dtype).reshape(found.shape)
+        raise ValueError("unknown MessagePack extension type")
+    array = msgspec.msgpack.decode(data, type=_Array)
+    if not _DTYPE.fullmatch(array.dtype) or any(length < 0 for length in array.shape):
+        raise ValueError("invalid array dtype or shape")
+    dtype = np.dtype(array.dtype)
+    if math.prod(array.shape) * dtype.itemsize != len(array.data):
+        raise ValueError("array data does not match its shape")
+    return np.frombuffer(bytearray(array.data), dtype).reshape(array.shape)
 
 
 def _convert(kind: Any, value: Any) -> Any:
@@ -107,26 +105,24 @@ def _convert(kind: Any, value: Any) -> Any:
         return Path(os.fsdecode(value))
     if isinstance(value, np.ndarray):
         return value
-    raise ValueError("a value of another type")
+    raise ValueError("unexpected value type")
 
 
 # --- between ranks ---
 def bcast(comm: MPITypes.Intracomm, value: Any, kind: type[T], root: int = 0) -> T:
-    """`value` of rank `root` on every rank. Collective.
-
-    Args:
-        value: Value of rank `root`; ignored on all others.
-        root: Rank that has the value.
+    """Broadcast `value` from rank `root` and return it on every rank. Collective.
 
     Raises:
-        CollectiveError: The value has another type, or is larger than 4 GiB.
+        CollectiveError: The value is not of type `kind`, or is larger than 4 GiB.
     """
-    mine = comm.Get_rank() == root
-    packed = pack(value) if mine else b""
+    is_root = comm.Get_rank() == root
+    packed = pack(value) if is_root else b""
     length = np.array([len(packed)], np.int64)
     with recorded(comm, "bcast"):
         comm.Bcast(length, root=root)
-        raw = np.frombuffer(packed, np.uint8) if mine else np.empty(_checked(length[0]), np.uint8)
+        raw = (
+            np.frombuffer(packed, np.uint8) if is_root else np.empty(_checked(length[0]), np.uint8)
+        )
         for start in range(0, raw.size, STEP):
             comm.Bcast(raw[start : start + STEP], root=root)
     decoded: T = unpack(raw, kind)
@@ -136,35 +132,34 @@ def bcast(comm: MPITypes.Intracomm, value: Any, kind: type[T], root: int = 0) ->
 def allgather(
     comm: MPITypes.Intracomm, value: Any, kind: type[T], *, limit: int = LARGEST
 ) -> list[T]:
-    """The values of all ranks, in rank order, on every rank. Collective.
+    """Return the `value` of every rank, in rank order. Collective.
 
     Args:
-        value: Value of this rank.
-        limit: Largest encoded size of a value in bytes.
+        limit: Maximum encoded size of one value in bytes.
 
     Raises:
-        CollectiveError: A value has another type, or is larger.
+        CollectiveError: A value is not of type `kind`, or exceeds `limit`.
     """
     packed = pack(value)
     lengths = np.empty(comm.Get_size(), np.int64)
-    own = np.frombuffer(packed, np.uint8)
+    local = np.frombuffer(packed, np.uint8)
     with recorded(comm, "allgather"):
         comm.Allgather(np.array([len(packed)], np.int64), lengths)
-        parts = _gather_bytes(comm, own, [_checked(length, limit) for length in lengths])
+        parts = _gather_bytes(comm, local, [_checked(length, limit) for length in lengths])
     return [unpack(part, kind) for part in parts]
 
 
 def _gather_bytes(
-    comm: MPITypes.Intracomm, own: NDArray[np.uint8], counts: list[int]
+    comm: MPITypes.Intracomm, local: NDArray[np.uint8], counts: list[int]
 ) -> list[NDArray[np.uint8]]:
-    """The bytes of all ranks, of these lengths."""
+    """All-gather byte arrays of lengths `counts`, in messages of at most `STEP` bytes."""
     if sum(counts) <= STEP:
         raw = np.empty(sum(counts), np.uint8)
-        comm.Allgatherv(own, [raw, counts])
+        comm.Allgatherv(local, [raw, counts])
         ends = np.cumsum(counts)
         return [raw[end - count : end] for end, count in zip(ends, counts, strict=True)]
     rank = comm.Get_rank()
-    parts = [own if r == rank else np.empty(n, np.uint8) for r, n in enumerate(counts)]
+    parts = [local if r == rank else np.empty(n, np.uint8) for r, n in enumerate(counts)]
     for root, part in enumerate(parts):
         for start in range(0, part.size, STEP):
             comm.Bcast(part[start : start + STEP], root=root)
@@ -188,11 +183,11 @@ def join_arrays(comm: MPITypes.Intracomm, arrays: dict[str, NDArray[Any]]) -> No
         arrays[name] = _join(comm, array.astype(dtype, copy=False), sizes)
 
 
-def _join(comm: MPITypes.Intracomm, own: NDArray[Any], sizes: list[int]) -> NDArray[Any]:
-    """The arrays of all ranks, which have so many elements, copied once."""
-    whole = np.empty(sum(sizes), own.dtype)
-    raw, data = whole.view(np.uint8), np.ascontiguousarray(own).view(np.uint8)
-    counts = [size * own.itemsize for size in sizes]
+def _join(comm: MPITypes.Intracomm, local: NDArray[Any], sizes: list[int]) -> NDArray[Any]:
+    """Concatenate the arrays of all ranks, of lengths `sizes`, with a single copy."""
+    whole = np.empty(sum(sizes), local.dtype)
+    raw, data = whole.view(np.uint8), np.ascontiguousarray(local).view(np.uint8)
+    counts = [size * local.itemsize for size in sizes]
     with recorded(comm, "allgather"):
         if raw.size <= STEP:
             comm.Allgatherv(data, [raw, counts])
@@ -208,27 +203,27 @@ def _join(comm: MPITypes.Intracomm, own: NDArray[Any], sizes: list[int]) -> NDAr
 
 
 def smallest(comm: MPITypes.Intracomm, value: int) -> int:
-    """The smallest of the ranks' numbers, on every rank. Collective."""
-    found = np.array([value], np.int64)
+    """Return the minimum of `value` over all ranks. Collective."""
+    result = np.array([value], np.int64)
     with recorded(comm, "allreduce"):
-        comm.Allreduce(mpi.load().IN_PLACE, found, op=mpi.load().MIN)
-    return int(found[0])
+        comm.Allreduce(mpi.load().IN_PLACE, result, op=mpi.load().MIN)
+    return int(result[0])
 
 
 def largest(comm: MPITypes.Intracomm, value: float) -> float:
-    """The largest of the ranks' numbers, on every rank. Collective."""
-    found = np.array([value], np.float64)
+    """Return the maximum of `value` over all ranks. Collective."""
+    result = np.array([value], np.float64)
     with recorded(comm, "allreduce"):
-        comm.Allreduce(mpi.load().IN_PLACE, found, op=mpi.load().MAX)
-    return float(found[0])
+        comm.Allreduce(mpi.load().IN_PLACE, result, op=mpi.load().MAX)
+    return float(result[0])
 
 
 def _checked(length: Any, limit: int = LARGEST) -> int:
-    """The length of a value, within limits."""
+    """Return `length` as an int, or raise if it is negative or exceeds `limit`."""
     if not 0 <= length <= limit:
         raise CollectiveError(
-            f"a value of {int(length)} bytes between ranks",
-            remedy=f"values may have {limit} bytes; send arrays by mpidl.collectives",
+            f"cannot send a value of {int(length)} bytes between ranks",
+            remedy=f"keep values within {limit} bytes, and send arrays with mpidl.collectives",
         )
     return int(length)
 
@@ -286,4 +281,4 @@ def _encodable(text: str) -> str | Parts:
 
 
 def _family(kind: type[MpidlError]) -> list[type[MpidlError]]:
-    return [kind, *(one for child in kind.__subclasses__() for one in _family(child))]
+    return [kind, *(subclass for child in kind.__subclasses__() for subclass in _family(child))]

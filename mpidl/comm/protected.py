@@ -1,7 +1,8 @@
-"""What stands in for a communicator whose messages are protected on their way.
+"""Base class and registry of encrypted communicators.
 
-It is no MPI communicator, on purpose: what does not go through its methods cannot send anything.
-`mpidl.security.channel.comm` is the one there is; who needs a true communicator asks here.
+An encrypted communicator is deliberately not an MPI communicator, so nothing can be sent except
+through its methods. `mpidl.security.channel.comm` implements it. Code that needs a plain MPI
+communicator must call `unencrypted_comm`.
 """
 
 from __future__ import annotations
@@ -23,29 +24,28 @@ CHANNELS: Registry[Any] = Registry(
 
 
 class Protected:
-    """Base of communicators that protect messages.
+    """Base class of communicators that encrypt messages.
 
     Attributes:
-        shares_memory: Whether ranks of a node may use common memory.
+        shares_memory: Whether ranks on one node may use shared memory.
     """
 
     shares_memory: bool = False
 
 
 def is_protected(comm: Any) -> bool:
-    """Whether a communicator protects its messages."""
     return isinstance(comm, Protected)
 
 
 def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
-    """A true communicator, for what MPI does by itself and nobody can encrypt.
+    """Return `comm` for an MPI operation that cannot be encrypted, if `comm` allows that.
 
     Args:
-        what: Operation that needs a plain communicator, for the message.
-        remedy: The setting to change.
+        what: Name of the operation, for the error message.
+        remedy: Remedy for the error message.
 
     Raises:
-        SecurityError: The messages of these ranks are encrypted.
+        SecurityError: `comm` is an encrypted communicator.
     """
     if is_protected(comm):
         raise SecurityError(
@@ -53,10 +53,10 @@ def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
             setting="security.channel",
             remedy=remedy,
         )
-    made: MPITypes.Intracomm = comm
-    return made
+    plain: MPITypes.Intracomm = comm
+    return plain
 
 
 def clone(comm: Any) -> Any:
-    """A communicator of the same ranks, protected as this one. Collective."""
+    """Duplicate a plain or encrypted communicator. Collective."""
     return comm.Clone() if is_protected(comm) else mpi.load().Intracomm(comm).Clone()

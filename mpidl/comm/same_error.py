@@ -1,4 +1,4 @@
-"""Finds out whether all ranks are failing with one error, so that it is printed only once."""
+"""Detects whether all ranks are failing with the same error, so that it is printed only once."""
 
 from __future__ import annotations
 

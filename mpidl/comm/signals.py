@@ -1,8 +1,8 @@
-"""Signals that ask a job to stop: noted by a handler, agreed by all ranks at the next step.
+"""Stop signals, which a handler records and all ranks act on at the next step.
 
-SLURM: `#SBATCH --signal=USR1@120` sends SIGUSR1 two minutes before the time limit; mpirun forwards
-it to every rank. Ctrl-C does the same where there is no launcher, and ends the process if it comes
-again.
+With `#SBATCH --signal=USR1@120`, SLURM sends SIGUSR1 two minutes before the time limit, and mpirun
+forwards it to every rank. Without a launcher, Ctrl-C also requests a stop, and a second Ctrl-C
+terminates the process.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 
 
 class StopRequest:
-    """Notes when one of SIGNALS asks for a stop; in the main thread only, as Python has it.
+    """Records whether a stop signal has arrived. Handlers are installed only in the main thread.
 
     Args:
-        tell: Called at once when SIGTERM arrives, which a launcher may follow by SIGKILL.
+        tell: Callback invoked immediately on SIGTERM, which a launcher may follow with SIGKILL.
 
     Attributes:
-        by_system: Whether one of SIGNALS has arrived, and not Ctrl-C alone.
-        ended_early: Whether the last run of this process was stopped before its end.
+        by_system: Whether one of `SIGNALS` arrived, as opposed to only Ctrl-C.
+        ended_early: Whether this process's last run was stopped before it finished.
     """
 
     ended_early: ClassVar[bool] = False
@@ -33,7 +33,7 @@ class StopRequest:
     def __init__(self, tell: Callable[[], None] = lambda: None) -> None:
         self._tell = tell
         self._requested = self.by_system = False
-        self._before: dict[signal.Signals, Any] = {}
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     @property
     def stop_requested(self) -> bool:
@@ -41,36 +41,38 @@ class StopRequest:
         return self._requested
 
     def install(self) -> None:
-        """From now on signals are noted; Ctrl-C too, unless it is ignored, as in the background."""
+        """Install the handlers, including for Ctrl-C unless it is ignored or overridden."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         self._install(*[signal.SIGINT] * heeded)
 
     @classmethod
     @contextmanager
     def installed(cls, *more: signal.Signals) -> Iterator[StopRequest]:
-        """Listen during a block, outside of a training run; `more`: other signals too."""
-        made = cls()
-        made._install(*more)
+        """Install handlers for `SIGNALS` and `more` for the duration of a block."""
+        request = cls()
+        request._install(*more)
         try:
-            yield made
+            yield request
         finally:
-            made.close()
+            request.close()
 
     def _install(self, *more: signal.Signals) -> None:
         if threading.current_thread() is threading.main_thread():
             numbers = (*SIGNALS, *more)
-            self._before = {number: signal.signal(number, self._note) for number in numbers}
+            self._previous_handlers = {
+                number: signal.signal(number, self._handle) for number in numbers
+            }
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _handle(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGTERM and not self._requested:
             self._tell()
         self._requested = True
         self.by_system |= number in SIGNALS
         if number == signal.SIGINT:  # the next one ends the process at once
-            signal.signal(number, self._before[signal.SIGINT])
+            signal.signal(number, self._previous_handlers[signal.SIGINT])
 
     def close(self) -> None:
-        """Restore the handlers that were there before."""
-        for number, handler in self._before.items():
+        """Restore the previous signal handlers."""
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        self._before = {}
+        self._previous_handlers = {}

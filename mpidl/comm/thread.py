@@ -1,4 +1,4 @@
-"""The communication thread: runs exchanges in submission order while backward continues."""
+"""Background thread that overlaps communication with the backward pass."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mpidl.comm import mpi
 
 
 class CommunicationThread:
-    """Runs jobs one after another in a thread of its own.
+    """Runs submitted jobs in order on a background thread.
 
     `drain` raises the first error; the jobs after it are skipped.
 

@@ -1,4 +1,9 @@
-"""Streams of a GPU: one beside that which computes, and the one that a caller works on."""
+"""Makes device buffers accessible to MPI, and orders communication on CUDA streams.
+
+Host memory is passed directly. Device memory is passed directly to a GPU-aware MPI, and is
+otherwise staged through pinned host memory. Each caller takes its own staging buffer from CuPy's
+pinned memory pool, so threads may communicate concurrently.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +17,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 CHUNK = 8 << 20  # bytes of each of the two pinned buffers
-# Elements of one message: MPI libraries count them in 32 bits (Open MPI 5 refuses 2^31).
+# Maximum elements per message: MPI counts are 32-bit (Open MPI 5 refuses 2^31).
 MOST = 1 << 30
 
 
 def is_device(buffer: Any) -> bool:
-    """Whether `buffer` lies in the memory of a GPU."""
+    """Return whether `buffer` is in GPU memory."""
     return hasattr(buffer, "__cuda_array_interface__")
 
 
 def array_module(buffer: Any) -> Any:
-    """numpy, or cupy for a device array."""
+    """Return cupy for a device array, else numpy."""
     if not is_device(buffer):
         return np
     import cupy
@@ -31,7 +36,7 @@ def array_module(buffer: Any) -> Any:
 
 
 def has_device() -> bool:
-    """Whether this process works with a GPU, as far as CuPy was imported."""
+    """Return whether CuPy is imported and finds a GPU."""
     cupy = sys.modules.get("cupy")
     try:
         return cupy is not None and cupy.cuda.runtime.getDeviceCount() > 0
@@ -40,13 +45,13 @@ def has_device() -> bool:
 
 
 def settle(buffer: Any) -> None:
-    """Wait until everything that was queued for a device array on the current stream is done."""
+    """Synchronize the current stream of a device array."""
     array_module(buffer).cuda.get_current_stream().synchronize()
 
 
 @contextmanager
 def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
-    """`buffer` where MPI can read it: itself, or a pinned copy that is copied back at the end.
+    """Yield `buffer` if MPI can read it, else a pinned host copy that is copied back on exit.
 
     The device stream is synchronized before MPI may read, and before the copy returns to the pool.
 
@@ -69,16 +74,15 @@ def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
 
 
 def in_chunks(buffer: Any, work: Callable[[NDArray[Any]], None], chunk: int = CHUNK) -> None:
-    """Do elementwise `work` on a device array chunk by chunk in host memory, in place.
+    """Apply an elementwise host function to a device array in place, chunk by chunk.
 
-    Double buffering: while one chunk is worked on, the next one comes from the device, and the
-    previous one returns. One stream does all copies, so that a buffer is not refilled before it
-    has been emptied.
+    Double buffering overlaps the work on one chunk with the copies of the previous and next chunks.
+    All copies use one stream, so a pinned buffer is never refilled before it is copied back.
 
     Args:
         buffer: (n,) device array.
-        work: Function that changes a chunk in host memory in place; called for each in turn.
-        chunk: Bytes of each of the two pinned buffers.
+        work: Function that modifies a host chunk in place.
+        chunk: Size in bytes of each of the two pinned buffers.
     """
     settle(buffer)
     stream = array_module(buffer).cuda.Stream(non_blocking=True)
@@ -105,7 +109,7 @@ def _fetch(piece: Any, host: NDArray[Any], stream: Any) -> Any:
 
 
 def _pinned_like(buffer: Any) -> NDArray[Any]:
-    """Pinned memory from CuPy's pool, which is thread-safe; it returns there when released."""
+    """Allocate a host array like `buffer` from CuPy's thread-safe pinned memory pool."""
     import cupyx
 
     host: NDArray[Any] = cupyx.empty_pinned(buffer.shape, buffer.dtype)
@@ -113,7 +117,7 @@ def _pinned_like(buffer: Any) -> NDArray[Any]:
 
 
 class SideStream:
-    """A stream of this thread's GPU, for what goes on while the current one computes."""
+    """A second CUDA stream, for overlapping communication with computation."""
 
     def __init__(self) -> None:
         from cupy.cuda import Device, Stream
@@ -122,34 +126,34 @@ class SideStream:
         self._stream = Stream(non_blocking=True)
 
     def run(self, work: Callable[[], None]) -> None:
-        """Queue `work` here, behind all that the current stream has now. It may be captured."""
+        """Enqueue `work` after the current stream's pending work. Supports graph capture."""
         self._stream.wait_event(mark())
         with self._stream:
             work()
 
     def mark(self) -> Any:
-        """An event behind all that is queued here."""
+        """Record and return an event on the side stream."""
         with self._stream:
             return mark()
 
     def join(self) -> None:
-        """Later work of the current stream waits for what is queued here."""
+        """Make the current stream wait for the side stream's pending work."""
         follow(self.mark())
 
     def enter(self) -> None:
-        """Make GPU and stream those of this thread, which has the first GPU else."""
+        """Make this device and stream current in the calling thread."""
         self._device.use()
         self._stream.use()
 
     def finish(self, work: Callable[[], None], event: Any) -> None:
-        """In a thread that has entered: do `work` after an event, and wait until it is done."""
+        """Run `work` after `event` and synchronize. The thread must have called `enter`."""
         self._stream.wait_event(event)
         work()
         self._stream.synchronize()
 
 
 def mark() -> Any:
-    """An event behind all that the current stream has now."""
+    """Record and return an event on the current stream."""
     from cupy.cuda import Event
 
     event = Event(disable_timing=True)
@@ -158,14 +162,14 @@ def mark() -> Any:
 
 
 def follow(event: Any) -> None:
-    """Later work of the current stream waits for an event."""
+    """Make the current stream wait for `event`."""
     from cupy.cuda import get_current_stream
 
     get_current_stream().wait_event(event)
 
 
 class ThreadDevice:
-    """The GPU and the stream that a thread works on, for a thread that goes on in its place."""
+    """A thread's current device and stream, saved so that a worker thread can use them."""
 
     def __init__(self) -> None:
         from cupy.cuda import Device, get_current_stream
@@ -174,12 +178,12 @@ class ThreadDevice:
 
     @classmethod
     def here(cls) -> ThreadDevice | None:
-        """That of this thread; None without a GPU."""
+        """Return the calling thread's device and stream, or None without a GPU."""
         return cls() if "cupy" in sys.modules and has_device() else None
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Context manager: work there; at its end all is done."""
+        """Use the saved device and stream in a block, and synchronize on exit."""
         self._device.use()
         with self._stream:
             yield

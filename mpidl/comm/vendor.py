@@ -1,4 +1,4 @@
-"""Which MPI this is, and whether mpidl is tested with it."""
+"""Identifies the MPI implementation and checks whether mpidl is tested with it."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-# The oldest and the newest releases under which `make test-mpis` plays the same jobs
+# The oldest and the newest releases that `make test-mpis` covers
 TESTED = {
     "Open MPI": ((4, 1), (5, 0)),
     "MPICH": ((3, 4), (5, 0)),
     "Intel MPI": ((2021, 10), (2021, 19)),
 }
-# Ranks crash in MPI_Sendrecv with MPI_PROC_NULL, which trees of messages need
+# Ranks crash in MPI_Sendrecv with MPI_PROC_NULL, which the tree algorithms use
 CRASHING = {"Intel MPI": ((2021, 6),)}
 STANDARD = 3, 0  # the oldest version of the MPI standard that has what mpidl calls
 SURVIVES = 5  # the first Open MPI whose mpirun has --with-ft
@@ -30,7 +30,7 @@ class MpiVersion:
 
     Attributes:
         name: Name as mpi4py writes it: "Open MPI", "MPICH" or "Intel MPI".
-        version: Numbers of the version, the most significant one first.
+        version: Version numbers, most significant first.
     """
 
     name: str
@@ -41,7 +41,7 @@ class MpiVersion:
 
     @property
     def is_tested(self) -> bool:
-        """Whether it is none before or after the releases that mpidl is tested with."""
+        """Whether the version is within the range that mpidl is tested with."""
         oldest, newest = TESTED.get(self.name, ((1,), (0,)))
         return oldest <= self.version[:2] <= newest
 
@@ -52,42 +52,38 @@ class MpiVersion:
 
     @property
     def survives(self) -> bool:
-        """Whether its mpirun can go on when a rank is lost."""
+        """Whether its mpirun keeps the job running after a rank fails."""
         return self.name == "Open MPI" and self.version >= (SURVIVES,)
 
     def starts(self, library: MpiVersion) -> bool:
-        """Whether this launcher makes one job of ranks with that library.
+        """Return whether this launcher can start a job whose ranks use `library`.
 
-        Open MPI speaks PMIx with them, MPICH and those that are made from it speak PMI.
+        Open MPI uses the PMIx protocol; MPICH and its derivatives use PMI.
         """
         return (self.name == "Open MPI") == (library.name == "Open MPI")
 
 
 def read_launcher(text: str) -> MpiVersion | None:
-    """The MPI of a launcher; None: an unknown one.
-
-    Args:
-        text: What `mpirun --version` prints.
-    """
+    """Parse the output of `mpirun --version`; return None if the MPI is unknown."""
     for name, pattern in _LAUNCHERS.items():
-        if found := re.search(pattern, text):
-            return MpiVersion(name, tuple(map(int, found[1].split("."))))
+        if match := re.search(pattern, text):
+            return MpiVersion(name, tuple(map(int, match[1].split("."))))
     return None
 
 
 def list_tested() -> str:
-    """The tested releases, for people: "Open MPI 4.1 to 5.0, MPICH 3.4 to 5.0"."""
+    """Format the tested versions, such as "Open MPI 4.1 to 5.0, MPICH 3.4 to 5.0"."""
     return ", ".join(
-        f"{name} {' to '.join('.'.join(map(str, one)) for one in span)}"
+        f"{name} {' to '.join('.'.join(map(str, version)) for version in span)}"
         for name, span in TESTED.items()
     )
 
 
-def advise(found: MpiVersion | None, standard: Sequence[int] = STANDARD) -> str:
-    """What a user should know about an MPI, in one line; empty: nothing.
+def advise(library: MpiVersion | None, standard: Sequence[int] = STANDARD) -> str:
+    """Return a one-line compatibility warning for an MPI library, or "" if there is none.
 
     Args:
-        found: Name and version of the MPI; None for an unknown one.
+        library: Name and version of the MPI; None for an unknown one.
         standard: The version of the MPI standard that the library implements.
     """
     if tuple(standard) < STANDARD:
@@ -95,13 +91,13 @@ def advise(found: MpiVersion | None, standard: Sequence[int] = STANDARD) -> str:
             "mpidl needs MPI 3.0 for runs of several ranks; single commands without mpirun work: "
             f"load a newer MPI (tested: {list_tested()})"
         )
-    if found is not None and found.crashes:
+    if library is not None and library.crashes:
         return (
             f"known to crash in runs of several ranks: load a newer one (tested: {list_tested()})"
         )
-    if found is not None and found.is_tested:
+    if library is not None and library.is_tested:
         return ""
     return (
         f"not tested with mpidl (tested: {list_tested()}); training needs no more than MPI 3.0, "
-        "going on without lost ranks (fault.mode) needs Open MPI 5"
+        "fault tolerance (fault.mode) needs Open MPI 5"
     )

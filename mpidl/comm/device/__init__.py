@@ -1,1 +1,1 @@
-"""Buffers and messages of GPUs: streams, NCCL, and how MPI reaches device memory."""
+"""GPU communication through NCCL or GPU-aware MPI. Imported only when device arrays are sent."""

@@ -1,4 +1,4 @@
-"""Whether MPI reads device memory: what its library says, and a trial."""
+"""Detects GPU-aware MPI by querying the library and running a self-test."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 from mpidl.comm import mpi
 from mpidl.environment import GPU_AWARE, outside_job
 
-PATIENCE = 60  # seconds of a trial
-CUDA = 0  # MPIX_GPU_SUPPORT_CUDA of MPICH and those made from it
+PATIENCE = 60  # timeout of the self-test in seconds
+CUDA = 0  # MPIX_GPU_SUPPORT_CUDA of MPICH and its derivatives
 _BEGUN = "begun"
 _TRIAL = f"""
 import sys
@@ -38,13 +38,16 @@ def wanted() -> bool | None:
 
 
 def claimed() -> bool:
-    """Whether the library says so. MPI must be initialized: MPICH ends the process otherwise."""
+    """Return whether the MPI library reports CUDA support.
+
+    MPI must be initialized; otherwise MPICH terminates the process.
+    """
     MPI = mpi.load()
     if "cuda" in (MPI.COMM_WORLD.Get_info().Get("mpi_memory_alloc_kinds") or ""):  # MPI 4.1
         return True
     # the symbols of libmpi are not global in a Python process: mpi4py's module finds them
     library = ctypes.CDLL(MPI.__file__)
-    # MPICH has the function of Open MPI too, and ends the process in that of 3.4
+    # MPICH first: it also exports Open MPI's function, which terminates the process in MPICH 3.4
     for ask in (_ask_mpich, _ask_open_mpi):
         with suppress(AttributeError):  # another library's function
             return bool(ask(library))
@@ -63,13 +66,14 @@ def _ask_mpich(library: Any) -> int:
 
 @cache
 def tried(device: int) -> bool:
-    """Whether a message from device memory to device memory arrives.
+    """Return whether a device-to-device message arrives intact.
 
-    In processes of their own, since an MPI that is wrong about it crashes (mpi4py issues 36, 58,
-    115): two of them where a launcher can be had, else one that sends to itself.
+    The test runs in subprocesses, because an MPI that wrongly reports CUDA support crashes (mpi4py
+    issues 36, 58, 115). It uses two processes if a launcher is available, else one that sends to
+    itself.
 
     Args:
-        device: The number of this rank's GPU; a second process takes the next one.
+        device: Index of this rank's GPU. The second process uses the next GPU.
     """
     trial = [sys.executable, "-c", _TRIAL, str(device)]
     pair = _run(["mpiexec", "-n", "2", *trial])

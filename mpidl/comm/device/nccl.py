@@ -1,6 +1,6 @@
-"""NCCL by way of CuPy: the library, its codes, and a communicator among the GPUs of some ranks.
+"""NCCL communicators, accessed through CuPy.
 
-Calls are queued on CuPy's current stream, like kernels; they return before anything is sent.
+Calls are enqueued on CuPy's current stream, like kernels, and return before anything is sent.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import numpy as np
 from mpidl.comm import mpi, objects
 
 BYTE = 0  # ncclInt8
-# What NCCL can reduce as our own reductions do, by number of the dtype: its code, and how many of
-# them an element has. It adds 16-bit floats in 16 bits, and has no integers of 16 bits.
+# dtype number -> (NCCL type code, NCCL values per element). NCCL has no int16, and would accumulate
+# fp16 and bf16 in half precision whereas mpidl uses float32, so those types are not listed.
 TYPES = {
     np.dtype(name).num: (code, 2 if name[0] == "c" else 1)
     for name, code in (
@@ -29,7 +29,7 @@ OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
 
 
 class Examined(NamedTuple):
-    """What a rank says of itself before a communicator is made.
+    """NCCL availability on one rank, exchanged before a communicator is created.
 
     Attributes:
         problem: Why a rank cannot use NCCL; empty if it can.
@@ -43,7 +43,7 @@ class Examined(NamedTuple):
 
 
 def examine() -> Examined:
-    """Look for the library and for the GPU of this thread."""
+    """Check that libnccl is available, and identify this thread's GPU."""
     import cupy
     from cupy.cuda import nccl
 
@@ -54,15 +54,15 @@ def examine() -> Examined:
 
 
 def version_of(number: int) -> str:
-    """As people write it: 22703 is 2.27."""
+    """Format an NCCL version code: 22703 becomes "2.27"."""
     return f"{number // 10000}.{number // 100 % 100}"
 
 
 class Communicator:
-    """The GPUs of some ranks, each of which has its own. Made by all of them together.
+    """NCCL communicator with one GPU per rank. Construction is collective.
 
     Args:
-        unique: Identifier that NCCL has made for these ranks.
+        unique: NCCL unique id, the same on all ranks.
 
     Attributes:
         gpu: Number of this rank's GPU on its node.
@@ -82,52 +82,52 @@ class Communicator:
         self.users = 0
 
     def all_reduce(self, array: Any, op: str) -> None:
-        """In place; the dtype is one of TYPES."""
-        where, stream = _place(array)
+        """All-reduce in place. The dtype must be in `TYPES`."""
+        where, stream = _pointers(array)
         code, each = TYPES[array.dtype.num]
         self._comm.allReduce(where, where, array.size * each, code, OPERATIONS[op], stream)
 
     def reduce(self, array: Any, op: str, root: int) -> None:
-        """Into the root's array, in place; those of others stay as they are."""
-        where, stream = _place(array)
+        """Reduce into the root's array. Arrays on other ranks are unchanged."""
+        where, stream = _pointers(array)
         code, each = TYPES[array.dtype.num]
         self._comm.reduce(where, where, array.size * each, code, OPERATIONS[op], root, stream)
 
     def broadcast(self, array: Any, root: int) -> None:
-        """The root's array reaches all, in place."""
-        where, stream = _place(array)
+        """Broadcast the root's array in place."""
+        where, stream = _pointers(array)
         self._comm.broadcast(where, where, array.nbytes, BYTE, root, stream)
 
     def reduce_scatter(self, array: Any, op: str) -> None:
-        """Rank r gets the reduced block r of P equal ones, in place."""
-        where, stream = _place(array)
+        """Reduce in place, leaving block r of P equal blocks on rank r."""
+        where, stream = _pointers(array)
         code, each = TYPES[array.dtype.num]
-        count, own = array.size // self.size, where + self.rank * array.nbytes // self.size
-        self._comm.reduceScatter(where, own, count * each, code, OPERATIONS[op], stream)
+        count, block = array.size // self.size, where + self.rank * array.nbytes // self.size
+        self._comm.reduceScatter(where, block, count * each, code, OPERATIONS[op], stream)
 
     def all_gather(self, array: Any) -> None:
-        """Block r of P equal ones of rank r reaches all, in place."""
-        where, stream = _place(array)
+        """All-gather in place; rank r contributes block r of P equal blocks."""
+        where, stream = _pointers(array)
         nbytes = array.nbytes // self.size
         self._comm.allGather(where + self.rank * nbytes, where, nbytes, BYTE, stream)
 
     def exchange(
         self, sent: Iterable[tuple[Any, int]], received: Iterable[tuple[Any, int]]
     ) -> None:
-        """Arrays to some ranks and from others, all at once; empty ones do not travel."""
+        """Send and receive (array, peer) pairs concurrently, skipping empty arrays."""
         with self.together():
             for array, dest in sent:
                 if array.size:
-                    where, stream = _place(array)
+                    where, stream = _pointers(array)
                     self._comm.send(where, array.nbytes, BYTE, dest, stream)
             for array, source in received:
                 if array.size:
-                    where, stream = _place(array)
+                    where, stream = _pointers(array)
                     self._comm.recv(where, array.nbytes, BYTE, source, stream)
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Context manager: the calls within are one."""
+        """Fuse the calls in the block into one NCCL group."""
         self._nccl.groupStart()
         try:
             yield
@@ -135,7 +135,7 @@ class Communicator:
             self._nccl.groupEnd()
 
     def problem(self) -> str:
-        """What went wrong since a call has returned: a lost connection, a GPU that fell off."""
+        """Return the text of an asynchronous error, such as a lost connection, or ""."""
         if self.lost:
             return ""
         try:
@@ -145,16 +145,17 @@ class Communicator:
         return ""
 
     def captured(self, drop: Callable[[], None]) -> None:
-        """Some of its calls are in a CUDA graph, which `drop` destroys.
+        """Register `drop`, which destroys a CUDA graph that captured calls of this communicator.
 
-        NCCL waits for that before it frees a communicator, without an end.
+        Freeing an NCCL communicator blocks until all such graphs are destroyed.
         """
         self._graphs.append(drop)
 
     def Revoke(self) -> None:
-        """End what waits for other ranks, from any thread; what it leaves behind is undefined.
+        """Abort pending calls, from any thread. The contents of their buffers are undefined
+        afterwards.
 
-        Called as that of MPI's communicators is, when ranks are lost.
+        Named after MPI's `Comm.Revoke`, and called together with it when ranks fail.
         """
         if not self.lost:
             self.lost = True
@@ -162,13 +163,13 @@ class Communicator:
             self._comm.abort()
 
     def release(self) -> None:
-        """One group less uses it; the last one frees it. Collective."""
+        """Decrement the reference count, and free the communicator at zero. Collective."""
         self.users -= 1
         if not self.users:
             self.free()
 
     def free(self) -> None:
-        """Give its memory back, once its calls are done. Collective."""
+        """Destroy the communicator after its pending calls finish. Collective."""
         if not self.lost:
             self.lost = True
             self._drop_graphs()
@@ -179,52 +180,54 @@ class Communicator:
             self._graphs.pop()()
 
 
-def _place(array: Any) -> tuple[int, int]:
-    """The address of a device array, and that of the current stream."""
+def _pointers(array: Any) -> tuple[int, int]:
+    """Return the pointers of a device array and of the current stream."""
     from cupy.cuda import get_current_stream
 
     return array.data.ptr, get_current_stream().ptr
 
 
-# Groups of the same ranks share one, which takes hundreds of MiB of a GPU, and keeps their calls in
-# order across streams. Those of different threads must not: the order of their calls may differ.
-_made: dict[tuple[tuple[int, ...], threading.Thread], Communicator] = {}
+# Groups with the same ranks share a communicator: it takes hundreds of MiB of GPU memory, and orders
+# their calls across streams. Threads must not share one, as their call order may differ by rank.
+_communicators: dict[tuple[tuple[int, ...], threading.Thread], Communicator] = {}
 
 
 def connect(comm: Any, world: list[int]) -> tuple[Communicator | None, str]:
-    """The communicator of the GPUs of some ranks. Collective.
+    """Return a cached or new NCCL communicator for the ranks of `comm`. Collective.
 
     Args:
-        world: Their numbers in MPI.COMM_WORLD.
+        world: Ranks of `comm` in MPI.COMM_WORLD.
 
     Returns:
-        It, or None and why there is none, alike on all ranks.
+        (communicator, ""), or (None, reason) on all ranks if any rank fails.
     """
     from cupy.cuda import Device
 
     key = tuple(world), threading.current_thread()
-    made = _made.get(key)
-    serves = made is not None and not made.lost and made.gpu == Device().id
-    if not objects.smallest(comm, int(serves)) or made is None:
-        made, problem = _connect(comm)
+    communicator = _communicators.get(key)
+    is_reusable = (
+        communicator is not None and not communicator.lost and communicator.gpu == Device().id
+    )
+    if not objects.smallest(comm, int(is_reusable)) or communicator is None:
+        communicator, problem = _connect(comm)
         problems = objects.allgather(comm, problem, str)
-        if any(problems) or made is None:
-            if made is not None:
-                made.Revoke()
+        if any(problems) or communicator is None:
+            if communicator is not None:
+                communicator.Revoke()
             rank, text = next((rank, text) for rank, text in enumerate(problems) if text)
-            return None, f"NCCL on rank {rank}: {text}; NCCL_DEBUG=WARN tells more"
-        _made[key] = made
-        mpi.before_finalize(made.free)
-    made.users += 1
-    return made, ""
+            return None, f"NCCL on rank {rank}: {text}; set NCCL_DEBUG=WARN for details"
+        _communicators[key] = communicator
+        mpi.before_finalize(communicator.free)
+    communicator.users += 1
+    return communicator, ""
 
 
 def _connect(comm: Any) -> tuple[Communicator | None, str]:
-    """This rank's part of a new communicator, or what went wrong."""
+    """Create a communicator. Return (communicator, ""), or (None, error text) on failure."""
     from cupy.cuda import nccl
 
-    # A rank whose step has failed makes the calls of the others' graphs one by one. NCCL allows it
-    # only where graphs do not register buffers, which all ranks would have to do together.
+    # A rank whose step failed issues eagerly the calls that other ranks replay from CUDA graphs.
+    # NCCL allows this only if graphs do not register buffers, because registration is collective.
     os.environ.setdefault("NCCL_GRAPH_REGISTER", "0")
     rank, problem = comm.Get_rank(), ""
     unique: Any = b""

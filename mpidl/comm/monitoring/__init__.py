@@ -1,1 +1,1 @@
-"""What a process and its ranks do, noted for the watchdog, traces and tests."""
+"""Per-process records of collectives and phases, for the watchdog, flight recorder and traces."""

@@ -1,7 +1,8 @@
-"""What a rank does together with the ranks of a communicator, for the watchdog.
+"""Tracks the collective in progress on each communicator.
 
-`mpidl.collectives.watchdog` reads these records, to tell which rank is missing. The
-collectives of a watched communicator record themselves.
+`mpidl.collectives.watchdog` reads these records to identify missing ranks. Collectives of a watched
+communicator are recorded automatically. Collectives enqueued on a GPU return immediately on the
+host, so CUDA events are used to track their completion.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ if TYPE_CHECKING:
 
 
 class ArraySummary(NamedTuple):
-    """What messages say of an array; the array itself would keep its memory in use."""
+    """Size and dtype of an array, kept instead of the array so that it can be freed."""
 
     size: int
     dtype: Any
 
 
 class Queued(NamedTuple):
-    """One operation.
+    """A collective that was enqueued on the GPU.
 
     Attributes:
-        number: Number of the operation in its group, from 1.
+        number: Sequence number within its group, from 1.
         call: Fields of its `CollectiveCall`.
-        event: CUDA event that is recorded after it.
-        entry: Its entry in the journal; None where nothing is recorded.
-        begun: Time of its beginning in that entry, in nanoseconds.
+        event: CUDA event recorded after the collective.
+        entry: Its journal entry, or None if there is no journal.
+        begun: Start time stored in `entry`, in nanoseconds.
     """
 
     number: int
@@ -48,16 +49,16 @@ class Queued(NamedTuple):
     begun: int
 
     def finish(self) -> None:
-        """Write its end into the journal, unless later ones have taken the place."""
+        """Write the end time to the journal, unless the entry has been overwritten."""
         if self.entry is not None and self.entry[BEGUN] == self.begun:
             self.entry[ENDED] = monotonic_ns()
 
 
 class DeviceQueue:
-    """The operations of one group that the GPU of this thread has not finished.
+    """A group's collectives that are enqueued on the GPU and not yet complete.
 
     Args:
-        problem: Returns what went wrong in the background, in words; empty if nothing did.
+        problem: Function that returns the text of an asynchronous error, or "".
     """
 
     def __init__(self, problem: Callable[[], str]) -> None:
@@ -68,7 +69,7 @@ class DeviceQueue:
         self._waiting: deque[Queued] = deque()
 
     def add(self, number: int, call: tuple[str, Any, str, str], entry: memoryview | None) -> None:
-        """Note an operation that was queued on the current stream just now."""
+        """Record a collective that was just enqueued on the current stream."""
         from cupy.cuda import Event, get_current_stream
 
         stream = get_current_stream()
@@ -84,12 +85,12 @@ class DeviceQueue:
         self._waiting.append(Queued(number, (what, described, op, name), event, entry, begun))
 
     def oldest(self) -> Queued | None:
-        """The first one that is not done; for the watchdog's thread."""
+        """Return the oldest incomplete collective. Called by the watchdog thread."""
         if not self._waiting:
             return None
-        self._device.use()  # else this thread would begin to use the first one
+        self._device.use()  # otherwise this thread would create a context on GPU 0
         waiting = list(self._waiting)
-        return next((one for one in waiting if not one.event.done), None)
+        return next((queued for queued in waiting if not queued.event.done), None)
 
 
 # Methods of a watched communicator that record themselves; messages between two ranks are recorded
@@ -102,18 +103,18 @@ RECORDED = (
 )
 SENDS = ("Sendrecv", "Isend")  # of the rounds of our own collectives
 # Process-wide, as MPI's communicators: the watchdog looks at all of them.
-_made: Counter[Any] = Counter()
+_created: Counter[Any] = Counter()
 _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
 _lock = threading.Lock()
 
 
 class CollectiveCall(NamedTuple):
-    """One operation that ranks do together; ranks that do it alike have equal words and lengths.
+    """Description of a collective call. All ranks must use the same strings and buffer length.
 
     Attributes:
-        what: The operation: "all_reduce".
-        buffer: Array that it works on; None for operations without one.
-        op: What it computes, and with which root.
+        what: Name of the collective, such as "all_reduce".
+        buffer: Array that it operates on, or None.
+        op: Reduction, followed by the root if there is one.
         name: Name of the buffer in messages, such as "gradients".
     """
 
@@ -123,7 +124,7 @@ class CollectiveCall(NamedTuple):
     name: str = ""
 
     def __str__(self) -> str:
-        """In one line: "all_reduce (sum) of 10 x float32, gradients"."""
+        """Format the call, such as "all_reduce (sum) of 10 x float32, gradients"."""
         text = self.what + (f" ({self.op})" if self.op else "")
         if self.buffer is not None:
             text += f" of {self.buffer.size} x {self.buffer.dtype}"
@@ -131,25 +132,25 @@ class CollectiveCall(NamedTuple):
 
 
 class Activity:
-    """The operations that this rank has begun with the ranks of one communicator.
+    """Record of the collectives that this rank has started on one communicator.
 
     Only the thread that runs the operations writes to it. The watchdog and monitor threads read
     it without a lock, so they must read each attribute once and expect it to change.
 
     Args:
-        comm: Communicator of the ranks that do the operations.
+        comm: Communicator to track.
         name: Name for messages, such as "world".
 
     Attributes:
         rank: Rank of this process in the communicator.
-        size: Number of its ranks.
-        world: Their numbers in MPI.COMM_WORLD.
-        key: Names the activity, alike on all its ranks, which make it together.
-        comms: The communicators that its operations wait in.
-        count: Operations begun.
+        size: Number of ranks in the communicator.
+        world: The communicator's ranks in MPI.COMM_WORLD.
+        key: Identifier that is the same on all ranks, which must create the activity together.
+        comms: Communicators to revoke when ranks fail.
+        count: Number of collectives started.
         in_progress: The fields of the `CollectiveCall` in progress, as a plain tuple: making a
             `CollectiveCall` takes a tenth of the time of the shortest all-reduce.
-        queue: Operations that were queued on a GPU; None where all run on the host.
+        queue: Collectives enqueued on the GPU, or None if all run on the host.
     """
 
     queue: DeviceQueue | None = None
@@ -160,8 +161,8 @@ class Activity:
         self.size = int(comm.Get_size())
         self.world = numbers_in_world(comm)
         same = (name, tuple(self.world))
-        _made[same] += 1
-        self.key: tuple[Any, ...] = (*same, _made[same])
+        _created[same] += 1
+        self.key: tuple[Any, ...] = (*same, _created[same])
         self.comms: list[Any] = []
         self.count = 0
         self.in_progress: tuple[str, Any, str, str] | None = None
@@ -175,7 +176,7 @@ class Activity:
         return CollectiveCall(*fields) if fields is not None else None
 
     def awaited(self) -> tuple[int, CollectiveCall | None]:
-        """What this rank waits in, on the host or on its device: its number, and the call."""
+        """Return the sequence number and call of the oldest incomplete collective."""
         oldest = self.queue.oldest() if self.queue is not None else None
         return (
             (self.count, self.call)
@@ -184,25 +185,25 @@ class Activity:
         )
 
     def during(self, what: str, buffer: Any = None, op: str = "", name: str = "") -> _Recording:
-        """Context manager: record an operation while all ranks do it; see `CollectiveCall`."""
+        """Return a context manager that records a collective; see `CollectiveCall`."""
         return _Recording(self, CollectiveCall(what, buffer, op, name))
 
     def recording(self, call: CollectiveCall) -> _Recording:
-        """As `during`, of a call that is there."""
+        """Return a context manager that records `call`."""
         return _Recording(self, call)
 
     def queueing(self, call: CollectiveCall) -> _Recording:
-        """As `recording`, of what is only queued here and done by the device later."""
+        """Return a context manager that records `call` until the GPU completes it."""
         return _Queueing(self, call)
 
     def forget(self) -> None:
-        """Take this out of what is watched."""
+        """Stop watching this activity."""
         with _lock:
             _activities.discard(self)
 
 
 class _Recording:
-    """A class, since a generator would add a microsecond to every collective."""
+    """Context manager that records a call. `contextmanager` would add a microsecond."""
 
     __slots__ = ("activity", "before", "begun", "call", "entry", "outer")
 
@@ -225,7 +226,7 @@ class _Recording:
         self.activity.in_progress = self.before
         entry = self.entry
         if entry is not None:
-            if entry[BEGUN] == self.begun:  # else it has made room for later ones
+            if entry[BEGUN] == self.begun:  # otherwise the entry was overwritten
                 entry[ENDED] = monotonic_ns() if kind is None else -monotonic_ns()
             latest.entry = self.outer
 
@@ -245,27 +246,26 @@ class _Queueing(_Recording):
 
 
 def numbers_in_world(comm: MPITypes.Comm) -> list[int]:
-    """The numbers of a communicator's ranks in MPI.COMM_WORLD."""
+    """Translate the ranks of `comm` to ranks in MPI.COMM_WORLD."""
     MPI = mpi.load()
     ranks, everyone = list(range(comm.Get_size())), MPI.COMM_WORLD.Get_group()
     return list(MPI.Group.Translate_ranks(comm.Get_group(), ranks, everyone))
 
 
 def activities() -> list[Activity]:
-    """The activities of this process."""
     with _lock:
         return list(_activities)
 
 
 def watched(comm: Any, activity: Activity) -> Any:
-    """The same communicator, whose collectives record themselves in `activity`.
+    """Wrap `comm` so that its collectives are recorded in `activity`.
 
-    A call within another recorded operation is part of that one.
+    Calls nested in another recorded operation are not recorded separately.
     """
-    made = comm if is_protected(comm) else _watched_type()(comm)
-    made.activity = activity
-    activity.comms.append(made)
-    return made
+    wrapped = comm if is_protected(comm) else _watched_type()(comm)
+    wrapped.activity = activity
+    activity.comms.append(wrapped)
+    return wrapped
 
 
 @cache
@@ -276,9 +276,9 @@ def _watched_type() -> Any:
 
 
 def on_messages(hook: Callable[[str], None] | None) -> None:
-    """Call `hook` with the name of the collective before watched communicators send a message.
+    """Call `hook` with the collective's name before each send on a watched communicator.
 
-    For tests of what happens when a rank is lost between two messages; None: as it was.
+    Fault injection uses this to kill a rank between two messages. Pass None to remove the hook.
     """
     kind = _watched_type()
     for name in SENDS:
@@ -286,10 +286,10 @@ def on_messages(hook: Callable[[str], None] | None) -> None:
             if name in vars(kind):
                 delattr(kind, name)
         else:
-            setattr(kind, name, _telling(hook, getattr(mpi.load().Intracomm, name)))
+            setattr(kind, name, _with_hook(hook, getattr(mpi.load().Intracomm, name)))
 
 
-def _telling(hook: Callable[[str], None], method: Callable[..., Any]) -> Callable[..., Any]:
+def _with_hook(hook: Callable[[str], None], method: Callable[..., Any]) -> Callable[..., Any]:
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         activity = self.activity
         if activity is not None and activity.in_progress is not None:
@@ -300,9 +300,9 @@ def _telling(hook: Callable[[str], None], method: Callable[..., Any]) -> Callabl
 
 
 def recorded(comm: Any, what: str) -> AbstractContextManager[None]:
-    """Context manager: tells the watchdog of an operation on a watched communicator.
+    """Return a context manager that records an operation on a watched communicator.
 
-    Nothing on another one, or within a recorded operation.
+    Does nothing on other communicators, or inside another recorded operation.
     """
     activity: Activity | None = getattr(comm, "activity", None)
     if activity is None or activity.in_progress is not None:

@@ -1,8 +1,9 @@
-"""The last collectives of this process and their rounds, in memory that may outlive it.
+"""Journal of this process's latest collectives, and timing hooks for traces.
 
-Whoever runs a collective writes here while it runs: `mpidl.comm.monitoring.activity` its beginning
-and end, the engine each round. The short way into shared memory writes its own entries, in C
-(kernels/python/fast_shared.c knows the same layout). The flight recorder gives the memory.
+`mpidl.comm.monitoring.activity` writes the start and end of each collective, and
+`mpidl.collectives.execute` writes each round. The shared-memory fast path writes entries from C
+(kernels/python/fast_shared.c uses the same layout). The flight recorder supplies file-backed
+memory, so the journal survives a crash.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ _listener: Listener | None = None
 
 
 class RoundTimes(NamedTuple):
-    """What a rank sent and received in a round of a collective.
+    """Peers and timing of one round of a collective on this rank.
 
     Attributes:
-        ranks: The `key` of the ranks that take part, alike on all of them.
-        number: Number of the collective among them.
-        dest: Rank that was sent to, in MPI.COMM_WORLD; -1: none.
-        source: Rank that was received from; -1: none.
-        begun: When the messages were handed to MPI, in ns.
-        arrived: When they had arrived.
-        ended: When what came was in place, or added.
+        ranks: `Activity.key` of the group, the same on all of its ranks.
+        number: Sequence number of the collective within the group.
+        dest: Destination rank in MPI.COMM_WORLD, or -1 if nothing was sent.
+        source: Source rank in MPI.COMM_WORLD, or -1 if nothing was received.
+        begun: Time when the messages were posted, in ns.
+        arrived: Time when the messages completed, in ns.
+        ended: Time when the received data was stored or reduced, in ns.
     """
 
     ranks: tuple[Any, ...]
@@ -43,21 +44,21 @@ class RoundTimes(NamedTuple):
 
 RoundListener = Callable[[tuple[Any, ...]], None]
 # Called after each round of a collective that sends messages, with the fields of `RoundTimes`: a
-# plain tuple takes a fifth of the time; None: nobody wants to know
+# plain tuple takes a fifth of the time. None if tracing is off.
 on_round: RoundListener | None = None
 
 
 def listen(listener: Listener | None) -> None:
-    """Tell `listener` of each span that ends, on its own thread; None: nobody."""
+    """Set the callback for finished spans, which runs on the span's thread. None removes it."""
     global _listener
     _listener = listener
 
 
 class Span:
-    """Context manager: the time that a thread spends on something.
+    """Context manager that reports the duration of a block to the trace listener.
 
     Args:
-        thread: The kind of thread, for people.
+        thread: Display name of the thread.
     """
 
     __slots__ = ("begun", "name", "thread")
@@ -76,33 +77,33 @@ class Span:
 
 CALLS = 63  # collectives that are kept
 ENTRY = 128  # bytes of each: integers, signature, name of the algorithm
-SIZE = (1 + CALLS) * ENTRY  # the first place counts, and says where the run is
-COUNT, STEP, PHASE = range(3)  # integers of the first place
+SIZE = (1 + CALLS) * ENTRY  # the first slot is a header
+COUNT, STEP, PHASE = range(3)  # integer fields of the header
 # Integers of an entry: the rank whose message is awaited, and its bytes; number of the round; times
 # in ns (end: 0 while it runs, negative after an error); bytes of the buffer; step, number of phase
 PEER, AWAITED, ROUND, BEGUN, ENDED, NBYTES, AT_STEP, AT_PHASE = range(8)
 ALGORITHM = slice(14, 16)
-WORDS = 44  # bytes of a signature that are for people
-TEXT = slice(68, 68 + WORDS)  # where they are in an entry
+WORDS = 44  # bytes of readable text in a signature
+TEXT = slice(68, 68 + WORDS)  # position of that text in an entry
 _ENTRY = struct.Struct(f"=8q{4 + WORDS}s16x")
 
 
 @lru_cache(4096)
 def hash_words(what: str, op: str, name: str) -> int:
-    """32 bits for a collective, its operation and the name of its buffer."""
+    """Return a 32-bit hash of a collective's name, reduction and buffer name."""
     return zlib.crc32(f"{what} ({op}) {name}".encode())
 
 
 @lru_cache(4096)
 def signature(what: str, op: str, name: str) -> bytes:
-    """The same 32 bits, and the beginning of the words: 48 bytes."""
+    """Return 48 bytes that identify a call: its hash and its truncated description."""
     text = what + (f" ({op})" if op else "") + (f", {name}" if name else "")
     return struct.pack(f"=I{WORDS}s", hash_words(what, op, name), text.encode())
 
 
 @lru_cache(256)
 def algorithm_words(algorithm: Any) -> memoryview:
-    """The name of the function that makes a schedule, as the integers of an entry."""
+    """Return an algorithm's function name, packed into two 64-bit integers."""
     name = getattr(algorithm, "func", algorithm).__name__  # of a partial: the function in it
     return memoryview(name.encode()[:16].ljust(16, b"\0")).cast("q")
 
@@ -117,7 +118,7 @@ class CollectiveJournal:
         memory: Writable memory of `SIZE` bytes, all zero.
 
     Attributes:
-        place: Three integers: number of collectives begun, step and phase of the run.
+        place: Header with the number of collectives started, the step and the phase.
     """
 
     def __init__(self, memory: memoryview) -> None:
@@ -126,7 +127,7 @@ class CollectiveJournal:
         self._entries = [memory[at : at + ENTRY].cast("q") for at in range(ENTRY, SIZE, ENTRY)]
 
     def begin(self, what: str, buffer: Any, op: str, name: str) -> memoryview:
-        """A new entry, of a call (see `mpidl.comm.monitoring.activity.CollectiveCall`)."""
+        """Write and return the entry for a new call; see `CollectiveCall`."""
         place = self.place
         count = place[COUNT]
         place[COUNT] = count + 1
@@ -139,12 +140,12 @@ class CollectiveJournal:
         return self._entries[index]
 
     def copy(self) -> bytes:
-        """All of it, as `read_entries` takes it."""
+        """Return a snapshot of the journal for `read_entries`."""
         return bytes(self._memory)
 
 
 def read_entries(memory: bytes) -> Iterator[tuple[int, bytes]]:
-    """The number and the entry of each collective that a copy of a journal has, in order."""
+    """Yield (sequence number, entry) for each collective in a snapshot, oldest first."""
     (count,) = struct.unpack_from("=q", memory)
     for number in range(max(0, count - CALLS), count):
         at = (number % CALLS + 1) * ENTRY
@@ -152,10 +153,10 @@ def read_entries(memory: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class Latest:
-    """Where this process writes now.
+    """The journal and entry that this process currently writes to.
 
     Attributes:
-        journal: Where collectives are recorded; None where no flight recorder runs.
+        journal: Active journal, or None if no flight recorder is running.
         entry: Integers that describe the collective in progress, or the last one.
     """
 

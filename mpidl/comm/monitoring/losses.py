@@ -1,7 +1,7 @@
-"""Lost ranks: how a process notices them, and how it stops to wait for them.
+"""Detects failed ("lost") ranks and interrupts operations that wait for them.
 
-With User-Level Failure Mitigation (ULFM: Bland et al., 2013; `mpirun --with-ft ulfm`) MPI reports
-lost processes instead of ending the job. `mpidl.fault` makes a new job of those that are left.
+With User-Level Failure Mitigation (ULFM: Bland et al., 2013; `mpirun --with-ft ulfm`), MPI reports
+failed processes instead of aborting the job. `mpidl.fault` rebuilds the job from the survivors.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from mpidl.errors import RankLostError
 
 ENABLED = "OMPI_MCA_mpi_ft_enable"  # set by `mpirun --with-ft ulfm`
 ERRORS = ("ERR_PROC_FAILED", "ERR_PROC_FAILED_PENDING", "ERR_REVOKED")  # of MPI 4.1's ULFM
-# Not 0: kernels that wait for the memory of another rank return; they look at it while they wait.
+# Shared-memory kernels poll this flag while they wait for another rank, and return if it is set.
 STOP = ctypes.c_int64(0)
-# Ends ranks of this node that others wait for too long, by their numbers in COMM_WORLD. None: the
-# job does not go on without lost ranks.
+# Kills unresponsive ranks on this node, given their ranks in COMM_WORLD. None if fault tolerance
+# is disabled.
 end_ranks: Callable[[list[int]], None] | None = None
 _count = 0  # how many times ranks were lost
 
 
 def reported() -> bool:
-    """Whether MPI reports lost ranks in this job, instead of ending it."""
+    """Return whether MPI reports rank failures (ULFM) instead of aborting the job."""
     return os.environ.get(ENABLED, "0").lower() in ("1", "true", "yes")
 
 
 def survivable() -> bool:
-    """Whether the job goes on without lost ranks; then it must not use MPI's files and windows."""
+    """Return whether fault tolerance is enabled. If so, MPI-IO and windows must not be used."""
     return end_ranks is not None
 
 
 def count() -> int:
-    """How many times ranks were lost."""
+    """Return the number of failure events so far."""
     return _count
 
 
 def happened(since: int) -> bool:
-    """Whether ranks were lost, for those who wait for others without MPI.
+    """Return whether ranks have failed, for code that waits for other ranks outside MPI.
 
     Args:
         since: Earlier result of `count`.
@@ -50,16 +50,16 @@ def happened(since: int) -> bool:
 
 
 def error() -> RankLostError:
-    """What is raised in place of waiting for a lost rank."""
+    """Return the error to raise instead of waiting for a failed rank."""
     return RankLostError(
         "other ranks of this job were lost",
-        remedy="look for their last messages and at the state of their nodes; to continue "
+        remedy="check their last messages and the state of their nodes; to continue "
         "without them, see docs/how-to/resuming.md",
     )
 
 
 def is_loss(raised: BaseException | None) -> bool:
-    """Whether an exception, or what has caused it, says that ranks are lost."""
+    """Return whether an exception or one of its causes reports a rank failure."""
     MPI = mpi.load()
     classes = {getattr(MPI, name) for name in ERRORS if hasattr(MPI, name)}
     while raised is not None:
@@ -72,7 +72,7 @@ def is_loss(raised: BaseException | None) -> bool:
 
 
 def end_waits() -> None:
-    """Everything that waits for other ranks raises, here and on all ranks it waits with."""
+    """Revoke all communicators, so that pending operations raise on this rank and its peers."""
     global _count
     _count += not STOP.value
     STOP.value = 1
@@ -83,7 +83,7 @@ def end_waits() -> None:
 
 
 def allow_waits() -> None:
-    """Forget all communicators that were there, before new ones are made."""
+    """Stop tracking the revoked communicators and clear `STOP`, before creating new ones."""
     for activity in activities():
         activity.forget()
     STOP.value = 0

@@ -1,16 +1,15 @@
-"""Which phase of a run this process is in: one word, kept for those who watch or test a job.
+"""Tracks the current phase of a run (forward, backward, checkpoint, ...) in this process.
 
-The training loop says it a few times in a step. Who wants to know at once listens: the flight
-recorder and simulated faults (mpidl.fault). Nobody listens by default, and a call takes a tenth of
-a microsecond then.
+The training loop calls `enter` a few times per step. The flight recorder and fault injection
+register listeners. Without listeners, a call takes about 0.1 microseconds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-# Files of the flight recorder have their places here: new ones come last. "reduce": what of the
-# exchange the passes have not hidden; "update": the optimizer steps.
+# Flight recorder files store indices into this tuple, so append new phases at the end. "reduce" is
+# the communication not overlapped with the backward pass; "update" is the optimizer step.
 PHASES = (
     *("setup", "read", "forward", "backward", "reduce", "evaluate", "checkpoint", "finish"),
     "update",
@@ -23,10 +22,10 @@ _listeners: dict[str, tuple[Listener, ...]] = {}  # by phase
 
 
 def enter(phase: str, step: int | None = None) -> None:
-    """Begin a phase; the one before ends.
+    """Set the current phase and notify its listeners.
 
     Args:
-        step: Number of the step that it belongs to, from 1; None: still the same.
+        step: Step number, from 1. None keeps the current step.
     """
     global _phase, _step
     _phase = phase
@@ -37,15 +36,15 @@ def enter(phase: str, step: int | None = None) -> None:
 
 
 def current() -> tuple[str, int]:
-    """The phase, and the number of its step."""
+    """Return the current phase and step number."""
     return _phase, _step
 
 
 def listen(listener: Listener, but: Collection[str] = ()) -> None:
-    """Call `listener(phase, step)` at the beginning of phases, on the thread that trains.
+    """Call `listener(phase, step)` on the training thread whenever a phase starts.
 
     Args:
-        but: Phases that it need not know of.
+        but: Phases to skip.
     """
     for phase in PHASES:
         if phase not in but:
@@ -53,6 +52,6 @@ def listen(listener: Listener, but: Collection[str] = ()) -> None:
 
 
 def forget(listener: Listener) -> None:
-    """Undo `listen`."""
-    for phase, known in _listeners.items():
-        _listeners[phase] = tuple(one for one in known if one != listener)
+    """Remove a listener registered with `listen`."""
+    for phase, listeners in _listeners.items():
+        _listeners[phase] = tuple(other for other in listeners if other != listener)
