@@ -1,6 +1,6 @@
-"""Collective operations as schedules.
+"""Collective operations, written as schedules of rounds.
 
-One text is executed over MPI, simulated in one process, and predicted at scale.
+The same schedule can be executed over MPI, simulated in one process, or costed at any scale.
 """
 
 from mpidl.collectives.api import (

@@ -1,6 +1,8 @@
-"""Algorithms: generators of rounds, and the registries of those that can be chosen by name.
+"""Collective algorithms other than the ring, and the registries of selectable algorithms.
 
-A new all-reduce is a file with its generator and an `AllReduceAlgorithm`, and a line here.
+Each algorithm is a generator of one rank's rounds; see `mpidl.collectives.schedule`. P is the
+number of ranks. To add an all-reduce, write its generator, wrap it in an `AllReduceAlgorithm` and
+list it in `ALL_REDUCE`.
 """
 
 from __future__ import annotations
@@ -27,7 +29,11 @@ from mpidl.registry import Registry
 
 
 def any_size(rank: int, size: int, length: int, core_algorithm: Algorithm) -> Schedule:
-    """`core_algorithm`, which needs a power of two of ranks, for any number of them."""
+    """Adapt `core_algorithm`, which requires a power-of-two P, to any P.
+
+    Ranks above the largest power of two first send their buffer to a partner, and receive the
+    result from it at the end.
+    """
     core = 1 << (size.bit_length() - 1)
     extra = size - core
     whole = (0, length)
@@ -43,7 +49,12 @@ def any_size(rank: int, size: int, length: int, core_algorithm: Algorithm) -> Sc
 
 
 def rabenseifner(rank: int, size: int, length: int) -> Schedule:
-    """All-reduce of `length` elements over `size` ranks."""
+    """All-reduce by recursive halving and doubling (Rabenseifner, 2004).
+
+    Each rank sends 2 (P - 1) / P of the buffer in 2 log2 P rounds. Neighbors are reduced first, (r0
+    + r1) + (r2 + r3), so for a power-of-two P every element is summed in one fixed binary tree (see
+    `mpidl.train.step.accumulation`).
+    """
     yield from any_size(rank, size, length, _halve_and_double)
 
 
@@ -51,7 +62,6 @@ RABENSEIFNER = anywhere(rabenseifner)
 
 
 def _halve_and_double(rank: int, size: int, length: int) -> Schedule:
-    """Among a power of two of ranks."""
     low, high = 0, length
     halves = []
     distance = 1
@@ -69,7 +79,11 @@ def _halve_and_double(rank: int, size: int, length: int) -> Schedule:
 
 
 def recursive_doubling(rank: int, size: int, length: int) -> Schedule:
-    """All-reduce in ceil(log2 P) rounds; two more where P is not a power of two."""
+    """All-reduce by exchanging whole buffers at distances 1, 2, 4, ... (Thakur et al., 2005).
+
+    Suits small messages: it takes log2 P rounds, plus two if P is not a power of two. The result is
+    bitwise identical to `rabenseifner`.
+    """
     yield from any_size(rank, size, length, _exchange_and_add)
 
 
@@ -84,11 +98,11 @@ def _exchange_and_add(rank: int, size: int, length: int) -> Schedule:
 
 
 def _links(rank: int, size: int, root: int) -> Iterator[tuple[int, bool, int, int]]:
-    """This rank's edges of the tree, from the leaves to the root.
+    """Yield this rank's edges in a binomial tree, from the leaves to the root.
 
     Yields:
-        (peer, whether the peer is the parent, first rank of the subtree below the edge, relative to
-        the root, number of ranks in it).
+        (peer, whether the peer is the parent, first rank of the subtree below the edge relative to
+        the root, size of that subtree).
     """
     me = (rank - root) % size
     distance = 1
@@ -107,21 +121,21 @@ def _links(rank: int, size: int, root: int) -> Iterator[tuple[int, bool, int, in
 
 
 def reduce(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """The root's buffer becomes the reduction; the others' hold partial results."""
+    """Reduce to the root along a binomial tree. Other buffers are left with partial results."""
     for peer, parent, _, _ in _links(rank, size, root):
         send, receive = ((0, length), NOTHING) if parent else (NOTHING, (0, length))
         yield Exchange(peer, send, peer, receive, True)
 
 
 def broadcast(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """The root's buffer reaches every rank."""
+    """Broadcast the root's buffer along a binomial tree."""
     for peer, parent, _, _ in reversed(list(_links(rank, size, root))):
         send, receive = (NOTHING, (0, length)) if parent else ((0, length), NOTHING)
         yield Exchange(peer, send, peer, receive, False)
 
 
 def tree(rank: int, size: int, length: int) -> Schedule:
-    """All-reduce: up the tree, then down again."""
+    """All-reduce by a binomial-tree reduce followed by a broadcast."""
     yield from reduce(rank, size, length)
     yield from broadcast(rank, size, length)
 
@@ -130,7 +144,7 @@ TREE = anywhere(tree)
 
 
 def gather(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """Block r of rank r's buffer reaches block r of the root's.
+    """Gather block r of each rank r at the root along a binomial tree.
 
     The others' buffers hold the blocks of their subtrees.
     """
@@ -141,7 +155,7 @@ def gather(rank: int, size: int, length: int, root: int = 0) -> Schedule:
 
 
 def scatter(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """Block r of the root's buffer reaches block r of rank r's."""
+    """Send block r of the root's buffer to each rank r along a binomial tree."""
     for peer, parent, first, count in reversed(list(_links(rank, size, root))):
         for block in block_ranges(first + root, count, size, length):
             send, receive = (NOTHING, block) if parent else (block, NOTHING)
@@ -149,9 +163,9 @@ def scatter(rank: int, size: int, length: int, root: int = 0) -> Schedule:
 
 
 def exchange_pairs(rank: int, size: int, length: int) -> Schedule:
-    """Block d of rank s becomes block s of rank d, in P - 1 rounds.
+    """Run an all-to-all in P - 1 rounds: block d of rank s becomes block s of rank d.
 
-    The buffer is (2 n,): half to send, half to receive.
+    The first half of the buffer is sent, and the second half receives.
     """
     half = length // 2
     for step in range(1, size):
@@ -162,14 +176,14 @@ def exchange_pairs(rank: int, size: int, length: int) -> Schedule:
 
 
 def direct_reduce_scatter(rank: int, size: int, length: int) -> Schedule:
-    """Every rank sends every other one its block, unreduced.
+    """Reduce-scatter by sending each block directly to its owner.
 
-    Sums of 16-bit floats are rounded once only, at their end.
+    No partial sums are sent, so fp16 and bf16 results are rounded only once.
     """
-    own = block_range(rank, size, length)
+    block = block_range(rank, size, length)
     for step in range(1, size):
         dest, source = (rank + step) % size, (rank - step) % size
-        yield Exchange(dest, block_range(dest, size, length), source, own, True)
+        yield Exchange(dest, block_range(dest, size, length), source, block, True)
 
 
 def direct(rank: int, size: int, length: int) -> Schedule:
@@ -186,15 +200,16 @@ DIRECT = anywhere(direct)
 
 def bruck(rank: int, size: int, length: int) -> Schedule:
     """All-gather in ceil(log2 P) rounds; each doubles what a rank holds (Bruck et al., 1997)."""
-    held = 1
-    while held < size:
-        more = min(held, size - held)
-        dest, source = (rank - held) % size, (rank + held) % size
+    gathered = 1
+    while gathered < size:
+        more = min(gathered, size - gathered)
+        dest, source = (rank - gathered) % size, (rank + gathered) % size
         for send, receive in pair_ranges(
-            block_ranges(rank, more, size, length), block_ranges(rank + held, more, size, length)
+            block_ranges(rank, more, size, length),
+            block_ranges(rank + gathered, more, size, length),
         ):
             yield Exchange(dest, send, source, receive, False)
-        held *= 2
+        gathered *= 2
 
 
 def dissemination(rank: int, size: int, length: int) -> Schedule:
@@ -209,17 +224,20 @@ def dissemination(rank: int, size: int, length: int) -> Schedule:
 
 
 def ranks_on(placement: Placement, node: int) -> tuple[int, ...]:
-    """The ranks on `node`, ascending."""
+    """Return the ranks on `node` in ascending order."""
     return tuple(rank for rank, place in enumerate(placement) if place == node)
 
 
 @cache
 def hierarchical(placement: Placement, between: Algorithm = ring) -> Algorithm:
-    """The all-reduce for a placement of ranks.
+    """Return a two-level all-reduce for a placement of ranks.
+
+    It reduces within each node in shared memory, all-reduces among the first ranks of the nodes,
+    and broadcasts within each node. On a single node it is one shared-memory round.
 
     Args:
-        placement: The node of each rank.
-        between: Algorithm for the first ranks of all nodes; it must consist of exchanges only.
+        placement: Node index of each rank.
+        between: All-reduce algorithm between nodes. It must yield only `Exchange` rounds.
     """
     members_by_node = {node: ranks_on(placement, node) for node in sorted(set(placement))}
     leaders = sorted(members[0] for members in members_by_node.values())
@@ -241,12 +259,12 @@ def hierarchical(placement: Placement, between: Algorithm = ring) -> Algorithm:
 
 
 def reduce_scatter_on_node(rank: int, size: int, length: int) -> Schedule:
-    """Sums along one binary tree, of which each rank makes those of its block."""
+    """Reduce-scatter in shared memory, summing in a fixed binary-tree order."""
     yield Shared("reduce_scatter", 0, length, tuple(range(size)))
 
 
 def all_gather_on_node(rank: int, size: int, length: int) -> Schedule:
-    """Each rank fetches the blocks of the others."""
+    """All-gather in shared memory."""
     yield Shared("all_gather", 0, length, tuple(range(size)))
 
 
@@ -255,11 +273,9 @@ HIERARCHICAL = AllReduceAlgorithm(hierarchical, shared_memory=True)
 
 @cache
 def fixed_order(placement: Placement) -> Algorithm | None:
-    """The form whose sums run along one binary tree over all ranks.
+    """Return a hierarchical all-reduce that sums in a fixed binary tree over all ranks.
 
-    Returns:
-        None where the placement does not allow it: it needs nodes of equally many consecutive
-        ranks, a power of two.
+    Returns None unless every node has the same power-of-two number of consecutive ranks.
     """
     size = len(placement) // (max(placement) + 1)
     even = all(node == rank // size for rank, node in enumerate(placement)) if size else False
@@ -267,15 +283,15 @@ def fixed_order(placement: Placement) -> Algorithm | None:
 
 
 def _renumber(schedule: Schedule, ranks: Sequence[int]) -> Schedule:
-    """The rounds of a schedule among some of the ranks, with the numbers of these."""
+    """Map the peers of a subgroup's schedule from subgroup indices to `ranks`."""
     for step in schedule:
         if not isinstance(step, Exchange):
-            raise TypeError("only exchanges can be done by some of the ranks")
+            raise TypeError("a schedule for a subset of ranks must contain only exchanges")
         yield step._replace(dest=ranks[step.dest], source=ranks[step.source])
 
 
 def native(rank: int, size: int, length: int) -> Schedule:
-    """One round; the library chooses the algorithm."""
+    """All-reduce with the MPI library's `Allreduce`."""
     if size > 1 and length:
         yield Native(0, length)
 
@@ -283,6 +299,7 @@ def native(rank: int, size: int, length: int) -> Schedule:
 NATIVE = anywhere(native, half=False, fallback="direct")  # MPI has no 16-bit floats
 
 
+# NCCL runs in `collectives.device`. The ring, which sends as many bytes, only models its cost.
 NCCL = AllReduceAlgorithm(lambda placement: ring, on_devices=True)
 
 

@@ -1,9 +1,9 @@
-"""The collective operations that the rest of mpidl calls.
+"""Collectives, point-to-point messages and one-sided windows on flat buffers.
 
-All work in place on one flat buffer, and by default choose the algorithm. Wrong arguments raise
-CollectiveError. Ranks that disagree on what they do are told so in shared memory, in native rounds,
-and where a rank may only send (broadcast, reduce, gather, scatter); with MPIDL_GUARD=on always.
-Else their messages do not meet, and the watchdog names them.
+Collectives work in place and choose their algorithm by default. Invalid arguments raise
+CollectiveError. Mismatched calls among ranks are detected in shared memory, in native MPI calls and
+in rooted collectives (broadcast, reduce, gather, scatter), and everywhere with MPIDL_GUARD=on. In
+other cases mismatched calls block until the watchdog reports them.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ if TYPE_CHECKING:
 
 @with_former_arguments
 def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
-    """Send an array to another rank; returns once it may be changed.
+    """Send an array to another rank. Returns when the buffer can be reused.
 
     Args:
         buffer: (n,) array.
-        dest: Rank that receives.
-        tag: 0 or more; the receiver's has to be the same.
+        dest: Destination rank.
+        tag: Non-negative tag, which must match the receiver's.
     """
     group = get_group(comm)
     checks.buffer(buffer, "send", "", writable=False)
@@ -65,11 +65,11 @@ def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int
 
     Args:
         buffer: (n,) array to receive into.
-        source: Rank that sends.
-        tag: Tag that the sender gives.
+        source: Source rank.
+        tag: Tag that the sender used.
 
     Raises:
-        CollectiveError: The message has another length.
+        CollectiveError: The message size differs from the buffer size.
     """
     group = get_group(comm)
     checks.buffer(buffer, "recv", "")
@@ -80,11 +80,12 @@ def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int
 
 
 def _peer_tag(peer: int, tag: int, group: Group, what: str) -> int:
-    """The MPI tag of a message to or from another rank, after checks."""
+    """Validate the peer and tag of a point-to-point message, and return the MPI tag."""
     checks.peer(peer, group, what)
     if peer == group.rank:
         raise CollectiveError(
-            f"{what} with rank {peer}, which is this rank itself", remedy="copy the array instead"
+            f"the peer of {what} must be another rank, but rank {peer} is this rank itself",
+            remedy="copy the array instead",
         )
     return checks.wire_tag(tag, what)
 
@@ -105,11 +106,11 @@ def _receive(host: Any, source: int, group: Group, tag: int) -> None:
 
 
 def _as_wire(buffer: Any) -> Any:
-    """As integers where MPI has no such floats."""
+    """View fp16 and bf16 arrays as uint16, since MPI has no 16-bit float type."""
     return buffer.view(np.uint16) if is_half(buffer.dtype) else buffer
 
 
-# What uses windows, and what does the same by messages
+# Remedy for strategies that need windows when messages are encrypted
 ENCRYPTED = (
     "set sync.strategy = gossip, parameter_server or another one that sends messages, or encrypt "
     "between nodes only, with all ranks of the window on one node"
@@ -117,16 +118,17 @@ ENCRYPTED = (
 
 
 class Window:
-    """Memory of every rank of a communicator that all of them read and change, without its owner.
+    """One-sided (passive target) access to a memory region on each rank. Construction is
+    collective.
 
-    One epoch of access spans the life of the window. Operations are atomic by element: an element
-    is read or changed whole, several of them may be older and newer.
+    One access epoch spans the window's lifetime. Operations are atomic per element, so a read of
+    several elements may see a mix of old and new values.
 
     Args:
-        comm: Communicator of the ranks; making a window is collective.
-        count: Number of elements of this rank's memory, which starts as zeros; may be 0.
-        dtype: Data type of the elements, the same on all ranks.
-        shared: Whether all ranks are on one node and can map the memory (`shared_memory`).
+        comm: Communicator of the participating ranks.
+        count: Number of elements on this rank, initialized to zero. May be 0.
+        dtype: Element type, the same on all ranks.
+        shared: Allocate in shared memory, for `shared_memory`. All ranks must be on one node.
     """
 
     def __init__(
@@ -146,14 +148,14 @@ class Window:
         mpi.before_finalize(self.free)
 
     def shared_memory(self, rank: int) -> NDArray[Any]:
-        """The memory of `rank` itself, (count,); of a window made with `shared`."""
+        """Return a direct (count,) view of the memory of `rank`. Requires `shared=True`."""
         memory, _ = self.win.Shared_query(rank)
         return np.frombuffer(memory, self.dtype)
 
     def get(self, rank: int, out: NDArray[Any], offset: int = 0) -> None:
-        """Read the memory of `rank` from element `offset` on into `out` (n,)."""
+        """Read the memory of `rank`, starting at element `offset`, into `out` (n,)."""
         MPI = mpi.load()
-        # Get_accumulate with NO_OP: atomic by element where a Get is not
+        # Get_accumulate with NO_OP: atomic per element, whereas Get is not
         for start, stop in segments((0, out.size), transport.MOST):
             self.win.Get_accumulate(
                 np.empty(0, self.dtype),
@@ -165,7 +167,7 @@ class Window:
         self.win.Flush(rank)
 
     def accumulate(self, rank: int, values: NDArray[Any], offset: int = 0) -> None:
-        """Add `values` (n,) to the memory of `rank` from element `offset` on."""
+        """Add `values` (n,) to the memory of `rank`, starting at element `offset`."""
         MPI = mpi.load()
         values = np.ascontiguousarray(values, self.dtype)
         for start, stop in segments((0, values.size), transport.MOST):
@@ -174,7 +176,7 @@ class Window:
         self.win.Flush(rank)
 
     def fetch_and_add(self, rank: int, offset: int = 0, increment: int = 1) -> int:
-        """Add to one integer of `rank`; returns its value before."""
+        """Atomically add `increment` to an integer on `rank`; return the previous value."""
         before = np.zeros(1, self.dtype)
         increments = np.array([increment], self.dtype)
         self.win.Fetch_and_op(increments, before, rank, offset, mpi.load().SUM)
@@ -182,7 +184,7 @@ class Window:
         return int(before[0])
 
     def fetch(self, rank: int, offset: int = 0) -> int:
-        """One integer of `rank`."""
+        """Atomically read the integer at `offset` on `rank`."""
         return self.fetch_and_add(rank, offset, 0)
 
     def reset(self, rank: int, offset: int = 0) -> None:
@@ -223,29 +225,39 @@ def all_reduce(
     exact: bool = False,
     name: str = "",
 ) -> None:
-    """Reduce `buffer` over all ranks, in place; afterwards all ranks hold the same bits.
+    """Reduce `buffer` over all ranks in place. The result is bitwise identical on all ranks.
 
     Args:
-        buffer: (n,) array, C-contiguous and writable, in host or device memory; the same length and
-            dtype on every rank; float16 or bfloat16 (both added in float32), or any real or complex
-            dtype.
-        comm: The ranks: an mpi4py communicator or a Group.
+        buffer: C-contiguous, writable (n,) array in host or device memory, with the same length and
+            dtype on every rank. Any real or complex dtype works; float16 and bfloat16 are
+            accumulated in float32.
+        comm: An mpi4py communicator or a `Group`.
         op: "sum", "mean", "product", "min" or "max".
-        algorithm: "auto" or one of `ALL_REDUCE`; for device memory "auto" takes NCCL where each
-            rank has a GPU of its own.
-        exact: "auto" chooses only among algorithms that sum along one binary tree over the ranks
-            (needs a power of two of them; see mpidl.train.step.accumulation).
-        name: What the buffer is, for error messages.
+        algorithm: "auto" or a name in `ALL_REDUCE`. For device arrays, "auto" uses NCCL if no two
+            ranks share a GPU.
+        exact: Restrict "auto" to algorithms that sum in a fixed binary-tree order, for reproducible
+            results. The number of ranks must be a power of two.
+        name: Name of the buffer in error messages.
 
     Raises:
-        CollectiveError: The buffer cannot be reduced in place, a name is unknown, an integer mean
-            would overflow, or a float16 sum did.
+        CollectiveError: The buffer cannot be reduced in place, `op` or `algorithm` is unknown, an
+            integer mean could overflow, or a float16 sum overflowed.
+
+    Example:
+        >>> import numpy as np
+        >>> import mpidl
+        >>> from mpidl.collectives import all_reduce
+        >>> context = mpidl.init()
+        >>> values = np.full(3, context.rank + 1.0)
+        >>> all_reduce(values, comm=context.comm)
+        >>> values  # [3., 3., 3.] on two ranks
+        array([1., 1., 1.])
     """
     group = comm if type(comm) is Group else get_group(comm)
     fast = group.fast
-    # The short way into shared memory: `_all_reduce` does the same, but its checks, the choice and
-    # the plan take 5 us where the reduction of a small array takes 2. What this way cannot take
-    # goes on below, and so do wrong arguments, which are named there.
+    # Shared-memory fast path. `_all_reduce` gives the same result, but its checks and planning
+    # take 5 us, while reducing a small array takes 2 us. Unsupported and invalid arguments fall
+    # through to `_all_reduce`.
     if (
         fast is not None
         and algorithm == "auto"
@@ -259,7 +271,7 @@ def all_reduce(
         if code is not None and dtype.isnative:
             if name:
                 words = signature("all_reduce", op, name)
-            # by hand what `recording` does: that takes half a microsecond
+            # `group.recording`, inlined to save half a microsecond
             before = group.in_progress
             group.count += 1
             group.in_progress = ("all_reduce", buffer, op, name)
@@ -279,7 +291,7 @@ def all_reduce(
 
 
 def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool, name: str) -> None:
-    if group.mixed and is_device(buffer):  # the others choose by what host memory allows
+    if group.mixed and is_device(buffer):  # match the algorithm choice of the CPU ranks
         with host_view(buffer) as host:
             all_reduce(host, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
         return
@@ -302,44 +314,44 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
 
 
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:
-    """Reduce over all ranks into the root's `buffer` (n,); the others' contents are undefined."""
+    """Reduce `buffer` (n,) over all ranks into the root's. Other ranks' buffers become undefined."""
     _run_rooted(algorithms.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
 
 
 def broadcast(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
-    """The root's `buffer` (n,) reaches every rank, in place."""
+    """Copy the root's `buffer` (n,) to every rank, in place."""
     _run_rooted(algorithms.broadcast, CollectiveCall("broadcast", buffer, "sum", name), comm, root)
 
 
 def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
-    """Block r of rank r's `buffer` (n,) reaches the root's.
+    """Copy block r of rank r's `buffer` (n,) into the root's buffer, for every rank r.
 
-    Blocks are those of `schedule.block_range`; other ranks' buffers serve as room for what they
-    pass on.
+    `schedule.block_range` defines the blocks. On other ranks, the rest of the buffer is overwritten
+    with forwarded data.
     """
     _run_rooted(algorithms.gather, CollectiveCall("gather", buffer, "sum", name), comm, root)
 
 
 def scatter(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Any:
-    """Block r of the root's `buffer` (n,) reaches rank r; returns the view of it."""
+    """Copy block r of the root's `buffer` (n,) to rank r, and return a view of that block."""
     _run_rooted(algorithms.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
-    return _own_block(buffer, get_group(comm))
+    return _local_block(buffer, get_group(comm))
 
 
 def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "") -> Any:
-    """Reduce over all ranks; rank r keeps block r.
+    """Reduce `buffer` over all ranks, leaving block r of the result on rank r.
 
-    P - 1 rounds, (P - 1) / P * n elements sent per rank (Patarasu and Yuan, 2009); on one node in
-    shared memory, with the same bits as `all_reduce`.
+    Each rank sends (P - 1) / P * n elements in P - 1 rounds (Patarasu and Yuan, 2009). On a single
+    node it uses shared memory and is bitwise identical to `all_reduce`.
 
     Args:
-        buffer: (n,) array, changed in place; outside of the own block it is then undefined.
-        comm: Communicator of the ranks that take part.
-        op: Reduction, as in `all_reduce`.
-        name: What the buffer is, for error messages.
+        buffer: (n,) array, modified in place. Undefined afterwards outside this rank's block.
+        comm: An mpi4py communicator or a `Group`.
+        op: "sum", "mean", "product", "min" or "max".
+        name: Name of the buffer in error messages.
 
     Returns:
-        The view of the own block.
+        A view of this rank's block.
     """
     checks.buffer(buffer, "reduce_scatter", name)
     schedule: Algorithm = (
@@ -349,24 +361,24 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
     if _shares_blocks(buffer, group):
         schedule = reduce_scatter_on_node
     _run_in_place(schedule, CollectiveCall("reduce_scatter", buffer, op, name), group)
-    return _own_block(buffer, group)
+    return _local_block(buffer, group)
 
 
 def _shares_blocks(buffer: Any, group: Group) -> bool:
-    """Whether ranks exchange the blocks of a buffer in the memory of their node."""
+    """Return whether reduce-scatter and all-gather of `buffer` can use shared memory."""
     able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
     return able and isinstance(buffer, ndarray) and buffer.dtype.kind != "c"
 
 
 def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str = "") -> None:
-    """Block r of rank r's `buffer` (n,) reaches every rank.
+    """Copy block r of rank r's `buffer` (n,) to every rank, for every rank r.
 
     Args:
         buffer: (n,) array, changed in place.
         comm: Communicator of the ranks that take part.
-        algorithm: One of `ALL_GATHER`, or "auto": shared memory on one node, else bruck below 64
-            KiB.
-        name: What the buffer is, for error messages.
+        algorithm: A name in `ALL_GATHER`, or "auto": shared memory on a single node, else "bruck"
+            below 64 KiB and "ring" otherwise.
+        name: Name of the buffer in error messages.
     """
     checks.buffer(buffer, "all_gather", name)
     chosen = algorithm
@@ -381,23 +393,24 @@ def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str =
 
 
 def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
-    """Block d of rank s's `send` becomes block s of rank d's `receive`.
+    """Copy block d of rank s's `send` to block s of rank d's `receive`, for all s and d.
 
     Args:
         send: (n,) array; n is a multiple of the number of ranks.
         receive: (n,) array of the same dtype.
         comm: Communicator of the ranks that take part.
-        name: What the buffer is, for error messages.
+        name: Name of the buffer in error messages.
     """
     group = get_group(comm)
     checks.buffer(send, "all_to_all", name, writable=False)
     checks.buffer(receive, "all_to_all", name)
     if send.size != receive.size or send.size % group.size or send.dtype != receive.dtype:
         raise CollectiveError(
-            f"all_to_all of {send.size} x {send.dtype} into {receive.size} x {receive.dtype} "
+            f"cannot run all_to_all of {send.size} x {send.dtype} into {receive.size} x "
+            f"{receive.dtype} "
             f"among {group.size} ranks",
             where=name,
-            remedy=f"both need equal dtypes and equal lengths, a multiple of {group.size}",
+            remedy=f"use equal dtypes and equal lengths, a multiple of {group.size}",
         )
     both = array_module(send).empty(2 * send.size, send.dtype)
     both[: send.size] = send
@@ -408,7 +421,7 @@ def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
 
 
 def barrier(*, comm: Ranks) -> None:
-    """Return once every rank has called it."""
+    """Block until every rank has called this function."""
     _run_in_place(
         algorithms.dissemination, CollectiveCall("barrier", np.zeros(2, np.uint8), "sum"), comm
     )
@@ -417,15 +430,15 @@ def barrier(*, comm: Ranks) -> None:
 def run_rounds(
     rounds: Iterable[Round], buffer: Any, *, comm: Ranks, what: str, name: str = ""
 ) -> None:
-    """Execute rounds that replace (never reduce) ranges of `buffer`.
+    """Execute a custom schedule whose rounds overwrite (never reduce) ranges of `buffer`.
 
     Args:
-        rounds: Asked for one by one, each while the one before it is in flight if that is large:
-            what the caller does between them costs no time on a slow network.
+        rounds: This rank's rounds, consumed lazily. The next round is requested while a large
+            message is in flight, so work done in a generator overlaps with communication.
         buffer: (n,) array.
-        comm: Communicator of the ranks that take part.
-        what: Name of the operation in messages of the watchdog.
-        name: What the buffer is, for error messages.
+        comm: An mpi4py communicator or a `Group`.
+        what: Name of the operation in watchdog messages.
+        name: Name of the buffer in error messages.
     """
     group = get_group(comm)
     checks.buffer(buffer, what, name)
@@ -441,15 +454,12 @@ def _run_in_place(
     root: int | None = None,
     by_name: bool = False,
 ) -> None:
-    """Check and run a call.
+    """Validate and run a collective.
 
     Args:
-        schedule: Algorithm that makes the rounds.
-        call: Operation and buffer; its `op` is the reduction.
-        comm: Communicator of the ranks that take part.
-        root: Root of a collective in which some ranks only send. All compare their calls before,
-            since such a rank would not notice that the others do something else.
-        by_name: Whether the caller has chosen the algorithm: then NCCL does not take its place.
+        root: Root of a rooted collective. Ranks then compare their calls first, because a rank that
+            only sends would not notice a mismatch.
+        by_name: Whether the caller chose the algorithm explicitly, which disables NCCL.
     """
     group = get_group(comm)
     what, buffer, op, name = call
@@ -459,11 +469,11 @@ def _run_in_place(
     if group.size == 1 or (not buffer.size and not rooted):
         return
     compare = group.guard == "on" or (rooted and group.guard != "off")
-    told = call._replace(op=f"{op}, root {root}") if rooted else call
+    described = call._replace(op=f"{op}, root {root}") if rooted else call
     if type(buffer) is not ndarray and not by_name and goes_by_nccl(buffer, group):
-        run_by_nccl(told, group, op, root=root or 0, compare=compare)
+        run_by_nccl(described, group, op, root=root or 0, compare=compare)
         return
-    run(schedule, told, group, op, compare=compare)
+    run(schedule, described, group, op, compare=compare)
 
 
 def _run_rooted(
@@ -478,6 +488,6 @@ def _with_root(schedule: Callable[..., Schedule], root: int) -> Algorithm:
     return partial(schedule, root=root)
 
 
-def _own_block(buffer: Any, group: Group) -> Any:
+def _local_block(buffer: Any, group: Group) -> Any:
     low, high = block_range(group.rank, group.size, buffer.size)
     return buffer[low:high]

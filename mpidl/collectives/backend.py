@@ -1,4 +1,4 @@
-"""The backends of a job: all ranks know which of them have no GPU, and GPUs work alike."""
+"""Assigns GPUs to ranks and selects the compute backend consistently across a job."""
 
 from __future__ import annotations
 
@@ -17,47 +17,48 @@ from mpidl.backend.select import (
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
 
-# The GPU of this process. Ranks that go on without lost ones keep theirs, where their memory is;
-# and the GPU of a lost one may be the reason for the loss.
+# This process's GPU. After a rank failure, survivors keep their GPUs: their arrays are there, and
+# the failed rank's GPU may be faulty.
 _gpu: int | None = None
 
 
 def create_ops_together(name: str, context: Context, *, tf32: bool = False) -> Ops:
-    """`create_ops` for all ranks of a job, with one message, and the same ways on all GPUs.
+    """Create the backend on all ranks, with the same fast paths on all GPUs.
 
     Collective.
 
     Args:
         name: "auto", "numpy" or "cupy".
-        tf32: Whether matrix products on GPUs may use TF32.
+        tf32: Whether GPU matmuls may use TF32.
 
     Raises:
-        BackendError: "cupy" was asked for and a rank cannot have it; on all ranks together.
+        BackendError: On all ranks, if "cupy" was requested and a rank cannot use it.
     """
     gpu = take_gpu(name, context)
     return build_ops(agree(name, context, gpu), gpu, context.threads, tf32=tf32)
 
 
 def take_gpu(name: str, context: Context) -> int:
-    """The number of the GPU that this process uses, if it uses one. Collective."""
+    """Assign GPUs to all ranks and return the index of this rank's GPU. Collective."""
     global _gpu
-    found = 0 if backend_name(name) == "numpy" else count_gpus()
-    if _gpu is None:  # the others of a node may use GPUs too: spares, or another part of the job
+    gpu_count = 0 if backend_name(name) == "numpy" else count_gpus()
+    if _gpu is None:  # spares and ranks outside the communicator may use this node's GPUs too
         whole = context.size == launcher.size()
         _gpu = context.local_rank if whole else (launcher.local_rank() or 0)
-    own = context.node, _gpu % max(1, found), found
-    _gpu = divide_gpus(context.allgather_object(own, tuple[int, int, int]))[context.rank]
+    request = context.node, _gpu % max(1, gpu_count), gpu_count
+    _gpu = divide_gpus(context.allgather_object(request, tuple[int, int, int]))[context.rank]
     return _gpu
 
 
 def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
-    """Give each rank a GPU of its own, as long as there are any.
+    """Give each rank a distinct GPU while free GPUs remain.
 
     Args:
-        wanted: Node of each rank, the GPU that it wants, and how many it sees.
+        wanted: For each rank: its node, its preferred GPU and the number of GPUs it sees.
 
     Returns:
-        Their GPUs: the first that wants one has it; others have the lowest that nobody wants.
+        The GPU index of each rank. If several ranks prefer one GPU, the lowest rank gets it, and
+        the others get the lowest GPUs that no rank prefers.
     """
     taken = {(node, gpu) for node, gpu, _ in wanted}
     given: list[int] = []
@@ -71,23 +72,23 @@ def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
 
 
 def agree(name: str, context: Context, gpu: int) -> str:
-    """The backend of this rank, "numpy" or "cupy". Collective.
+    """Select and return this rank's backend, "numpy" or "cupy". Collective.
 
     Args:
-        name: "auto", "numpy" or "cupy", as for `create_ops_together`.
-        gpu: Number of the GPU that this process would use.
+        name: "auto", "numpy" or "cupy".
+        gpu: Index of the GPU that this process would use.
 
     Raises:
-        BackendError: As for `create_ops_together`.
+        BackendError: On all ranks, if "cupy" was requested and a rank cannot use it.
     """
     with context.fail_together("looking for GPUs"):
-        own = choose(name, gpu)
-    joined = join(context.allgather_object(own, ChosenBackend))
+        local = choose(name, gpu)
+    joined = join(context.allgather_object(local, ChosenBackend))
     with context.fail_together("choosing a backend"):
         settle(name, joined, speaks=context.is_root)
-    if own.backend == "cupy":
+    if local.backend == "cupy":
         _take(joined, gpu)
-    return own.backend
+    return local.backend
 
 
 def _take(joined: ChosenBackend, gpu: int) -> None:

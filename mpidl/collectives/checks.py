@@ -1,4 +1,4 @@
-"""Refuses what cannot work before a byte is sent; checks agreement and overflows."""
+"""Validates the arguments of collectives, and detects mismatched calls and overflows."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ LEAST_TAG_UB = 32_767  # what every MPI library allows
 
 
 def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
-    """Raise CollectiveError unless an array of any shape can be sent as it lies in memory.
+    """Raise CollectiveError unless `value` is a contiguous array that MPI can send without a copy.
 
     Args:
-        value: Array to check.
-        writable: Whether the operation also writes into it.
+        writable: Whether the array must also be writable.
     """
     if (
         type(value) is np.ndarray
@@ -35,12 +34,12 @@ def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
         and value.dtype.num in NUMBERS
         and value.dtype.isnative
     ):
-        return  # nearly always: the rest says what is wrong
+        return  # fast path for the common case
     if not hasattr(value, "dtype") or not hasattr(value, "flags") or isinstance(value, np.generic):
         raise CollectiveError(
             f"{what} needs an array, got {type(value).__name__}",
             where=name,
-            remedy="make one: numpy.asarray(...)",
+            remedy="convert it with numpy.asarray(...)",
         )
     if value.dtype.num not in NUMBERS and value.dtype.char not in "FD":
         raise CollectiveError(
@@ -50,7 +49,7 @@ def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
         )
     if not value.dtype.isnative:
         raise CollectiveError(
-            f"{what} cannot send dtype {value.dtype.str}: its byte order is not this machine's",
+            f"{what} cannot send dtype {value.dtype.str}: its byte order is not native",
             where=name,
             remedy="convert first: array.astype(array.dtype.newbyteorder('='))",
         )
@@ -66,7 +65,7 @@ def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
 
 
 def refuse_read_only(what: str, name: str) -> NoReturn:
-    """The error for an array that cannot be changed in place."""
+    """Raise the error for a read-only array in an in-place operation."""
     raise CollectiveError(
         f"{what} works in place, and this array is read-only",
         where=name,
@@ -75,7 +74,7 @@ def refuse_read_only(what: str, name: str) -> NoReturn:
 
 
 def buffer(value: Any, what: str, name: str, *, writable: bool = True) -> None:
-    """As `array`, of a single axis."""
+    """Validate like `array`, and also require a 1-D shape."""
     array(value, what, name, writable=writable)
     if value.ndim != 1:
         raise CollectiveError(
@@ -86,14 +85,14 @@ def buffer(value: Any, what: str, name: str, *, writable: bool = True) -> None:
 
 
 def operation(op: str, dtype: Any, name: str) -> None:
-    """Raise CollectiveError for an operation that is unknown, or that `dtype` does not have."""
+    """Raise CollectiveError if `op` is unknown or is not defined for `dtype`."""
     if not isinstance(op, str) or op not in OP_CODES:
         raise CollectiveError(
             f"unknown operation {op!r}", where=name, remedy=f"choose one of {[*OP_CODES]}"
         )
     if dtype.kind == "c" and op not in ("sum", MEAN):
         raise CollectiveError(
-            f"complex numbers have no {op!r} here", where=name, remedy="use sum or mean"
+            f"{op!r} is not supported for complex numbers", where=name, remedy="use sum or mean"
         )
 
 
@@ -108,7 +107,7 @@ def known(algorithm: str, registry: Registry[Any], where: str) -> None:
 
 
 def encryptable(algorithm: str, group: Group) -> None:
-    """Raise SecurityError for MPI's own all-reduce among ranks that encrypt their messages."""
+    """Raise SecurityError if the native all-reduce is requested in an encrypted group."""
     if algorithm == "native" and group.protected:
         raise SecurityError(
             "MPI's own all-reduce cannot be encrypted",
@@ -122,38 +121,38 @@ def peer(rank: int, group: Group, what: str) -> None:
     """Raise CollectiveError unless `rank` is a rank of the group."""
     if not isinstance(rank, int | np.integer) or not 0 <= rank < group.size:
         raise CollectiveError(
-            f"{what} with rank {rank!r} in a group of {group.size}",
+            f"{what}: invalid rank {rank!r} in a group of {group.size}",
             remedy=f"choose 0 to {group.size - 1}",
         )
 
 
 def wire_tag(tag: int, what: str) -> int:
-    """The MPI tag for a tag of the user's, apart from those of collectives.
+    """Map a user's tag to an MPI tag outside the range reserved for collectives.
 
     Raises:
-        CollectiveError: It is out of range.
+        CollectiveError: The tag is out of range.
     """
     MPI = mpi.load()
     most = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or LEAST_TAG_UB) - TAGS
     if not isinstance(tag, int | np.integer) or not 0 <= tag <= most:
         raise CollectiveError(
-            f"{what} with tag {tag!r}", remedy=f"choose a whole number from 0 to {most}"
+            f"{what}: invalid tag {tag!r}", remedy=f"choose an integer from 0 to {most}"
         )
     return int(tag) if tag < FIRST_TAG else int(tag) + TAGS
 
 
 def agreement(group: Group, value: Any = None) -> None:
-    """The guard: raise on every rank, naming each rank's call, unless all make the same one.
+    """Raise on every rank, listing each rank's call, unless all ranks make the same call.
 
-    Operation, reduction, root and name of the call in progress are compared, and length and dtype
-    of `value`. Costs a microsecond in the shared memory of one node, else a small native
-    all-reduce.
+    Compares the collective, reduction, root and buffer name, and the length and dtype of `value`.
+    Takes about a microsecond on a single node, and a small native all-reduce otherwise.
     """
     number = 0 if value is None else value.size * 16 + NUMBERS.get(value.dtype.num, 15)
     if group.fast is not None:
         group.fast.compare(number)
         return
     mark, both = call_hash(group.call), group.guard_buffer
+    # The maxima of x and -x give the maximum and minimum in one all-reduce.
     both[:] = number, -number, mark, -mark
     group.comm.Allreduce(mpi.load().IN_PLACE, both, op=mpi.load().MAX)
     if both[0] != -both[1] or both[2] != -both[3]:
@@ -165,8 +164,7 @@ def agreement(group: Group, value: Any = None) -> None:
 def mean(value: Any, group: Group, name: str, add: Callable[[Any], None], count: int) -> None:
     """Replace an array by its mean over ranks.
 
-    The sum of 16-bit floats is one in float32, which is divided and then rounded once. Integers are
-    rounded down.
+    fp16 and bf16 are summed and divided in float32, then rounded once. Integers are rounded down.
 
     Args:
         value: (n,) array, changed in place.
@@ -196,7 +194,7 @@ def mean(value: Any, group: Group, name: str, add: Callable[[Any], None], count:
 
 def _refuse_overflow(value: Any, group: Group, name: str) -> None:
     if group.guard != "off":
-        # before an exchange that ranks with another operation do not take part in
+        # compare first: ranks with a different reduction would not join the all-gather below
         agreement(group, value)
     peak = max(abs(int(value.max())), abs(int(value.min())))
     peaks = objects.allgather(group.comm, peak, int)
@@ -215,12 +213,10 @@ def _refuse_overflow(value: Any, group: Group, name: str) -> None:
 def overflow(
     value: Any, op: str, group: Group, name: str, *, everywhere: bool = True
 ) -> Iterator[None]:
-    """Context manager around a reduction, for `refuse_overflowed`.
+    """Wrap a reduction, and check its result with `refuse_overflowed`.
 
     Args:
-        value: (n,) array of the collective.
-        op: Reduction, one of `OPERATIONS`.
-        everywhere: Whether all ranks hold the same result; else each looks at its own.
+        everywhere: Whether all ranks hold the same result. If not, they combine their checks.
     """
     if value.dtype != FLOAT16 or op in ("min", "max"):
         yield
@@ -233,24 +229,24 @@ def overflow(
 def refuse_overflowed(
     value: Any, peak: float, op: str, group: Group, name: str, *, everywhere: bool = True
 ) -> None:
-    """Refuse a float16 result that is not finite although every input was.
+    """Raise if a float16 result is not finite although all inputs were finite.
 
     Args:
         value: The (n,) result.
         peak: The largest magnitude of this rank's input.
         op: Reduction, one of `OPERATIONS`.
-        everywhere: Whether all ranks hold the same result; else each looks at its own.
+        everywhere: Whether all ranks hold the same result. If not, they combine their checks.
 
     Raises:
         CollectiveError: On every rank.
     """
     broken = ~np.isfinite(value)
-    found = bool(broken.any())
-    if not (found if everywhere else objects.largest(group.comm, found)):
+    overflowed = bool(broken.any())
+    if not (overflowed if everywhere else objects.largest(group.comm, overflowed)):
         return
     peaks = objects.allgather(group.comm, peak, float)
     if np.isfinite(peaks).all():
-        at = f" at element {int(broken.argmax())}" if found else ""
+        at = f" at element {int(broken.argmax())}" if overflowed else ""
         raise CollectiveError(
             f"float16 overflow: the {op} over {group.size} ranks exceeds 65504{at}; "
             f"rank {int(np.argmax(peaks))} had the largest value, {max(peaks):g}",

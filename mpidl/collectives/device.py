@@ -1,7 +1,12 @@
-"""How device memory travels between the ranks of a group, which decide that together.
+"""Collectives on device arrays with NCCL, and selection of a group's device transport.
 
-By NCCL where each of them has a GPU of its own; else by MPI from device memory where that is known
-to work; else through host memory.
+A group uses NCCL if no two ranks share a GPU, else GPU-aware MPI if that is known to work, else
+staging through host memory.
+
+NCCL accumulates fp16 and bf16 in half precision, drops NaN in min and max, and sums in an order
+that depends on the number of ranks. When that matters, each rank instead receives its block from
+all ranks and reduces it in the order of `reduction.tree_reduce`; the blocks are then gathered. This
+sends as many bytes as a ring.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ SCRATCH = 64 << 20  # bytes of the parts that a rank receives at once
 
 
 class DeviceCollectives:
-    """The collectives of one group, in place on (n,) device arrays, queued on the current stream.
+    """In-place NCCL collectives on (n,) device arrays, enqueued on the current stream.
 
     Args:
         communicator: NCCL communicator of the ranks' GPUs.
@@ -34,14 +39,14 @@ class DeviceCollectives:
         self._others = [rank for rank in range(self.size) if rank != self.rank]
 
     def run(self, what: str, array: Any, op: str, *, root: int = 0, exact: bool = False) -> None:
-        """Do a collective of `mpidl.collectives.api`.
+        """Enqueue one of the collectives in `mpidl.collectives.api`.
 
         Args:
             what: Name of the collective.
-            array: (n,) device array, as for that collective.
+            array: (n,) device array, modified in place.
             op: Reduction; "mean" for 16-bit floats only.
-            root: Root of the collective, where it has one.
-            exact: Whether to sum along one binary tree over the ranks.
+            root: Root rank of a rooted collective.
+            exact: Whether to sum in a fixed binary-tree order.
         """
         if what in ("all_reduce", "reduce", "reduce_scatter"):
             self._reduce(what, array, op, root, exact)
@@ -60,8 +65,8 @@ class DeviceCollectives:
         return [block_range(rank, self.size, array.size) for rank in range(self.size)]
 
     def _reduce(self, what: str, array: Any, op: str, root: int, exact: bool) -> None:
-        if not self._is_nccls(array.dtype, op, exact):
-            self._reduce_own_block(array, op)
+        if not self._matches_nccl(array.dtype, op, exact):
+            self._reduce_local_block(array, op)
             if what == "all_reduce":
                 self._all_gather(array)
             elif what == "reduce":
@@ -77,16 +82,16 @@ class DeviceCollectives:
                 for owner, (start, stop) in enumerate(self._blocks(array)):
                     self.communicator.reduce(array[start:stop], op, owner)
 
-    def _is_nccls(self, dtype: np.dtype[Any], op: str, exact: bool) -> bool:
-        """Whether NCCL reduces as we do: two numbers have only one order."""
+    def _matches_nccl(self, dtype: np.dtype[Any], op: str, exact: bool) -> bool:
+        """Return whether NCCL's reduction matches mpidl's. Two ranks have only one order."""
         if dtype.num not in TYPES or op == MEAN:
             return False
         return dtype.kind not in "fc" or (
             op not in ("min", "max") and (not exact or self.size == 2)
         )
 
-    def _reduce_own_block(self, array: Any, op: str) -> None:
-        """This rank's block becomes that of all ranks, reduced; the others stay as they are."""
+    def _reduce_local_block(self, array: Any, op: str) -> None:
+        """Reduce this rank's block over all ranks, leaving other blocks unchanged."""
         blocks = self._blocks(array)
         step = max(1, SCRATCH // (self.size * array.itemsize))
         for low in range(0, max(stop - start for start, stop in blocks), step):
@@ -109,7 +114,7 @@ class DeviceCollectives:
                     self.communicator.broadcast(array[start:stop], owner)
 
     def _move_blocks(self, array: Any, root: int, *, towards: bool) -> None:
-        """Each rank's own block goes to the root, or comes from it."""
+        """Gather the ranks' blocks at the root if `towards`, else scatter them."""
         blocks = [array[start:stop] for start, stop in self._blocks(array)]
         at_root = [(blocks[rank], rank) for rank in self._others] if self.rank == root else []
         elsewhere = [(blocks[self.rank], root)] if self.rank != root else []
@@ -117,7 +122,7 @@ class DeviceCollectives:
         self.communicator.exchange(sent, received)
 
     def _all_to_all(self, both: Any) -> None:
-        """Blocks of the first half of an array go to the ranks; what comes is in the second."""
+        """Send blocks from the first half of `both`; receive into the second half."""
         length = both.size // 2
         sent, received = both[:length], both[length:]
         blocks = [(rank, *block_range(rank, self.size, length)) for rank in self._others]
@@ -128,7 +133,7 @@ class DeviceCollectives:
 
 
 def _along_tree(rows: Any, op: str) -> Any:
-    """The reduction of the rows of an array (P, n), which it changes; 16-bit floats in float32."""
+    """Reduce the rows of a (P, n) array in binary-tree order, overwriting the array."""
     size = len(rows)
     if is_half(rows.dtype):
         rows = rows.astype(np.float32)
@@ -142,14 +147,14 @@ def _along_tree(rows: Any, op: str) -> Any:
     return rows[0]
 
 
-ENCRYPTED = "messages are encrypted, and those of NCCL would not be"
+ENCRYPTED = "messages are encrypted, which NCCL does not support"
 
 
 class Route(NamedTuple):
-    """What was decided, alike on all ranks.
+    """A group's transport for device arrays, the same on all ranks.
 
     Attributes:
-        by_nccl: Collectives of NCCL; None where device memory travels by messages.
+        by_nccl: NCCL collectives, or None if device arrays are sent with MPI.
         aware: Whether MPI can read device memory.
         words: Description for messages: "NCCL 2.27 over 8 GPUs", "through host memory (why)".
     """
@@ -160,22 +165,21 @@ class Route(NamedTuple):
 
 
 def choose_route(group: Any, *, messages: str = "") -> Route:
-    """Decide for a group. Collective.
+    """Select the transport for a group whose ranks all use a GPU. Collective.
 
     Args:
-        group: The ranks, all of which have device memory.
-        messages: Why NCCL is not wanted; empty if it is.
+        messages: Reason not to use NCCL, or "" to allow it.
     """
-    made, words = (None, messages) if messages else _connect(group)
-    if made is not None:
-        return Route(made, False, words)
+    collectives, description = (None, messages) if messages else _connect(group)
+    if collectives is not None:
+        return Route(collectives, False, description)
     if reads_devices(group):
-        return Route(None, True, f"MPI from device memory ({words})")
-    return Route(None, False, f"through host memory ({words})")
+        return Route(None, True, f"MPI from device memory ({description})")
+    return Route(None, False, f"through host memory ({description})")
 
 
 def _connect(group: Any) -> tuple[DeviceCollectives | None, str]:
-    """NCCL among the GPUs of a group, and which; or None, and why not."""
+    """Set up NCCL. Return (collectives, description), or (None, reason) if it is unusable."""
     if group.protected:
         return None, ENCRYPTED
     ranks = objects.allgather(group.comm, _examine(), nccl.Examined)
@@ -184,11 +188,11 @@ def _connect(group: Any) -> tuple[DeviceCollectives | None, str]:
     communicator, problem = nccl.connect(group.comm, group.world)
     if communicator is None:
         return None, problem
-    made = DeviceCollectives(communicator)
-    if not objects.smallest(group.comm, int(_proves_itself(made))):
+    collectives = DeviceCollectives(communicator)
+    if not objects.smallest(group.comm, int(_passes_self_test(collectives))):
         communicator.release()
         return None, "a first sum by NCCL was wrong"
-    return made, f"NCCL {ranks[0].version} over {group.size} GPUs"
+    return collectives, f"NCCL {ranks[0].version} over {group.size} GPUs"
 
 
 def _examine() -> nccl.Examined:
@@ -200,37 +204,37 @@ def _examine() -> nccl.Examined:
         from mpidl.backend.cuda.checks.ways import ways_of
 
         if not ways_of(int(cupy.cuda.Device().id))["nccl"]:
-            return nccl.Examined("its trial has failed: mpidl doctor --gpu tells more")
+            return nccl.Examined("the NCCL self-test failed: run mpidl doctor --gpu")
         return nccl.examine()
     except Exception as error:  # a library that does not fit, a GPU that does not answer
         return nccl.Examined(f"NCCL cannot be used: {error or type(error).__name__}")
 
 
 def _obstacle(ranks: list[nccl.Examined], nodes: tuple[int, ...]) -> str:
-    """Why these ranks cannot use NCCL together; "" if nothing is known."""
+    """Return the reason why these ranks cannot use NCCL together, or ""."""
     places: dict[tuple[int, str], int] = {}
-    for rank, (own, node) in enumerate(zip(ranks, nodes, strict=True)):
-        if own.problem:
-            return own.problem
-        if own.version != ranks[0].version:
-            return f"rank 0 has NCCL {ranks[0].version}, rank {rank} {own.version}"
-        other = places.setdefault((node, own.gpu), rank)
+    for rank, (info, node) in enumerate(zip(ranks, nodes, strict=True)):
+        if info.problem:
+            return info.problem
+        if info.version != ranks[0].version:
+            return f"rank 0 has NCCL {ranks[0].version}, rank {rank} {info.version}"
+        other = places.setdefault((node, info.gpu), rank)
         if other != rank:
-            return f"ranks {other} and {rank} share a GPU, which NCCL refuses: start one for each"
+            return f"ranks {other} and {rank} share a GPU, which NCCL rejects: use one rank per GPU"
     return ""
 
 
-def _proves_itself(made: DeviceCollectives) -> bool:
-    """A sum whose result is known; it also connects the GPUs, before any capture."""
+def _passes_self_test(collectives: DeviceCollectives) -> bool:
+    """Check a known all-reduce. This also connects the GPUs before any graph capture."""
     import cupy
 
-    values = cupy.full(made.size, made.rank + 1.0, np.float32)
-    made.run("all_reduce", values, "sum")
-    return bool((values.get() == made.size * (made.size + 1) / 2).all())
+    values = cupy.full(collectives.size, collectives.rank + 1.0, np.float32)
+    collectives.run("all_reduce", values, "sum")
+    return bool((values.get() == collectives.size * (collectives.size + 1) / 2).all())
 
 
 def reads_devices(group: Any) -> bool:
-    """Whether MPI reads the device memory of all these ranks. Collective."""
+    """Return whether MPI is GPU-aware on all ranks of the group. Collective."""
     if group.protected:
         return False
     known = gpu_aware.wanted()

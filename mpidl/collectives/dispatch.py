@@ -1,6 +1,7 @@
-"""From a checked call to its schedule: choose, record, compare, bring memory to where MPI reads it.
+"""Selects the algorithm for a validated call and runs it.
 
-The layer between the public functions (`api`) and the engine.
+"auto" chooses by message size and rank placement, or from the table measured by `mpidl tune`. This
+layer also records the call, compares it across ranks and stages device memory.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ SHORT, LONG = 64 << 10, 1 << 20  # bytes
 
 
 def table_path() -> Path:
-    """Where `mpidl tune` writes: MPIDL_TUNE, or the user's configuration folder."""
+    """Return the path of the tuning table: MPIDL_TUNE, or a file in the user's config folder."""
     config = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     return Path(TUNE.value or f"{config}/mpidl/tune.json").expanduser()
 
 
 def layout_key(nodes: Sequence[int]) -> str:
-    """Names a placement of ranks: ranks x nodes."""
+    """Return the tuning table's key for a rank placement: "RANKSxNODES"."""
     return f"{len(nodes)}x{max(nodes) + 1}"
 
 
@@ -52,31 +53,31 @@ class _Table(msgspec.Struct):
 
 @cache
 def load_table(path: Path) -> dict[str, list[tuple[int, str]]]:
-    """The measured tables.
+    """Load the tuning table written by `mpidl tune`.
 
     Returns:
-        {layout: [(bytes, algorithm), ...] ascending}; empty where there is no file, or one of
+        {layout: [(bytes, algorithm), ...] ascending}; empty if the file is missing, invalid or has
         another version.
     """
     try:
-        held = msgspec.json.decode(path.read_bytes(), type=_Table)
+        table = msgspec.json.decode(path.read_bytes(), type=_Table)
     except (OSError, *UNDECODABLE):
         return {}
-    if held.version == TABLE_VERSION:
-        return held.all_reduce
+    if table.version == TABLE_VERSION:
+        return table.all_reduce
     from mpidl.migrations.opening import note_unread
 
-    note_unread("tuning table", held.version, held.release, str(path))
+    note_unread("tuning table", table.version, table.release, str(path))
     return {}
 
 
 def choose(
     nbytes: int, nodes: Sequence[int], *, half: bool = False, shared: bool = True, table: Any = None
 ) -> str:
-    """The name of an all-reduce algorithm.
+    """Return the name of the all-reduce algorithm that "auto" uses.
 
     Args:
-        nbytes: Size in bytes of the buffer; the measured row nearest below counts.
+        nbytes: Buffer size in bytes. The table row with the nearest smaller size applies.
         nodes: The node of each rank.
         half: Whether elements are 16-bit floats, which MPI cannot reduce by itself.
         shared: Whether ranks of a node share memory.
@@ -98,20 +99,18 @@ def choose(
 
 
 BY_NCCL = ("auto", "nccl")  # algorithms
-NAP = 5e-5  # seconds between looks at a device
+NAP = 5e-5  # interval in seconds for polling a CUDA event
 
 
 def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> Algorithm:
-    """The schedule of an all-reduce.
+    """Resolve an all-reduce algorithm name for a buffer and group.
 
     Args:
-        name: Name of an algorithm in `ALL_REDUCE`, or "auto".
-        buffer: (n,) array; its length, dtype and kind of memory count.
-        group: Group whose ranks do it; their placement counts.
-        exact: With "auto": only algorithms that sum along one binary tree over the ranks.
+        name: A name in `ALL_REDUCE`, or "auto".
+        exact: Restrict "auto" to algorithms that sum in a fixed binary-tree order.
 
     Raises:
-        SecurityError: The messages of these ranks are encrypted, and MPI's own would not be.
+        SecurityError: "native" was requested, but the group encrypts its messages.
     """
     if name == "nccl":  # host memory, or no NCCL
         name = "auto"
@@ -128,20 +127,20 @@ def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> 
     chosen = ALL_REDUCE[name]
     if (half and not chosen.half) or (chosen.shared_memory and not shares):
         chosen = ALL_REDUCE[chosen.fallback]
-    made = chosen.make(group.nodes)
-    sealed = made is ring and group.protected and group.node_count == 1
-    return sealed_ring if sealed else made
+    algorithm = chosen.make(group.nodes)
+    sealed = algorithm is ring and group.protected and group.node_count == 1
+    return sealed_ring if sealed else algorithm
 
 
 def run(
     algorithm: Algorithm, call: CollectiveCall, group: Group, op: str, *, compare: bool
 ) -> None:
-    """Run a schedule on a call's buffer, in place, with what its operation and memory need.
+    """Run an algorithm in place on `call.buffer`, staging device memory if necessary.
 
     Args:
         call: Description of the operation, for the watchdog and the guard.
         op: Reduction, one of `OPERATIONS`.
-        compare: Whether ranks compare their calls before (the guard).
+        compare: Whether to first check that all ranks make the same call.
     """
     buffer = call.buffer
     with group.recording(call):
@@ -154,9 +153,9 @@ def run(
 
 
 def goes_by_nccl(buffer: Any, group: Group, algorithm: str = "auto") -> bool:
-    """Whether the GPUs of a group do a collective among themselves.
+    """Return whether a collective on `buffer` uses NCCL.
 
-    The first one on device memory decides it, and is collective in any case.
+    The first call with a device array sets up the group's transport, and is collective.
     """
     if algorithm not in BY_NCCL or group.mixed or not is_device(buffer):
         return False
@@ -172,24 +171,24 @@ def run_by_nccl(
     exact: bool = False,
     compare: bool = False,
 ) -> None:
-    """Queue a call on the current stream, in place; arguments as of `run`.
+    """Enqueue a collective on the current stream with NCCL. See `run` for the other arguments.
 
     Args:
-        root: Root of the collective, where it has one.
-        exact: Whether to sum along one binary tree over the ranks.
+        root: Root rank of a rooted collective.
+        exact: Whether to sum in a fixed binary-tree order.
     """
     buffer, stream = call.buffer, array_module(call.buffer).cuda.get_current_stream()
-    made: Any = group.connect_devices().by_nccl
+    collectives: Any = group.connect_devices().by_nccl
 
     def reduce(array: Any, op: str = "sum") -> None:
-        made.run(call.what, array, op, root=root, exact=exact)
+        collectives.run(call.what, array, op, root=root, exact=exact)
 
     with group.queueing(call):
         if compare:
             checks.agreement(group, buffer)
         if op == MEAN and not is_half(buffer.dtype):
             checks.mean(buffer, group, call.name, reduce, group.size)
-        elif stream.is_capturing():  # nobody can look for an overflow
+        elif stream.is_capturing():  # the overflow check would need a host sync
             reduce(buffer, op)
         else:
             everywhere = call.what == "all_reduce"
@@ -200,7 +199,7 @@ def run_by_nccl(
 
 
 def _wait_or_raise(event: Any) -> None:
-    """Where the job goes on without lost ranks, nobody may compute with what they leave behind."""
+    """Wait for `event`, and raise if a rank fails, since the result is then undefined."""
     before = losses.count()
     while not event.done:
         if losses.happened(before):
@@ -213,7 +212,7 @@ def _wait_or_raise(event: Any) -> None:
 def _run_staged(
     algorithm: Algorithm, buffer: Any, group: Group, op: str, call: CollectiveCall
 ) -> None:
-    """With staging in host memory, float16 overflow checks and the division of a mean."""
+    """Run an algorithm with host staging, float16 overflow checks and division for "mean"."""
     everywhere = call.what == "all_reduce"
     aware = is_device(buffer) and not group.mixed and group.reads_devices()
     if everywhere and is_device(buffer) and not aware and buffer.nbytes > CHUNK:
@@ -241,14 +240,14 @@ def _run_plan(algorithm: Algorithm, host: Any, group: Group, op: str) -> None:
 
 
 def tag_of_call(host: Any, group: Group) -> int:
-    """The message tag of the call in progress on `host`."""
+    """Return the MPI tag for the group's current call on the buffer `host`."""
     return message_tag(host.size, NUMBERS.get(host.dtype.num, 15), call_hash(group.call))
 
 
 def _divides(algorithm: Algorithm, dtype: np.dtype[Any], group: Group) -> bool:
-    """Whether a schedule makes means by itself.
+    """Return whether the algorithm performs the division for "mean" itself.
 
-    The round in shared memory does, and those that complete a 16-bit sum in float32.
+    The shared-memory round does, as do algorithms that finish an fp16 or bf16 sum in float32.
     """
     if dtype.kind in "iu":
         return False

@@ -1,6 +1,7 @@
-"""Runs a schedule on real memory over MPI.
+"""Executes a schedule over MPI.
 
-A `Sendrecv` for each small exchange; large ones are started and completed apart, two in flight.
+Small exchanges use a blocking `Sendrecv`. Large exchanges use `Isend` and `Irecv`, with up to two
+in flight, so that reduction overlaps with communication.
 """
 
 from __future__ import annotations
@@ -20,21 +21,19 @@ from mpidl.comm import mpi, transport
 from mpidl.comm.monitoring import journal
 from mpidl.comm.monitoring.journal import AWAITED, PEER, ROUND, latest
 
-EAGER = 20  # tests of a large message before the first sleep
+EAGER = 20  # number of polls of a large message before sleeping
 NAP = 5e-5  # seconds of a sleep
-LARGE = 1 << 16  # bytes; from here on exchanges are started and completed separately
+LARGE = 1 << 16  # exchanges of at least this many bytes are non-blocking
 _NATIVE = {"sum": "SUM", "product": "PROD", "min": "MIN", "max": "MAX"}
 
 
 def message_tag(length: int, code: int, mark: int) -> int:
-    """A message tag that nearly always differs between calls that differ.
-
-    Their messages can then never be mixed up.
+    """Return an MPI tag derived from a call, so that messages of mismatched calls rarely match.
 
     Args:
-        length: Number of elements of the buffer.
-        code: Number that stands for its dtype.
-        mark: Hash of collective, operation, root and name (see `call_hash`).
+        length: Number of elements in the buffer.
+        code: Code of the buffer's dtype.
+        mark: Hash of the collective, reduction, root and name (see `call_hash`).
     """
     return FIRST_TAG + (length * 131 + code * 7 + mark) % TAGS
 
@@ -46,9 +45,9 @@ def execute(
 
     Args:
         schedule: Rounds of this rank, in order.
-        buffer: (n,) array, C-contiguous, in host memory, or in device memory if MPI can read that.
-        op: One of `OPERATIONS`; "mean" of 16-bit floats in schedules that complete a sum before
-            they send it, and of floats in shared memory.
+        buffer: C-contiguous (n,) array in host memory, or in device memory if MPI is GPU-aware.
+        op: One of `OPERATIONS`. "mean" is supported for floats in shared memory, and for fp16 and
+            bf16 in schedules that never send partial sums.
         tag: MPI tag of all messages.
     """
     small = buffer.nbytes < LARGE and not is_half(buffer.dtype) and type(buffer) is np.ndarray
@@ -61,12 +60,12 @@ def execute(
 
 
 def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int) -> None:
-    """A few small exchanges, where Python takes the time: as `_Execution`, without its steps."""
+    """Run a few small exchanges like `_Execution`, but with minimal Python overhead."""
     sendrecv = group.comm.Sendrecv
     nobody = group.nobody
     scratch = group.scratch(buffer, buffer.size, 0)
     entry, world, itemsize = latest.entry, group.world, buffer.itemsize
-    tell, begun, arrived = journal.on_round, 0, 0
+    on_round, begun, arrived = journal.on_round, 0, 0
     for number, (dest, (low, high), source, (start, stop), reduce) in enumerate(rounds, 1):
         entry[ROUND] = number
         if high == low:
@@ -78,24 +77,27 @@ def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int
             entry[AWAITED] = (stop - start) * itemsize
         target = buffer[start:stop]
         incoming = scratch[: stop - start] if reduce else target
-        if tell is not None:
+        if on_round is not None:
             begun = time.monotonic_ns()
         sendrecv(buffer[low:high], dest, tag, incoming, source, tag)
-        if tell is not None:
+        if on_round is not None:
             arrived = time.monotonic_ns()
         if reduce:
             function(target, incoming, out=target)
-        if tell is not None:
-            sent, came = world[dest] if high > low else -1, world[source] if stop > start else -1
+        if on_round is not None:
+            sent, received = (
+                world[dest] if high > low else -1,
+                world[source] if stop > start else -1,
+            )
             ended = time.monotonic_ns() if reduce else arrived
-            tell((group.key, group.count, sent, came, begun, arrived, ended))
+            on_round((group.key, group.count, sent, received, begun, arrived, ended))
 
 
 class _Execution:
-    """One schedule on one buffer; one exchange at most is in flight while the next is prepared.
+    """Runs one schedule on one buffer, preparing each exchange while the previous one is in flight.
 
-    MPI knows nothing of streams: reductions of device memory are only queued, and must be done
-    before it reads what they write or fills what they read.
+    MPI is not stream-aware. Reductions on the device are asynchronous, so the stream must be
+    synchronized before MPI reads their output or overwrites their input.
     """
 
     def __init__(self, buffer: Any, group: Group, op: str, tag: int) -> None:
@@ -111,10 +113,10 @@ class _Execution:
         self.pending: tuple[Exchange, list[Any], Any] | None = None
         self.turn = 0
         self.on_device = type(buffer) is not np.ndarray and transport.is_device(buffer)
-        self.queued = self.on_device  # what the caller has written is
+        self.queued = self.on_device  # the caller's writes may still be pending
 
     def _settle(self) -> None:
-        """Before MPI touches the buffer: wait for what was queued."""
+        """Wait for pending device work before MPI accesses the buffer."""
         if self.queued:
             transport.settle(self.buffer)
             self.queued = False
@@ -144,7 +146,7 @@ class _Execution:
         self._round()
 
     def _incoming(self, step: Exchange) -> tuple[Any, Any]:
-        """Where the message is received: (as MPI sees it, as the reducer sees it)."""
+        """Return the receive buffer as (view for MPI, view for the reducer or None)."""
         start, stop = step.receive
         if stop > start:
             entry = latest.entry
@@ -176,7 +178,7 @@ class _Execution:
             self._reduce(receive, values)
 
     def _start(self, step: Exchange) -> None:
-        """Post this exchange, then finish the one before it, unless it has to be finished first."""
+        """Post an exchange and complete the previous one (first, if their ranges overlap)."""
         if self.pending is not None and _depends(step, self.pending[0]):
             self._complete()
         self._round(step.send)
@@ -215,7 +217,7 @@ class _Execution:
 
 
 class _Timed(_Execution):
-    """The same, and tells of each round."""
+    """An `_Execution` that reports the timing of each round to a listener."""
 
     def __init__(
         self,
@@ -223,10 +225,10 @@ class _Timed(_Execution):
         group: Group,
         op: str,
         tag: int,
-        tell: journal.RoundListener,
+        on_round: journal.RoundListener,
     ) -> None:
         super().__init__(buffer, group, op, tag)
-        self._tell = tell
+        self._on_round = on_round
         self._begun: deque[int] = deque()  # of the exchanges in flight
         self._arrived = 0
 
@@ -253,14 +255,14 @@ class _Timed(_Execution):
         dest, (low, high), source, (start, stop), _ = step
         group = self.group
         sent = group.world[dest] if high > low else -1
-        came = group.world[source] if stop > start else -1
+        received = group.world[source] if stop > start else -1
         times = self._begun.popleft(), self._arrived or now, now
-        self._tell((group.key, group.count, sent, came, *times))
+        self._on_round((group.key, group.count, sent, received, *times))
         self._arrived = 0
 
 
 def _pieces(step: Exchange) -> Sequence[Exchange]:
-    """The exchange as messages that MPI can count."""
+    """Split an exchange into messages that fit MPI's 32-bit counts."""
     most = transport.MOST
     if step.send[1] - step.send[0] <= most and step.receive[1] - step.receive[0] <= most:
         return (step,)
@@ -269,9 +271,9 @@ def _pieces(step: Exchange) -> Sequence[Exchange]:
 
 
 def _wait_sleeping(kind: Any, requests: list[Any]) -> None:
-    """Wait for a long transfer over a network without a busy core.
+    """Wait for a long network transfer, sleeping between polls.
 
-    MPI waits by polling, and would take the core from whoever computes meanwhile.
+    MPI busy-waits, which would take the core away from threads that are computing.
     """
     for _ in range(EAGER):
         if kind.Testall(requests):

@@ -1,4 +1,4 @@
-"""A communicator with the placement of its ranks and what collectives keep between calls."""
+"""Process groups: a communicator with its rank placement, cached plans and scratch buffers."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpidl.collectives.device import Route, choose_route, reads_devices
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import mpi, objects
-from mpidl.comm.device import gpu_aware
 from mpidl.comm.monitoring import losses
 from mpidl.comm.monitoring.activity import Activity, CollectiveCall, DeviceQueue, watched
 from mpidl.comm.protected import Protected, clone, is_protected
 from mpidl.comm.transport import array_module, has_device
-from mpidl.environment import GUARD
+from mpidl.environment import GPU_AWARE, GUARD
 from mpidl.errors import CollectiveError
 from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-PLANS = 256  # that are kept
-LONGEST = 64  # rounds of a plan that is kept
+    from mpidl.collectives.device import Route
+
+PLANS = 256  # maximum number of cached plans
+LONGEST = 64  # maximum number of rounds in a cached plan
 
 
 class Plan(list[Round]):
-    """The whole schedule of one rank.
+    """One rank's schedule, materialized as a list.
 
     Attributes:
         exchanges_only: Whether all rounds are exchanges.
@@ -42,11 +42,7 @@ class Plan(list[Round]):
 
 
 class PlanCache:
-    """The short schedules of one rank: writing one takes longer than a small message.
-
-    Args:
-        size: The number of ranks.
-    """
+    """Caches one rank's short schedules, which take longer to generate than a small message."""
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank = rank
@@ -54,11 +50,11 @@ class PlanCache:
         self._plans: dict[tuple[Algorithm, int], Plan] = {}
 
     def __call__(self, algorithm: Algorithm, length: int) -> Iterable[Round]:
-        """This rank's rounds for `length` elements; those of a long schedule one by one."""
+        """Return this rank's rounds for `length` elements; lazily for long schedules."""
         key = (algorithm, length)
-        held = self._plans.get(key)
-        if held is not None:
-            return held
+        cached = self._plans.get(key)
+        if cached is not None:
+            return cached
         schedule = algorithm(self.rank, self.size, length)
         plan = Plan(islice(schedule, LONGEST + 1))
         if len(plan) > LONGEST:
@@ -70,24 +66,23 @@ class PlanCache:
 
 
 class Scratch:
-    """Reused memory."""
+    """Reusable receive buffers."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[Any, ...], Any] = {}
+        self._arrays: dict[tuple[Any, ...], Any] = {}
 
     def __call__(self, like: Any, count: int, turn: int) -> Any:
-        """An array of `count` elements, undefined.
+        """Return an uninitialized array of `count` elements.
 
         Args:
-            like: An array of the wanted dtype and kind of memory.
-            count: Number of elements.
-            turn: 0 or 1: two of them can be in use at a time.
+            like: Array with the required dtype, on the host or device.
+            turn: 0 or 1, selecting one of two buffers that can be in use at the same time.
         """
         key = (like.dtype.num, type(like), turn)
-        held = self._held.get(key)
-        if held is None or held.size < count:
-            held = self._held[key] = array_module(like).empty(count, like.dtype)
-        return held[:count]
+        array = self._arrays.get(key)
+        if array is None or array.size < count:
+            array = self._arrays[key] = array_module(like).empty(count, like.dtype)
+        return array[:count]
 
 
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
@@ -98,7 +93,7 @@ _notice_once = cache(logger.notice)
 
 
 class Group(Activity):
-    """Ranks that do collectives together; made and freed by all of them together.
+    """A process group for collectives. Creating and freeing it are collective.
 
     One thread at a time may run collectives on a group: its communicator, plans and scratch
     buffers have no lock. A thread that communicates concurrently needs its own group.
@@ -110,19 +105,19 @@ class Group(Activity):
     Attributes:
         comm: Private communicator of the group.
         nodes: The node of each rank, numbered in the order of their first ranks.
-        shared: The ranks of this node and their common memory; None for a rank that is alone on its
-            node, and for all where one node has no room for that memory.
-        shares: Whether some node has common memory.
-        fast: `shared`, where all ranks are on one node and there are C kernels.
-        protected: Whether messages are encrypted: then MPI's own collectives are not used.
-        requests: Completes the requests of `comm`.
-        route: How device memory travels; None: that has not been decided yet.
-        stream_ordered: Whether collectives on device memory are queued like kernels, and may be
-            captured.
-        mixed: Whether buffers lie in device memory on some ranks only.
-        guard: "on", "off" or "auto": whether ranks compare their calls before they exchange.
-        plan: Algorithm and length -> this rank's rounds.
-        scratch: Memory to receive into.
+        shared: Shared-memory collectives of this node. None if the rank is alone on its node, or if
+            any node lacks space for shared memory.
+        shares: Whether any node uses shared memory.
+        fast: Same as `shared` if all ranks are on one node and the C kernels are built, else None.
+        protected: Whether messages are encrypted, which disables native MPI reductions.
+        requests: `MPI.Request`, or its equivalent for an encrypted communicator.
+        route: Transport for device arrays, or None until the first device collective.
+        stream_ordered: Whether device collectives are enqueued on a CUDA stream and can be
+            graph-captured.
+        mixed: Whether only some of the ranks use a GPU.
+        guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
+        plan: Cache of this rank's rounds by algorithm and length.
+        scratch: Reusable receive buffers.
     """
 
     def __init__(self, comm: MPITypes.Comm, *, name: str = "world") -> None:
@@ -169,17 +164,19 @@ class Group(Activity):
         return bool(room)
 
     def connect_devices(self, *, messages: str = "") -> Route:
-        """How device memory travels between these ranks. Collective the first time.
+        """Select and return the transport for device arrays. The first call is collective.
 
         Args:
-            messages: Why NCCL must not be used; empty if it may be.
+            messages: Reason not to use NCCL, or "" to allow it.
         """
         if self.route is None:
+            from mpidl.collectives.device import choose_route
+
             with self.during("connecting GPUs"):
                 self.route = choose_route(self, messages=messages)
-            if (made := self.route.by_nccl) is not None:
-                self.comms.append(made.communicator)  # revoked with the others
-                self.queue = DeviceQueue(made.communicator.problem)
+            if (collectives := self.route.by_nccl) is not None:
+                self.comms.append(collectives.communicator)  # revoked with the others
+                self.queue = DeviceQueue(collectives.communicator.problem)
                 self.stream_ordered = not losses.survivable()
         return self.route
 
@@ -187,25 +184,27 @@ class Group(Activity):
     def gpu_aware(self) -> bool:
         """Whether MPI is known to read the device memory of all these ranks."""
         if self._aware is None:
-            return not self.protected and gpu_aware.wanted() is True
+            return not self.protected and GPU_AWARE.value == "1"
         return self._aware
 
     def reads_devices(self) -> bool:
-        """As `gpu_aware`, but finds out. Collective the first time."""
+        """Detect whether MPI is GPU-aware on all ranks. The first call is collective."""
         if self._aware is None:
+            from mpidl.collectives.device import reads_devices
+
             route = self.route
             by_messages = route is not None and route.by_nccl is None
             self._aware = route.aware if route and by_messages else reads_devices(self)
         return self._aware
 
     def launched(self, name: str) -> None:
-        """Tell the watchdog of a graph with collectives of these ranks, launched just now."""
+        """Record for the watchdog the launch of a CUDA graph with this group's collectives."""
         if self.queue is not None:
             with self.queueing(CollectiveCall("graph", None, "", name)):
                 pass
 
     def captured(self, drop: Callable[[], None]) -> None:
-        """Collectives of these ranks are in a CUDA graph; `drop` destroys it, before they end."""
+        """Register `drop` to destroy a CUDA graph before the NCCL communicator is freed."""
         if self.route is not None and self.route.by_nccl is not None:
             self.route.by_nccl.communicator.captured(drop)
 
@@ -223,12 +222,12 @@ class Group(Activity):
 
 
 def get_group(comm: MPITypes.Intracomm | Group) -> Group:
-    """The group of an mpi4py communicator; a Group is returned as it is.
+    """Return the `Group` of an mpi4py communicator. A `Group` is returned unchanged.
 
-    The first call for a communicator makes its group, and is collective.
+    The first call for a communicator creates its group, and is collective.
 
     Raises:
-        CollectiveError: That is no communicator.
+        CollectiveError: `comm` is not a communicator.
     """
     global _keyval, _latest
     latest = _latest  # read once: another thread may replace it

@@ -1,6 +1,6 @@
-"""What reducing means: operations, element types, and 16-bit floats that are added in float32.
+"""Reduction operators, supported dtypes, and float32 accumulation for fp16 and bf16.
 
-A mean is a sum that is divided at its end. Of 16-bit floats it is divided before the one rounding.
+A mean is a sum followed by a division. For fp16 and bf16, the division precedes the rounding.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OPERATIONS: dict[str, Any] = {
 }
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 FLOAT16 = np.dtype(np.float16)
-# What kernels/cpu/shared.c knows, in its order. Complex numbers are added as pairs of floats.
+# Dtype codes of kernels/cpu/shared.c. Complex numbers are added as pairs of floats.
 CODES: dict[np.dtype[Any], int] = {
     np.dtype(name): code
     for code, name in enumerate(
@@ -39,17 +39,17 @@ OP_CODES = {name: code for code, name in enumerate((*OPERATIONS, MEAN))}  # as i
 
 
 def is_half(dtype: np.dtype[Any]) -> bool:
-    """Whether `dtype` is float16 or bfloat16."""
+    """Return whether `dtype` is float16 or bfloat16."""
     return dtype.num in HALVES
 
 
 def call_hash(call: CollectiveCall | None) -> int:
-    """32 bits for a call without its buffer: ranks compare them, message tags are made of them."""
+    """Return a 32-bit hash of a call without its buffer, for comparisons and message tags."""
     return hash_words(call.what, call.op, call.name) if call is not None else 0
 
 
 def tree_reduce(parts: Iterable[NDArray[Any]], op: str) -> NDArray[Any]:
-    """The reduction of equally shaped arrays along one binary tree, ((p0 + p1) + (p2 + p3)).
+    """Reduce arrays of equal shape in binary-tree order: (p0 + p1) + (p2 + p3).
 
     16-bit floats are added in float32 and rounded once.
     """
@@ -58,6 +58,7 @@ def tree_reduce(parts: Iterable[NDArray[Any]], op: str) -> NDArray[Any]:
         index = count - 1
         dtype = part.dtype
         stack.append(part.astype(np.float32) if is_half(dtype) else part)
+        # Like a binary counter: each carry merges two subtrees of equal size.
         while index & 1:
             upper = stack.pop()
             stack[-1], index = function(stack[-1], upper), index >> 1
@@ -79,8 +80,8 @@ class Reducer:
     Args:
         buffer: (n,) array.
         op: One of `OPERATIONS`.
-        divisor: Number that float32 sums are divided by before they are rounded; for schedules that
-            send a range only once it is complete.
+        divisor: Divisor applied to float32 sums before rounding. Valid only for schedules that
+            never send partial sums.
     """
 
     def __init__(self, buffer: Any, op: str, divisor: int = 1) -> None:
@@ -91,7 +92,7 @@ class Reducer:
         self._wide: dict[Range, NDArray[np.float32]] = {}
 
     def reduce(self, where: Range, incoming: Any) -> None:
-        """buffer[where] = op(buffer[where], incoming)."""
+        """Compute buffer[where] = op(buffer[where], incoming)."""
         target = self.buffer[where[0] : where[1]]
         if not self.half:
             self.function(target, incoming, out=target)
@@ -105,12 +106,12 @@ class Reducer:
         """Round float32 sums into the buffer, before it is sent or overwritten.
 
         Args:
-            where: Range in elements; sums that overlap it are completed. None: all.
+            where: Element range. All sums that overlap it are rounded. None means the whole buffer.
         """
         start, stop = where or (0, self.buffer.size)
-        for held in [held for held in self._wide if held[0] < stop and start < held[1]]:
-            wide = self._wide.pop(held)
+        for span in [span for span in self._wide if span[0] < stop and start < span[1]]:
+            wide = self._wide.pop(span)
             if self.divisor != 1:
                 wide /= self.divisor
             with np.errstate(over="ignore"):
-                self.buffer[held[0] : held[1]] = wide.astype(self.buffer.dtype)
+                self.buffer[span[0] : span[1]] = wide.astype(self.buffer.dtype)

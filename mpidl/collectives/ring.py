@@ -1,7 +1,7 @@
 """Ring all-reduce: reduce-scatter, then all-gather, each in P - 1 rounds (Patarasu and Yuan, 2009).
 
-Every rank sends 2 (P - 1) / P of the buffer, the least that is possible, and only to its neighbor.
-Large blocks go in segments: while one is reduced the next one is in flight.
+Each rank sends 2 (P - 1) / P of the buffer, which is optimal, and sends only to its neighbor. Large
+blocks are split into segments, so that reducing one segment overlaps with receiving the next.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from mpidl.collectives.schedule import (
 )
 
 SEGMENT = 1 << 19  # elements
-# Of messages that are encrypted within a node, where memory is the network: larger ones pay
+# Encrypted messages within a node are faster with larger segments
 SEALED_SEGMENT = 1 << 20
 
 
 def _circulate(
     rank: int, size: int, length: int, first: int, segment: int, reduce: bool
 ) -> Schedule:
-    """P - 1 rounds of blocks to the right neighbor, beginning with block `first`."""
+    """Pass blocks to the right neighbor for P - 1 rounds, starting with block `first`."""
     right, left = (rank + 1) % size, (rank - 1) % size
     for step in range(size - 1):
         outgoing = segments(block_range((first - step) % size, size, length), segment)
@@ -33,23 +33,23 @@ def _circulate(
 
 
 def reduce_scatter(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """After P - 1 rounds block `rank` is reduced over all ranks; the rest is partial results."""
+    """Leave the reduced block `rank` on each rank. Other blocks hold partial results."""
     yield from _circulate(rank, size, length, rank - 1, segment, True)
 
 
 def ring_all_gather(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """Circulates block `rank` of every rank until every rank has all of them."""
+    """Circulate block `rank` of every rank until each rank has all blocks."""
     yield from _circulate(rank, size, length, rank, segment, False)
 
 
 def ring(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """All-reduce of `length` elements, in segments of at most `segment` elements."""
+    """All-reduce `length` elements in segments of at most `segment` elements."""
     yield from reduce_scatter(rank, size, length, segment)
     yield from ring_all_gather(rank, size, length, segment)
 
 
 def sealed_ring(rank: int, size: int, length: int) -> Schedule:
-    """`ring` in the segments of messages that are encrypted within a node."""
+    """Run `ring` with the segment size for encrypted messages within a node."""
     yield from ring(rank, size, length, SEALED_SEGMENT)
 
 

@@ -1,7 +1,7 @@
-"""The vocabulary of schedules.
+"""Types and helpers for writing collective algorithms as schedules.
 
 A collective algorithm is a generator, written from the point of view of one rank, that yields
-rounds. Interpreters give the rounds a meaning: `execute` sends real messages, `simulate` runs all
+rounds. There are three interpreters: `execute` sends real messages, `simulate` runs all
 ranks in one process, `performance.cost` predicts their time.
 """
 
@@ -18,11 +18,11 @@ class Exchange(NamedTuple):
     """One round: send buffer[send] to a peer while receiving buffer[receive] from a peer.
 
     Attributes:
-        dest: The rank that is sent to.
+        dest: Destination rank.
         send: (start, stop) in elements; an empty range sends no message.
-        source: The rank that is received from.
+        source: Source rank.
         receive: (start, stop) in elements; an empty range receives no message.
-        reduce: The received elements are reduced into buffer[receive]; else they replace them.
+        reduce: If True, reduce the received elements into buffer[receive]; else overwrite it.
     """
 
     dest: int
@@ -33,7 +33,7 @@ class Exchange(NamedTuple):
 
 
 class Native(NamedTuple):
-    """One round: the MPI library's own all-reduce over buffer[start:stop]."""
+    """One round: the MPI library's `Allreduce` on buffer[start:stop]."""
 
     start: int
     stop: int
@@ -43,9 +43,8 @@ class Shared(NamedTuple):
     """One round among the ranks of a node, in shared memory, over buffer[start:stop].
 
     Attributes:
-        what: "all_reduce", "reduce" to the node's first rank (the others' contents are then
-            undefined) or "broadcast" from it; where these are all ranks "reduce_scatter" or
-            "all_gather" of their blocks.
+        what: "all_reduce"; "reduce" to the node's first rank (other buffers become undefined);
+            "broadcast" from that rank; or, on a single node, "reduce_scatter" or "all_gather".
         start: First element.
         stop: One past the last element.
         members: The ranks of the node, ascending.
@@ -67,14 +66,14 @@ NOTHING: Range = (0, 0)
 
 @dataclass(frozen=True)
 class AllReduceAlgorithm:
-    """An all-reduce as `ALL_REDUCE` lists it: how to make its schedule, and what it needs.
+    """An entry of `ALL_REDUCE`: a schedule factory and its requirements.
 
     Attributes:
-        make: Returns the algorithm for a placement of the ranks: the same object for the same
-            placement, since plans are cached by it.
+        make: Function that returns the algorithm for a rank placement. Must return the same object
+            for equal placements, because it is a key of the plan cache.
         shared_memory: Whether ranks of a node must share memory.
-        half: Whether it takes 16-bit floats.
-        fallback: Name of the algorithm that runs where these needs are not met.
+        half: Whether the algorithm supports float16 and bfloat16.
+        fallback: Name of the algorithm to use if a requirement is not met.
         on_devices: Whether it works on device memory only.
     """
 
@@ -88,12 +87,12 @@ class AllReduceAlgorithm:
 def anywhere(
     algorithm: Algorithm, *, half: bool = True, fallback: str = "ring"
 ) -> AllReduceAlgorithm:
-    """An all-reduce whose schedule does not depend on the placement of the ranks."""
+    """Wrap an all-reduce whose schedule does not depend on the rank placement."""
     return AllReduceAlgorithm(lambda placement: algorithm, half=half, fallback=fallback)
 
 
 def all_reduce_bytes(nbytes: int, size: int) -> int:
-    """Bytes that each of `size` ranks has to send at least to all-reduce a buffer of `nbytes`.
+    """Return the minimum bytes that each of `size` ranks sends to all-reduce `nbytes`.
 
     Patarasu and Yuan, 2009.
     """
@@ -101,14 +100,14 @@ def all_reduce_bytes(nbytes: int, size: int) -> int:
 
 
 def block_range(index: int, blocks: int, length: int) -> Range:
-    """The range of one of `blocks` blocks of `length` elements; sizes differ by at most one."""
+    """Return the range of block `index` when `length` elements are split into even blocks."""
     return index * length // blocks, (index + 1) * length // blocks
 
 
 def block_ranges(first: int, count: int, blocks: int, length: int) -> list[Range]:
-    """The ranges of `count` consecutive blocks from `first` on, counted modulo `blocks`.
+    """Return the ranges covering `count` consecutive blocks from `first`, modulo `blocks`.
 
-    One range, or two where they wrap around.
+    The result has one range, or two if the blocks wrap around.
     """
     first %= blocks
     if first + count <= blocks:
@@ -122,13 +121,13 @@ def block_ranges(first: int, count: int, blocks: int, length: int) -> list[Range
 
 
 def segments(whole: Range, size: int) -> list[Range]:
-    """Cut `whole` into ranges of at most `size` elements: at least one, which may be empty."""
+    """Split `whole` into ranges of at most `size` elements. An empty range yields itself."""
     start, stop = whole
     return [(at, min(at + size, stop)) for at in range(start, stop, size)] or [whole]
 
 
 def pair_ranges(first: list[Range], second: list[Range]) -> Iterator[tuple[Range, Range]]:
-    """Pair two lists of ranges; the shorter one is filled up with empty ranges."""
+    """Zip two lists of ranges, padding the shorter list with empty ranges."""
     for index in range(max(len(first), len(second))):
         yield (
             first[index] if index < len(first) else NOTHING,

@@ -1,4 +1,8 @@
-"""The ranks of one node, and their collectives in memory that all of them map."""
+"""Shared-memory collectives among the ranks of one node.
+
+The memory is a temporary file that is unlinked once all ranks have mapped it. MPI shared windows
+are not used because they stop working after a rank fails.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,11 @@ if TYPE_CHECKING:
 
 
 class Poll(ctypes.Structure):
-    """A call of `MPI_Iprobe` that finds nothing; as `mpi_poll` of shared.c."""
+    """Arguments for a dummy `MPI_Iprobe` call; mirrors `mpi_poll` in shared.c.
+
+    MPI progresses pending messages only inside MPI calls. A kernel that waits in shared memory must
+    therefore poll MPI, or the rank it waits for could be blocked on one of those messages.
+    """
 
     _fields_ = [
         ("iprobe", ctypes.c_void_p),
@@ -48,7 +56,7 @@ class Poll(ctypes.Structure):
 
 @cache
 def _mpi_poll() -> Poll | None:
-    """The call, for all kernels of this process; None where MPI's functions cannot be found.
+    """Return the `Poll` that kernels call without the GIL, or None if it is unavailable.
 
     From C, so that nobody waits for Python's lock.
     """
@@ -66,24 +74,24 @@ FOLDER = _SHARED if _SHARED.is_dir() else Path(tempfile.gettempdir())
 
 
 def has_room(nbytes: int) -> bool:
-    """Whether this process may make such a file. Writing to memory that is not there kills it."""
+    """Return whether `nbytes` of shared memory fit. Writing beyond the space kills a process."""
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     free = shutil.disk_usage(FOLDER).free
     return nbytes <= (free if limit == resource.RLIM_INFINITY else min(free, limit))
 
 
 def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8]]:
-    """Zeroed memory of each rank, mapped by all. Collective among the ranks of a node.
+    """Allocate zeroed memory for each rank and map it on all. Collective within a node.
 
     Args:
         comm: The ranks of the node.
         nbytes: Size of each rank's part in bytes.
 
     Returns:
-        (nbytes,) of each rank, in rank order.
+        One (nbytes,) array per rank, in rank order.
 
     Raises:
-        CollectiveError: A rank cannot map it; on all ranks.
+        CollectiveError: On all ranks, if any rank cannot map the memory.
     """
     rank, size = comm.Get_rank(), comm.Get_size()
     path, problem = "", 0
@@ -112,7 +120,7 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
 
 
 def _map(path: str, nbytes: int) -> NDArray[np.uint8]:
-    """Map a file of this size; its pages are where they are first written."""
+    """Resize and map a file. Pages are placed on the NUMA node that first writes them."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         os.ftruncate(descriptor, nbytes)
@@ -124,8 +132,8 @@ def _map(path: str, nbytes: int) -> NDArray[np.uint8]:
 LINES = 4096  # bytes of a rank's control line, with room
 SLOT = 1 << 18  # bytes of each of its two slots
 SMALL = 1 << 14  # bytes up to which one round is enough
-TRIED = 1 << 16  # bytes from which on ranks try whether to read each other's memory is faster
-SIZES = 16  # powers of two of messages that are tried; as in shared.c
+TRIED = 1 << 16  # from this size in bytes, direct reads of peer memory are benchmarked
+SIZES = 16  # number of power-of-two message sizes that are benchmarked; as in shared.c
 SEGMENT = 128 << 10  # bytes of scratch for each rank; as in shared.c
 MAX_RANKS = 1024  # of a node, for the C kernel; as in shared.c
 SPINS = 4000
@@ -134,8 +142,8 @@ COMPARE = 3
 BLOCKS = {"reduce_scatter": 0, "all_gather": 1}
 BYTES = LINES + 2 * SLOT  # of each rank
 LOST = 4  # the bit of a status that means: a rank is lost; as in shared.c
-# What the short way of `api.all_reduce` takes, by operation: ({number of a dtype: its code},
-# operation, signature). Dtypes that Python's buffer protocol knows, without staging or checks.
+# Arguments for the fast path of `api.all_reduce`: op -> ({dtype number: code}, op code, signature).
+# Only dtypes that support the buffer protocol and need no staging or overflow checks are listed.
 FAST = {
     op: (
         {
@@ -151,7 +159,7 @@ FAST = {
 
 
 class _Node(ctypes.Structure):
-    """`node_state` of shared.c."""
+    """Mirror of `node_state` in shared.c."""
 
     _fields_ = [
         *(
@@ -167,15 +175,15 @@ class _Node(ctypes.Structure):
 
 
 class SharedNode:
-    """Collectives among the ranks of a node.
+    """Shared-memory collectives among the ranks of one node.
 
     Args:
         owner: Group that the ranks belong to.
 
     Attributes:
         ranks: Ranks of the node, as numbered in the group.
-        compiled: Whether the C kernel does it; else NumPy and barriers.
-        exchanges_blocks: Whether it can do what is in `BLOCKS`.
+        compiled: Whether the C kernel is used. The fallback uses NumPy and MPI barriers.
+        exchanges_blocks: Whether reduce-scatter and all-gather are supported.
     """
 
     def __init__(self, comm: MPITypes.Intracomm, owner: Any) -> None:
@@ -185,12 +193,12 @@ class SharedNode:
         self.owner = owner
         self.ranks: list[int] = objects.allgather(comm, owner.rank, int)
         self._memory = map_together(comm, BYTES)
-        self._memory[self.rank][:] = 0  # its pages come to the memory next to this rank
+        self._memory[self.rank][:] = 0  # first touch places the pages on this rank's NUMA node
         library = load_library()
         # also a barrier: afterwards all memory is zero
         usable = library is not None and self.size <= MAX_RANKS
         self.compiled = bool(objects.smallest(comm, int(usable)))
-        # not the library of a clone that was upgraded, but not set up
+        # missing if the checkout was upgraded without rebuilding the kernels
         blocks = getattr(library[0], "mpidl_shared_blocks", None) if library else None
         self.exchanges_blocks = bool(objects.smallest(comm, int(usable and blocks is not None)))
         self._blocks: Any = blocks
@@ -234,48 +242,48 @@ class SharedNode:
             self._node.try_bytes = 1 << 62
 
     def share(self, count: int, dtype: np.dtype[Any]) -> NDArray[Any] | None:
-        """Memory of this rank that the others map too, for one message that is reduced often.
+        """Allocate a buffer that all ranks of the node map, so that all-reducing it needs no copy.
 
-        An all-reduce of it, or of a part, copies nothing. It is so fast until somebody asks for
-        other memory. Collective among the ranks of the node, which ask for the same.
+        Only the most recently allocated buffer, or a slice of it, gets the zero-copy path.
+        Collective within the node, with identical arguments.
 
         Returns:
-            (count,) zeros; None where the node has no room for as much again.
+            A (count,) array of zeros, or None if the node lacks space for twice the total size.
         """
         nbytes = -(-count * dtype.itemsize // mmap.PAGESIZE) * mmap.PAGESIZE
         room = self.compiled and has_room(2 * nbytes * self.size)
         if not objects.smallest(self.comm, int(room)):
             return None
         self._common = map_together(self.comm, nbytes)
-        own = self._common[self.rank]
-        own[:] = 0  # as in `__init__`
+        local = self._common[self.rank]
+        local[:] = 0  # first touch
         addresses = (memory.ctypes.data for memory in self._common)
         self._places = (ctypes.c_void_p * self.size)(*addresses)
         self._node.common = ctypes.cast(self._places, ctypes.c_void_p)
         self._node.common_bytes = nbytes
-        return own[: count * dtype.itemsize].view(dtype)
+        return local[: count * dtype.itemsize].view(dtype)
 
     @property
     def mark(self) -> int:
-        """The hash of the collective in progress."""
+        """Hash of the collective in progress."""
         return call_hash(self.owner.call)
 
     def run(self, buffer: NDArray[Any], op: str, what: str, root: int = 0) -> None:
-        """Reduce or broadcast in place.
+        """Run a collective in place.
 
         Args:
             buffer: (n,) array.
             op: Reduction, one of `OPERATIONS`.
-            what: Name of the operation, one of `WHAT`; where it `exchanges_blocks`, of `BLOCKS`.
-            root: Root, as a rank of the node.
+            what: A key of `WHAT`, or a key of `BLOCKS` if `exchanges_blocks` is true.
+            root: Node-local rank of the root.
 
         Raises:
-            CollectiveError: The ranks do different things.
+            CollectiveError: The ranks' calls do not match.
         """
         dtype, n, mark = buffer.dtype, buffer.size, self.mark
         if dtype.kind == "c":
             buffer, dtype, n = buffer.view(buffer.real.dtype), buffer.real.dtype, 2 * n
-            mark |= 1 << 32  # twice as many real numbers are something else
+            mark |= 1 << 32  # must not match a real buffer of twice the length
         if not self.compiled:
             self._without_kernels(buffer, op, what, root, mark)
             return
@@ -307,8 +315,8 @@ class SharedNode:
         raise CollectiveError(
             "another rank's memory could not be read in a large all-reduce",
             where=f"rank {self.ranks[self.rank]}",
-            remedy="choose another algorithm (sync.algorithm or algorithm=...), and tell us what "
-            "'mpidl doctor' says",
+            remedy="choose another algorithm (sync.algorithm or algorithm=...), and report this "
+            "with the output of 'mpidl doctor'",
         )
 
     def _mismatch(self) -> CollectiveError:
@@ -319,8 +327,8 @@ class SharedNode:
     def _without_kernels(
         self, buffer: NDArray[Any], op: str, what: str, root: int, mark: int
     ) -> None:
-        own = buffer.size, str(buffer.dtype), mark, str(self.owner.call or "")
-        calls = objects.allgather(self.comm, own, tuple[int, str, int, str])
+        local = buffer.size, str(buffer.dtype), mark, str(self.owner.call or "")
+        calls = objects.allgather(self.comm, local, tuple[int, str, int, str])
         if any(call[:3] != calls[0][:3] for call in calls):
             raise disagreement(self.ranks, [call[3] for call in calls])
         raw, step = buffer.view(np.uint8), SLOT
@@ -343,7 +351,7 @@ class SharedNode:
 
 
 def disagreement(ranks: Iterable[int], calls: Iterable[str]) -> CollectiveError:
-    """The error for ranks that do different things; calls: what each of them does."""
+    """Return the error for mismatched collectives, given a description of each rank's call."""
     listed = "; ".join(f"rank {rank}: {call}" for rank, call in zip(ranks, calls, strict=True))
     return CollectiveError(
         f"the ranks disagree on the collective: {listed}",

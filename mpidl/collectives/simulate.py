@@ -19,10 +19,11 @@ Mailboxes = dict[tuple[int, int], "deque[NDArray[Any]]"]
 
 @dataclass
 class Traffic:
-    """What a simulated schedule cost, by rank.
+    """Per-rank communication cost of a simulated schedule.
 
     Attributes:
-        bytes_sent: Bytes that exchanges have sent; those of native and shared rounds are not known.
+        bytes_sent: Bytes sent in `Exchange` rounds. Native and shared-memory rounds are not
+            counted.
         messages: Number of messages in exchanges.
     """
 
@@ -55,8 +56,8 @@ def simulate(algorithm: Algorithm, buffers: Sequence[NDArray[Any]], op: str = "s
         op: Reduction, one of `OPERATIONS`.
 
     Raises:
-        CollectiveError: Ranks wait for each other for ever, a message has another length than its
-            receiver expects, or a message is never received.
+        CollectiveError: The schedule deadlocks, or a message has the wrong length or is never
+            received.
     """
     size = len(buffers)
     ranks = [
@@ -116,7 +117,7 @@ def _deliver(payload: NDArray[Any], rank: _Rank, step: Exchange, index: int) -> 
 
 
 def _try_together(ranks: Sequence[_Rank], op: str, traffic: Traffic) -> bool:
-    """Native and shared rounds: once all ranks that take part have come to the same one."""
+    """Run one native or shared-memory round that all of its ranks have reached, if any."""
     for step in {rank.current for rank in ranks if isinstance(rank.current, Native | Shared)}:
         members = list(step.members) if isinstance(step, Shared) else list(range(len(ranks)))
         if any(ranks[member].current != step for member in members):
@@ -132,13 +133,13 @@ def _try_together(ranks: Sequence[_Rank], op: str, traffic: Traffic) -> bool:
 def _exchange_blocks(what: str, parts: list[NDArray[Any]], op: str) -> None:
     total = tree_reduce([part.copy() for part in parts], op)
     for rank, part in enumerate(parts):
-        own = slice(*block_range(rank, len(parts), part.size))
+        block = slice(*block_range(rank, len(parts), part.size))
         if what == "reduce_scatter":
             part[:] = np.zeros_like(part)  # undefined outside of the own block
-            part[own] = total[own]
+            part[block] = total[block]
             continue
         for other in parts:
-            other[own] = part[own]
+            other[block] = part[block]
 
 
 def _together(step: Native | Shared, parts: list[NDArray[Any]], op: str) -> None:

@@ -1,8 +1,8 @@
-"""Ends a job whose ranks wait for each other for too long, and names the ranks that are missing.
+"""Watchdog that reports the ranks missing from a stalled collective and aborts the job.
 
-One thread per process looks at the collectives in progress. When one lasts longer than the limit,
-it asks the watchdogs of all other ranks what they are doing. A rank that computes answers with its
-stack; a stopped or dead one does not answer.
+One thread per process monitors the collectives in progress. When one exceeds the timeout, the
+thread queries the watchdogs of all other ranks. A busy rank replies with its stack; a stopped or
+dead rank does not reply.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from mpidl.log import logger
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-HEAD_START = 5.0  # seconds in which one rank reports for all that wait
+HEAD_START = 5.0  # seconds that other waiting ranks allow the lowest one to report
 ENDED = "its program has ended"
-LEFT = 5.0  # seconds after which a rank that has ended looks, twice, for others that wait for it
+LEFT = 5.0  # seconds between a finished rank's checks for ranks that still wait for it
 ASK, ANSWER, END = 11, 12, 13
 Key = tuple[str, tuple[int, ...], int]  # of an activity
 _watchdog: Watchdog | None = None  # one thread watches all groups of a process
-# Called when ranks wait for too long: on the rank that prints it with the report and the numbers of
-# the missing ranks in MPI.COMM_WORLD; on the others with "" and none.
+# Timeout callbacks. The reporting rank passes the report and the missing ranks in MPI.COMM_WORLD;
+# other ranks pass "" and ().
 reports: list[Callable[[str, Sequence[int]], None]] = []
 
 
 class RankActivity(NamedTuple):
-    """What a rank does in a group.
+    """A rank's state in a group, as reported to another rank's watchdog.
 
     Attributes:
-        begun: Number of collectives that it has begun.
-        call: Collective in progress, in words.
+        begun: Number of collectives that the rank has started.
+        call: Description of the collective in progress, or "".
         stack: Top of its stack, or `ENDED`.
     """
 
@@ -62,21 +62,21 @@ def start(
     learned: Callable[[], float] | None = None,
     least: Callable[[], float] = lambda: 0.0,
 ) -> None:
-    """Start watching, once per process. Collective.
+    """Start the watchdog thread, once per process. Collective.
 
     Args:
-        comm: Communicator of all ranks; it is cloned.
-        limit: Seconds after which missing ranks are named, by default MPIDL_WATCHDOG or 300; 0:
-            never.
-        learned: Returns the limit of the moment, where neither `limit` nor MPIDL_WATCHDOG is set.
-        least: Returns the seconds that ranks may be late now, whatever the limit is.
+        comm: Communicator of all ranks. It is cloned.
+        limit: Timeout in seconds; defaults to MPIDL_WATCHDOG or 300. 0 disables the timeout.
+        learned: Function that returns an adaptive timeout, used if neither `limit` nor
+            MPIDL_WATCHDOG is set.
+        least: Function that returns the current lower bound on the timeout.
     """
     global _watchdog
     if limit is not None or WATCHDOG.value:
         learned = None
     fixed = set_limit(limit)
     if fixed == 0 and losses.reported():
-        fixed, learned = math.inf, None  # it waits for news of lost ranks all the same
+        fixed, learned = math.inf, None  # the thread must still detect failed ranks
 
     def allowed() -> float:
         return max(fixed if learned is None else learned(), least())
@@ -86,7 +86,7 @@ def start(
     with ends_process(allowed()) if _watchdog is None else nullcontext():
         if not objects.largest(comm, _watchdog is None):
             return
-    stop()  # that of a part of these ranks
+    stop()  # some ranks may already have a watchdog for a smaller communicator
     with ends_process(allowed()):
         _watchdog = Watchdog(comm.Clone(), fixed, allowed)
     mpi.before_finalize(_watchdog.leave)
@@ -94,7 +94,7 @@ def start(
 
 
 def stop() -> None:
-    """End the watching, so that it can start anew with other ranks."""
+    """Stop the watchdog, so that it can be restarted with different ranks."""
     global _watchdog
     if _watchdog is not None:
         _watchdog.stop()
@@ -102,15 +102,15 @@ def stop() -> None:
 
 
 def patience() -> float:
-    """Seconds that others may be waited for now."""
+    """Return the current timeout in seconds."""
     return DEFAULT_LIMIT if _watchdog is None else _watchdog.limit()
 
 
 @contextmanager
 def bounded() -> Iterator[None]:
-    """End the job if the block lasts longer than twice the limit.
+    """Exit the process if the block runs longer than twice the timeout.
 
-    For MPI calls that hold Python's lock, so that the watchdog's thread cannot look.
+    Use it around MPI calls that hold the GIL and would therefore block the watchdog thread.
     """
     if _watchdog is None:
         yield
@@ -119,13 +119,13 @@ def bounded() -> Iterator[None]:
         yield
 
 
-def _tell(text: str = "", missing: Sequence[int] = ()) -> None:
+def _run_callbacks(text: str = "", missing: Sequence[int] = ()) -> None:
     for report in list(reports):
         report(text, missing)
 
 
-def _has_gone_on(group: Activity, count: int) -> bool:
-    """Whether this rank has left the collective with that number after all."""
+def _has_completed(group: Activity, count: int) -> bool:
+    """Return whether this rank has completed collective number `count`."""
     now, call = group.awaited()
     return call is None or now != count
 
@@ -148,7 +148,7 @@ class Watchdog(threading.Thread):
         self.rank = comm.Get_rank()
         self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
         self.main = threading.main_thread().ident
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._since: dict[Any, tuple[int, float]] = {}
         self._ended: set[Any] = set()  # groups whose missing ranks were ended
         self._sends: list[Any] = []
@@ -159,20 +159,20 @@ class Watchdog(threading.Thread):
         self._waiting: dict[Any, int] = {}  # (group, rank) -> the collective in which it waited
 
     def run(self) -> None:
-        """Look, answer and report until `stop`; an error in doing so ends the job."""
+        """Monitor collectives until `stop` is called. An internal error aborts the job."""
         try:
-            self._look()
+            self._poll()
         except Exception as error:
             if not losses.is_loss(error):
                 traceback.print_exc()
-                self._end()
+                self._abort()
             elif not losses.survivable():
                 self._give_up()
 
     def _give_up(self) -> None:
-        """MPI reports lost ranks, but nobody goes on without them: who waits gets an error.
+        """Handle a rank failure when fault tolerance is off: make pending collectives raise.
 
-        Where that ends no wait, the job ends.
+        Aborts the job if a collective is still blocked after `ABORT_LIMIT` seconds.
         """
         MPI, failed = mpi.load(), self.comm.Get_failed()
         ranks = list(range(failed.Get_size()))
@@ -187,31 +187,30 @@ class Watchdog(threading.Thread):
         mpi.never_finalize()
         waiting = [(group, group.awaited()) for group in activities()]
         losses.end_waits()
-        self._over.wait(ABORT_LIMIT)
+        self._stopped.wait(ABORT_LIMIT)
         if any(call is not None and group.awaited()[0] == now for group, (now, call) in waiting):
-            self._end()
+            self._abort()
 
-    def _look(self) -> None:
-        while not self._over.wait(self.tick):
+    def _poll(self) -> None:
+        while not self._stopped.wait(self.tick):
             if self.may_talk:
                 self._answer()
             if mpi.is_ending() and self.may_talk:
-                self._look_for_deserted()
+                self._check_abandoned()
             for group in activities():
                 count, call = group.awaited()
                 if self._stalled(group, count, call):
                     self._report(group, count, str(call))
 
     def stop(self) -> None:
-        """End the thread; nothing is watched any more."""
-        self._over.set()
+        self._stopped.set()
         self.join()
 
     def leave(self) -> None:
-        """At the end of the process: answer until all ranks have come there, as MPI waits then."""
+        """At exit, keep replying to queries until all ranks are ready to finalize MPI."""
         MPI = mpi.load()
         everyone = self.comm.Get_size() == MPI.COMM_WORLD.Get_size()  # others may watch anew
-        if not self._over.is_set() and self.may_talk and everyone and not MPI.Is_finalized():
+        if not self._stopped.is_set() and self.may_talk and everyone and not MPI.Is_finalized():
             try:
                 mpi.meet_at_end()
             except MPI.Exception as error:
@@ -219,31 +218,31 @@ class Watchdog(threading.Thread):
                     raise
         self.stop()
 
-    def _look_for_deserted(self) -> None:
-        """End the job if others wait for this rank, whose program has ended."""
+    def _check_abandoned(self) -> None:
+        """Abort the job if other ranks wait for this rank after it has finished."""
         now = time.monotonic()
         self._asked = min(self._asked, now)
         if now - self._asked < LEFT:
             return
         self._asked, before, self._waiting = now, self._waiting, {}
         for group in activities():
-            count, own = group.awaited()
+            count, call = group.awaited()
             for rank, state in self._ask(group).items():
-                ahead = state.begun > count or (state.begun == count and state.call != str(own))
+                ahead = state.begun > count or (state.begun == count and state.call != str(call))
                 if state.call and ahead:
                     self._waiting[group.key, rank] = state.begun
                     if before.get((group.key, rank)) == state.begun:
-                        self._report_deserted(group, rank, state.call)
+                        self._report_abandoned(group, rank, state.call)
 
-    def _report_deserted(self, group: Activity, rank: int, call: str) -> None:
+    def _report_abandoned(self, group: Activity, rank: int, call: str) -> None:
         text = (
             f"the program of rank {group.rank} has ended, and rank {rank} waits for it in {call}\n"
-            "  what to do: all ranks have to take the same steps: let them decide to stop by a "
-            "number that all have, such as the mean of a loss (mpidl.distributed.all_reduce)"
+            "  what to do: run the same steps on all ranks, and base the decision to stop on a "
+            "value that all ranks share, such as the mean of a loss (mpidl.distributed.all_reduce)"
         )
         logger.error(text, rank=self.rank)
-        _tell(text, [group.world[group.rank]])
-        self._end()
+        _run_callbacks(text, [group.world[group.rank]])
+        self._abort()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
         now = time.monotonic()
@@ -267,8 +266,8 @@ class Watchdog(threading.Thread):
         message = np.frombuffer(objects.pack(value), np.uint8)
         self._sends.append((self.comm.Isend(message, rank, tag), message))
 
-    def _take(self, tag: int, kind: Any, status: Any) -> Any:
-        """A message that has come; `status` of the probe that has found it."""
+    def _receive(self, tag: int, kind: Any, status: Any) -> Any:
+        """Receive and decode the message whose probe result is `status`."""
         message = np.empty(status.Get_count(mpi.load().BYTE), np.uint8)
         self.comm.Recv(message, status.Get_source(), tag)
         return objects.unpack(message, kind)
@@ -277,14 +276,14 @@ class Watchdog(threading.Thread):
         MPI = mpi.load()
         status = MPI.Status()
         while self.comm.Iprobe(MPI.ANY_SOURCE, ASK, status):
-            query, key = self._take(ASK, tuple[int, Key], status)
-            _tell()
+            query, key = self._receive(ASK, tuple[int, Key], status)
+            _run_callbacks()
             self._send((query, self._state(key)), status.Get_source(), ANSWER)
-        if self.comm.Iprobe(MPI.ANY_SOURCE, END):  # the others go on without this rank
+        if self.comm.Iprobe(MPI.ANY_SOURCE, END):  # the job continues without this rank
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _ask(self, group: Activity) -> dict[int, RankActivity]:
-        """The states of the ranks that answer in time, by their number in the group."""
+        """Query the group's other ranks; return {group rank: state} for those that reply."""
         MPI = mpi.load()
         answers: dict[int, RankActivity] = {}
         known = {self._ranks.get(world): rank for rank, world in enumerate(group.world)}
@@ -294,12 +293,14 @@ class Watchdog(threading.Thread):
             self._send((self._query, group.key), rank, ASK)
         deadline = time.monotonic() + max(2.0, 3 * self.tick)
         while (
-            time.monotonic() < deadline and len(answers) < len(others) and not self._over.is_set()
+            time.monotonic() < deadline
+            and len(answers) < len(others)
+            and not self._stopped.is_set()
         ):
             self._answer()
             status = MPI.Status()
             if self.comm.Iprobe(MPI.ANY_SOURCE, ANSWER, status):
-                query, state = self._take(ANSWER, tuple[int, RankActivity], status)
+                query, state = self._receive(ANSWER, tuple[int, RankActivity], status)
                 if query == self._query:  # a late answer to an earlier query is out of date
                     answers[others[status.Get_source()]] = state
             else:
@@ -308,7 +309,7 @@ class Watchdog(threading.Thread):
 
     def _report(self, group: Activity, count: int, call: str) -> None:
         answers = self._ask(group) if self.may_talk else {}
-        if _has_gone_on(group, count):
+        if _has_completed(group, count):
             return
         answers[group.rank] = RankActivity(count, call, "")
         missing = self._missing(group, answers)
@@ -316,54 +317,52 @@ class Watchdog(threading.Thread):
         waiting = min(
             rank for rank, state in answers.items() if state.call and state.begun >= count
         )
-        if self._goes_on_without(missing, group, first=waiting == group.rank):
+        if self._kill_missing(missing, group, first=waiting == group.rank):
             return
-        if waiting != group.rank and self._goes_on_within(HEAD_START, group, count):
+        if waiting != group.rank and self._completes_within(HEAD_START, group, count):
             return  # else rank `waiting` has not ended the job: it may not have waited as long
         lines = lines or ["all ranks are in this collective: messages are lost or very slow"]
         head = f"{call} has waited for over {self.limit():g} s in group {group.name!r}"
         remedy = (
-            "what to do: look at those ranks; for slow work set a longer limit "
+            "what to do: check those ranks; if they are only slow, set a longer limit "
             "(MPIDL_WATCHDOG, in seconds)"
         )
         text = "\n  ".join([head, *lines, remedy])
         logger.error(text, rank=self.rank)
-        _tell(text, [group.world[rank] for rank in missing])
-        self._end()
+        _run_callbacks(text, [group.world[rank] for rank in missing])
+        self._abort()
 
-    def _goes_on_within(self, seconds: float, group: Activity, count: int) -> bool:
-        """Answer other ranks for some time, in which one of them may report and end the job."""
+    def _completes_within(self, seconds: float, group: Activity, count: int) -> bool:
+        """Wait up to `seconds` for the collective to complete, replying to queries."""
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and not _has_gone_on(group, count):
+        while time.monotonic() < deadline and not _has_completed(group, count):
             self._answer()
             time.sleep(0.01)
-        return _has_gone_on(group, count)
+        return _has_completed(group, count)
 
     def _missing(self, group: Activity, answers: dict[int, RankActivity]) -> dict[int, str]:
-        """The ranks that are not in this collective, and what they do instead."""
-        found = {}
+        """Return {rank: description of its state} for ranks that are not in the collective."""
+        missing = {}
         count, call, _ = answers[group.rank]
         for rank in range(group.size):
             state = answers.get(rank)
             if state is None:
-                found[rank] = (
+                missing[rank] = (
                     f"rank {rank} does not answer: it has ended, is stopped, or computes without "
                     "letting Python run"
                 )
             elif state.begun < count or not state.call:
                 where = f"; it is in {state.stack}" if state.stack != ENDED else f": {ENDED}"
-                found[rank] = f"rank {rank} has not arrived{where}"
+                missing[rank] = f"rank {rank} has not arrived{where}"
             elif state.call != call:
-                found[rank] = f"rank {rank} is in another collective: {state.call}"
-        return found
+                missing[rank] = f"rank {rank} is in another collective: {state.call}"
+        return missing
 
-    def _goes_on_without(self, missing: dict[int, str], group: Activity, *, first: bool) -> bool:
-        """End the missing ranks, where the job survives that; else it ends as a whole.
+    def _kill_missing(self, missing: dict[int, str], group: Activity, *, first: bool) -> bool:
+        """Kill the missing ranks if the job is fault-tolerant, and return whether it did so.
 
         Args:
-            missing: Result of `_missing`.
-            group: Group of the ranks that wait for them.
-            first: Whether this rank speaks for all that wait.
+            first: Whether this rank reports on behalf of all waiting ranks.
         """
         if losses.end_ranks is None or not missing or group.key in self._ended:
             return False
@@ -373,11 +372,11 @@ class Watchdog(threading.Thread):
             lines = [f"waited for over {self.limit():g} s; ending", *missing.values()]
             logger.warning("\n  ".join(lines))
         losses.end_ranks([group.world[rank] for rank in missing])
-        if first:  # whoever hangs alone on a node ends itself; a stopped one cannot
+        if first:  # a hung rank that is alone on its node must kill itself; a stopped one cannot
             ranks = [self._ranks[group.world[rank]] for rank in missing]
             self._sends += [self.comm.Isend(b"", rank, END) for rank in ranks]
         return True
 
-    def _end(self) -> None:
+    def _abort(self) -> None:
         with ends_process(ABORT_LIMIT):
             self.comm.Abort(LOST)

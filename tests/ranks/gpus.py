@@ -23,7 +23,7 @@ def fresh_gpus(settings=""):
     from mpidl.backend.cuda.checks import ways
 
     with configured(settings), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(nccl, "_made", {})
+        patch.setattr(nccl, "_communicators", {})
         patch.setattr(ways, "_taken", {})
         try:
             yield cupy

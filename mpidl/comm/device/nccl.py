@@ -187,7 +187,7 @@ def _pointers(array: Any) -> tuple[int, int]:
     return array.data.ptr, get_current_stream().ptr
 
 
-# Groups with the same ranks share a communicator: it takes hundreds of MiB of GPU memory, and orders
+# Groups with the same ranks share a communicator: it uses hundreds of MiB of GPU memory and orders
 # their calls across streams. Threads must not share one, as their call order may differ by rank.
 _communicators: dict[tuple[tuple[int, ...], threading.Thread], Communicator] = {}
 

@@ -29,21 +29,21 @@ def test_a_collective_that_ends_at_its_deadline_is_not_reported(watched, monkeyp
 
     def limit():  # evaluated just after the watchdog has seen the first collective
         activity.count = 2
-        thread._over.set()
+        thread._stopped.set()
         return 0.0
 
     monkeypatch.setattr(thread, "limit", limit)
-    monkeypatch.setattr(thread, "_end", lambda: aborts.append(True))
-    thread._look()
+    monkeypatch.setattr(thread, "_abort", lambda: aborts.append(True))
+    thread._poll()
     assert aborts == []
 
 
 def test_a_late_answer_to_an_earlier_query_is_ignored(watched):
     thread, activity = watched
     thread.rank = 1  # it now queries rank 0, which is this process
-    thread._over.set()
+    thread._stopped.set()
     assert thread._ask(activity) == {}
-    thread._over.clear()
+    thread._stopped.clear()
     thread._answer()
     activity.count, activity.in_progress = 5, CALL
     assert thread._ask(activity)[0].begun == 5
