@@ -314,7 +314,7 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
 
 
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:
-    """Reduce `buffer` (n,) over all ranks into the root's. Other ranks' buffers become undefined."""
+    """Reduce `buffer` (n,) over all ranks into the root's. Other buffers become undefined."""
     _run_rooted(algorithms.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
 
 

@@ -174,15 +174,16 @@ class Config(Section, frozen=True):
                 )
 
     def _check_survivable(self, place: Place) -> None:
-        """Refuse a run of which it is known that it cannot go on without lost ranks."""
+        """Reject settings that cannot be combined with fault tolerance."""
         what = ""
         if self.security.channel.name != "off":
-            what, other = "encrypted ranks do", 'security.channel = "off"'
+            what, other = "a job with encrypted messages", 'security.channel = "off"'
         elif self.sync.chosen.uses_windows:
-            what, other = f"the strategy {self.sync.strategy!r} does", "another sync.strategy"
+            what, other = f"strategy {self.sync.strategy!r}", "another sync.strategy"
         if what:
             remedy = f'set fault.mode = "off", or {other}'
-            raise place.error(f"{what} not go on without lost ranks", "fault.mode", remedy=remedy)
+            what += " does not support fault tolerance: it cannot continue after a rank fails"
+            raise place.error(what, "fault.mode", remedy=remedy)
 
     def _check_kept(self, place: Place) -> None:
         """Refuse to keep the state of a run in memory where it must not lie open."""

@@ -1,4 +1,4 @@
-"""Collectives by the names of Horovod, PaddlePaddle and torch.distributed (docs/how-to/python.md).
+"""Collectives with the API of Horovod, PaddlePaddle and torch.distributed (docs/how-to/python.md).
 
     import numpy as np
     import mpidl.distributed as dist
@@ -8,8 +8,8 @@
     dist.all_reduce(x, op=dist.MEAN)
 
 Arrays are NumPy or CuPy, C-contiguous, of any shape. Every rank of a group must call the same
-operations in the same order. An uncaught exception on one rank ends the job; a rank that waits too
-long for others ends it too, and names them (MPIDL_WATCHDOG).
+operations in the same order. An uncaught exception on one rank ends the job; a collective that
+times out (MPIDL_WATCHDOG) also ends it, and reports the missing ranks.
 """
 
 from mpidl.distributed.groups import (

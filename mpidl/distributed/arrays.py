@@ -1,6 +1,7 @@
-"""Arrays of other frameworks, as NumPy or CuPy sees them: in their own memory, never a silent copy.
+"""Zero-copy NumPy and CuPy views of other frameworks' arrays.
 
-Whoever gives DLPack or the buffer protocol is taken: PyTorch, PaddlePaddle, JAX, CuPy, `array`.
+Accepts any object that supports DLPack or the buffer protocol: PyTorch, PaddlePaddle, JAX, CuPy or
+`array.array`.
 """
 
 from __future__ import annotations
@@ -15,26 +16,25 @@ from mpidl.collectives import checks
 from mpidl.comm.transport import array_module, is_device
 from mpidl.errors import CollectiveError
 
-CPU, PINNED, MANAGED = 1, 3, 13  # devices of DLPack whose memory the host reads
+CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
 
 
 class Taken:
-    """An array that an operation is given.
+    """A validated array argument of a collective, with a flat contiguous buffer.
 
     Args:
-        given: What the caller has.
-        what: The operation, for messages.
-        name: What the array is, for messages.
-        writable: It is changed in place.
+        given: The caller's array.
+        what: Name of the operation in error messages.
+        name: Name of the array in error messages.
+        writable: Whether the operation modifies the array in place.
 
     Attributes:
-        view: It as an array of NumPy or CuPy, in the same memory.
-        flat: Its elements with a single axis, in the order of its indices: a view, or a copy where
-            it is not contiguous or, as weights read from a file may be, not aligned. `store` is
-            then to be called after a change.
+        view: NumPy or CuPy view of the caller's memory.
+        flat: The elements as a 1-D array in C order. This is a copy if the array is non-contiguous
+            or unaligned, so call `store` after modifying it.
 
     Raises:
-        CollectiveError: It cannot be sent, or not changed in place.
+        CollectiveError: The array cannot be sent, or cannot be modified in place.
     """
 
     __slots__ = ("_copied", "flat", "view")
@@ -55,20 +55,20 @@ class Taken:
         self.flat = self.view.reshape(-1)
 
     def store(self) -> None:
-        """The array has what `flat` has."""
+        """Copy `flat` back into the caller's array, if it is a copy."""
         if self._copied:
             self.view[...] = self.flat.reshape(self.view.shape)
 
 
 def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
-    """Take an array that is only copied between ranks, so that it may also hold booleans."""
+    """Wrap an array that is copied but not reduced, and may therefore be boolean."""
     array = as_array(given)
     is_bool = getattr(array, "dtype", None) == np.bool_ and not isinstance(array, np.generic)
     return Taken(array.view(np.uint8) if is_bool else array, what, name)
 
 
 def as_array(given: Any) -> Any:
-    """What NumPy or CuPy sees of an array in its own memory; anything else as it is."""
+    """Return a zero-copy NumPy or CuPy view of an array. Other objects are returned unchanged."""
     if isinstance(given, np.generic | str | bytes):
         return given
     if hasattr(given, "dtype") and hasattr(given, "flags"):  # NumPy and CuPy
@@ -89,7 +89,7 @@ def as_array(given: Any) -> Any:
 
 
 def _from_dlpack(given: Any) -> Any:
-    """The array that a framework exports; gradients are not tracked through it."""
+    """Return a view of a DLPack tensor, detached from autograd."""
     detached = given.detach() if hasattr(given, "detach") else given
     if not str(detached.dtype).endswith("bfloat16"):
         return _imported(detached)

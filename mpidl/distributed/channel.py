@@ -40,17 +40,17 @@ Operation = Callable[[Group], Any]
 
 
 class Reduction:
-    """An all-reduce.
+    """A queued all-reduce.
 
     Attributes:
-        array: What its handle returns.
-        flat: Its elements, (n,).
-        op: The operation.
-        name: For messages.
-        kind: All-reduces of equal kind may be fused; None for one that is run alone, which
-            includes those whose arguments are wrong.
-        address: Address of the memory, if it may be fused.
-        nbytes: Size in bytes of the memory, if it may be fused.
+        array: The caller's array, which the handle returns.
+        flat: The array's elements, (n,).
+        op: Reduction operator.
+        name: Name of the array in error messages.
+        kind: Key that must be equal for all-reduces to be fused. None if this all-reduce must run
+            separately, which includes invalid arguments.
+        address: Memory address of `flat`; 0 if it cannot be fused.
+        nbytes: Size of `flat` in bytes; 0 if it cannot be fused.
     """
 
     __slots__ = ("address", "array", "flat", "kind", "name", "nbytes", "op", "taken")
@@ -66,18 +66,18 @@ class Reduction:
         self.nbytes = flat.nbytes if self.kind else 0
 
     def __call__(self, group: Group) -> Any:
-        """Run it alone."""
+        """Run the all-reduce without fusion."""
         all_reduce(self.flat, comm=group, op=self.op, name=self.name)
         return self.finish()
 
     def finish(self) -> Any:
-        """`flat` has been reduced: so is the array, which is returned."""
+        """Write the reduced values back to the caller's array and return it."""
         self.taken.store()
         return self.array
 
 
 def _is_fusable(flat: Any, op: str) -> bool:
-    """Whether an array that has passed `checks.array` may share a message."""
+    """Return whether a validated array can be fused with others into one message."""
     if type(flat) is not np.ndarray or not 0 < flat.nbytes <= FUSED_ARRAY:
         return False
     return flat.dtype.num in NUMBERS and type(op) is str and op in OP_CODES
@@ -107,11 +107,11 @@ class Handle:
         self._error: BaseException | None = None
 
     def done(self) -> bool:
-        """Whether the operation has completed or failed."""
+        """Return whether the operation has completed or failed."""
         return self._finished
 
     def wait(self) -> Any:
-        """Wait for completion; returns what the synchronous form returns, or raises its error."""
+        """Wait for the operation and return its result, or raise its error."""
         if not self._finished:
             self._channel.wait(self)
         if self._error is not None:
@@ -127,11 +127,11 @@ class Channel:
     arrays of an operation until its handle is done; it sets the result before it marks the handle.
 
     Args:
-        group: For these operations only.
-        thread: Whether in a thread; where MPI does not allow several, they run at submission.
+        group: Group that is used only for these operations.
+        thread: Whether to use a worker thread. If False, operations run when submitted.
 
     Attributes:
-        failed: Handles whose error nobody has seen yet, in the order in which they failed.
+        failed: Failed handles whose error has not been raised yet, oldest first.
     """
 
     def __init__(self, group: Group, *, thread: bool = True) -> None:
@@ -177,15 +177,15 @@ class Channel:
             self._thread = None
 
     def _at_exit(self) -> None:
-        """An error that nobody has seen ends the job, as an uncaught exception does."""
+        """Abort the job if an operation failed and its error was never raised."""
         self.close()
         if not self.failed:
             return
         errors = [_unseen(handle) for handle in self.failed]
-        own = [error for error in errors if not error.agreed or self.group.rank == 0]
-        for error in own:
+        reported = [error for error in errors if not error.agreed or self.group.rank == 0]
+        for error in reported:
             logger.error(str(error), rank=self.group.rank)
-        if not own:
+        if not reported:
             time.sleep(1.0)  # rank 0 prints first, before the job is killed
         mpi.load().COMM_WORLD.Abort(1)
 
@@ -266,10 +266,10 @@ class Channel:
         return True
 
     def _run_alone(self, handle: Handle) -> None:
-        # device arrays are complete, and new ones belong, on the GPU and the stream of the caller
-        there = handle._origin.taken() if handle._origin is not None else nullcontext()
+        # Use the caller's GPU and stream: its inputs are ordered there, and outputs belong there.
+        device = handle._origin.taken() if handle._origin is not None else nullcontext()
         try:
-            with there:
+            with device:
                 handle._result = handle._operation(self.group)
         except BaseException as error:
             self._finish([handle], error)
@@ -287,7 +287,7 @@ class Channel:
 
 
 def _batch(waiting: deque[Handle | None]) -> list[Handle]:
-    """The all-reduces at the head of the queue that fit one message.
+    """Return the leading all-reduces of one kind that fit one message and do not overlap.
 
     They are of one kind, and do not overlap in memory.
     """
@@ -305,7 +305,9 @@ def _batch(waiting: deque[Handle | None]) -> list[Handle]:
         spans.append((reduction.address, reduction.nbytes))
         batch.append(handle)
     spans.sort()
-    overlap = any(one + length > other for (one, length), (other, _) in pairwise(spans))
+    overlap = any(
+        start + length > next_start for (start, length), (next_start, _) in pairwise(spans)
+    )
     return batch[:1] if overlap else batch
 
 
@@ -316,16 +318,16 @@ def _fused_name(reductions: list[Reduction], sizes: list[int]) -> str:
 
 
 def checksum(sizes: list[int], names: list[str]) -> str:
-    """Of fused arrays, for the name of their message: other arrays of the same total differ."""
+    """Return a checksum of fused arrays' sizes and names, for detecting mismatches among ranks."""
     crc = zlib.crc32(np.array(sizes, np.int64).tobytes())
     return f"[{zlib.crc32(', '.join(names).encode(), crc):08x}]"
 
 
 def _unseen(handle: Handle) -> MpidlError:
-    """The error of a handle that nobody has waited for."""
+    """Return the error for a failed handle that was never waited for."""
     error = handle._error
     if not isinstance(error, Exception):
         error = RuntimeError(repr(error))
-    found = wrap(error, "running an asynchronous operation")
-    what = f"an asynchronous operation that was never waited for has failed: {found.what}"
-    return found.replace(what=what)
+    wrapped = wrap(error, "running an asynchronous operation")
+    what = f"an asynchronous operation that was never waited for has failed: {wrapped.what}"
+    return wrapped.replace(what=what)

@@ -1,4 +1,4 @@
-"""Initialization, ranks, and groups of ranks (process sets)."""
+"""Initialization, process groups, and launching synchronous and asynchronous operations."""
 
 from __future__ import annotations
 
@@ -21,39 +21,35 @@ from mpidl.errors import CollectiveError
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-__all__ = ["Handle", "launch", "poll", "synchronize"]
-
 
 def poll(handle: Handle) -> bool:
-    """Whether the operation is over."""
+    """Return whether an asynchronous operation has completed or failed."""
     return _handle(handle).done()
 
 
 def synchronize(handle: Handle) -> Any:
-    """Wait for the operation; returns its result."""
+    """Wait for an asynchronous operation and return its result."""
     return _handle(handle).wait()
 
 
 def _handle(handle: Any) -> Handle:
     if not isinstance(handle, Handle):
         raise CollectiveError(
-            f"needs a handle, got {type(handle).__name__}",
+            f"expected a handle, got {type(handle).__name__}",
             remedy="pass what an operation with async_op=True returns",
         )
     return handle
 
 
 def launch(operation: Operation, group: ProcessGroup, async_op: bool) -> Any:
-    """Run an operation now, or hand it to the group's channel.
+    """Run `operation` on `group`, or enqueue it and return a `Handle` if `async_op` is true.
 
-    Args:
-        operation: Called with the group that it communicates in.
-        async_op: Return a Handle at once; where MPI does not allow threads it is already done.
+    If MPI lacks THREAD_MULTIPLE, the operation completes before the handle is returned.
     """
     return group.async_channel().submit(operation) if async_op else operation(group.group())
 
 
-GROUP_TAGS = 32767  # as many does every MPI have
+GROUP_TAGS = 32767  # the tag range that every MPI library supports
 
 # One per process, as COMM_WORLD: the functions of this package have no object to find it in.
 _world: ProcessGroup | None = None
@@ -63,16 +59,16 @@ _starting = threading.Lock()  # several threads may submit a first asynchronous 
 
 
 class ProcessGroup:
-    """Ranks that communicate.
+    """A set of ranks that run collectives together.
 
     Synchronous and asynchronous operations have separate communicators, so that their messages
     cannot be mixed up.
 
     Args:
-        comm: Their communicator; None in a process that is not one of them.
-        members: Their ranks in the world, ascending.
-        name: For messages.
-        threads: Whether asynchronous operations may run in a thread of their own.
+        comm: Communicator of the members; None on a process that is not a member.
+        members: World ranks of the members, ascending.
+        name: Name of the group in error messages.
+        threads: Whether asynchronous operations may run on a background thread.
         joinable: Whether ranks may run out of data before others (see `join`).
 
     Attributes:
@@ -109,11 +105,11 @@ class ProcessGroup:
         return len(self.ranks)
 
     def included(self) -> bool:
-        """Whether this process is one of its ranks."""
+        """Return whether this process is a member of the group."""
         return self._group is not None
 
     def group(self) -> Group:
-        """The group that the collectives use.
+        """Return the underlying `Group` for synchronous collectives.
 
         Raises:
             CollectiveError: This process is not a member, the group has been freed, or an
@@ -137,7 +133,7 @@ class ProcessGroup:
         )
 
     def async_channel(self) -> Channel:
-        """The channel of the asynchronous operations; its thread starts at the first of them."""
+        """Return the queue for asynchronous operations, starting it on first use."""
         group = self.group()
         if self._async_channel is None:
             with _starting:
@@ -170,20 +166,26 @@ def init(
     watchdog_seconds: float | None = None,
     joinable: bool = False,
 ) -> None:
-    """Start. Collective; later calls have no effect.
+    """Initialize MPI and the world group. Collective. Later calls have no effect.
 
     Args:
-        comm: Used instead of all ranks: only those of this communicator take part, and none waits
-            for the others. All functions of this package then mean them by "the world".
-        watchdog_seconds: How long a rank waits for others before the job ends; 0 for ever, None
-            for MPIDL_WATCHDOG or 300.
-        joinable: Ranks may run out of data before others and call `join`; costs a small exchange
-            before every all-reduce.
+        comm: Communicator to use as the world group instead of COMM_WORLD. Other ranks need not
+            call `init`.
+        watchdog_seconds: Timeout of collectives, after which the job is aborted. 0 disables it.
+            Defaults to MPIDL_WATCHDOG or 300.
+        joinable: Allow ranks that run out of data to call `join`. Adds a small all-gather to every
+            all-reduce.
+
+    Example:
+        >>> import mpidl.distributed as dist
+        >>> dist.init()
+        >>> dist.rank(), dist.size()
+        (0, 1)
     """
     global _world, _context
     if _world is not None:
         return
-    context = _context = ranks.init(comm, patience=watchdog_seconds)
+    context = _context = ranks.init(comm, timeout=watchdog_seconds)
     watchdog.start(context.comm, watchdog_seconds)
     with watchdog.bounded():
         _world = ProcessGroup(
@@ -196,19 +198,19 @@ def init(
 
 
 def shutdown() -> None:
-    """Free the world group, as `ProcessGroup.free`. Collective. MPI ends with the process."""
+    """Free the world group. Collective. MPI itself is finalized when the process exits."""
     global _world
-    own, _world = world(), None
-    own.free()
+    group, _world = world(), None
+    group.free()
 
 
 def is_initialized() -> bool:
-    """Whether `init` has been called."""
+    """Return whether `init` has been called."""
     return _world is not None
 
 
 def world() -> ProcessGroup:
-    """The group of all ranks."""
+    """Return the group of all ranks."""
     if _world is None:
         raise CollectiveError(
             "mpidl.distributed is not initialized", remedy="call mpidl.distributed.init() first"
@@ -217,26 +219,26 @@ def world() -> ProcessGroup:
 
 
 def rank(group: ProcessGroup | None = None) -> int:
-    """The rank of this process in the group, by default in the world; -1 if it is no member."""
+    """Return this process's rank in `group` (default: the world), or -1 if it is not a member."""
     return resolve_group(group).rank
 
 
 def size(group: ProcessGroup | None = None) -> int:
-    """The number of ranks in the group, by default in the world."""
+    """Return the number of ranks in `group` (default: the world)."""
     return resolve_group(group).size
 
 
 def resolve_group(group: ProcessGroup | None) -> ProcessGroup:
-    """The group that an operation is called with, by default the world.
+    """Validate a `group` argument, returning the world group for None.
 
     Raises:
-        CollectiveError: It is no group, or there is no world yet.
+        CollectiveError: `group` is not a `ProcessGroup`, or `init` has not been called.
     """
     if group is None:
         return world()
     if not isinstance(group, ProcessGroup):
         raise CollectiveError(
-            f"group is a {type(group).__name__}",
+            f"group must be a ProcessGroup, got {type(group).__name__}",
             remedy="pass what mpidl.distributed.new_group returns, or None for all ranks",
         )
     return group
@@ -249,25 +251,25 @@ def _started() -> Context:
 
 
 def local_rank() -> int:
-    """The rank of this process among those of the world on its node."""
+    """Return this process's index among the world's ranks on its node."""
     return _started().local_rank
 
 
 def local_size() -> int:
-    """The number of ranks of the world on this node."""
+    """Return the number of the world's ranks on this node."""
     return _started().local_size
 
 
 def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
-    """A group of some ranks of the world. Collective among all ranks of the world.
+    """Create a group from a subset of ranks. All ranks of the world must call this.
 
     Args:
-        members: Ranks in the world, the same on all ranks; the group has them in ascending order.
-        name: For messages, the same on all ranks.
+        members: World ranks, the same on all ranks. They are sorted in ascending order.
+        name: Name of the group in error messages, the same on all ranks.
 
     Raises:
-        CollectiveError: A rank is not in the world or named twice; on all ranks where these pass
-            different arguments.
+        CollectiveError: A member is out of range or repeated, or the ranks pass different
+            arguments.
     """
     everyone = world().group()
     named = _ranks(members, everyone.size)
@@ -277,22 +279,22 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
         checks.agreement(everyone)
         comm = everyone.comm.Split(0 if included else MPI.UNDEFINED, everyone.rank)
     threads = _started().threads_allowed
-    made = ProcessGroup(
+    group = ProcessGroup(
         comm if included else None, named, name or f"group {next(_numbers)}", threads=threads
     )
     if included:
         comm.Free()
-    return made
+    return group
 
 
 def group_of_members(members: Sequence[int], name: str) -> ProcessGroup:
-    """As `new_group`, but collective among its ranks only."""
+    """Create a group like `new_group`, but collectively among its members only."""
     everyone = world().group().comm
     chosen = everyone.Get_group().Incl(members)
     comm = everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)
-    made = ProcessGroup(comm, members, name, threads=_started().threads_allowed)
+    group = ProcessGroup(comm, members, name, threads=_started().threads_allowed)
     comm.Free()
-    return made
+    return group
 
 
 def _ranks(members: Any, size: int) -> list[int]:

@@ -1,7 +1,7 @@
-"""Uneven data: a rank that runs out joins, and contributes neutral elements until all have joined.
+"""Support for uneven data: a rank that runs out calls `join` and contributes identity elements.
 
-In a joinable world (`init(joinable=True)`) every all-reduce begins with a small exchange of what
-each rank is about to do.
+With `init(joinable=True)`, every all-reduce starts with a small all-gather that announces each
+rank's next operation.
 """
 
 from __future__ import annotations
@@ -17,63 +17,64 @@ from mpidl.collectives.reduction import CODES, MEAN, NUMBERS, OP_CODES
 from mpidl.distributed.groups import ProcessGroup, world
 from mpidl.errors import CollectiveError
 
-JOINED, STEP = 1, 2  # what a rank is about to do, if it is no all-reduce
+JOINED, STEP = 1, 2  # announcement codes; 0 announces an all-reduce
 
 
 def join(stand_in: Callable[[int], None] | None = None) -> int:
-    """Declare that this rank has no more data, and wait until all have joined.
+    """Declare that this rank has no more data, and wait until all ranks have joined.
 
-    Other ranks may meanwhile only call all-reduces, in the world, and not asynchronously.
+    Meanwhile, the other ranks may call only synchronous all-reduces on the world group.
 
     Args:
-        stand_in: Takes part in what other ranks have told by `announce_step`.
+        stand_in: Callback that takes part in each step that other ranks announce with
+            `announce_step`.
 
     Returns:
-        The last rank to join, on all ranks; the highest where several were the last.
+        The last rank to join (the highest if several joined last). The same on all ranks.
 
     Raises:
-        CollectiveError: The world is not joinable.
+        CollectiveError: `init` was not called with `joinable=True`.
     """
-    own = world()
-    if not own.joinable:
+    everyone = world()
+    if not everyone.joinable:
         raise CollectiveError(
             "this world is not joinable", where="join", remedy="start with init(joinable=True)"
         )
-    group = own.group()
+    group = everyone.group()
     while True:
-        before = own.active
-        table = _exchange(own, group, (JOINED, 0, 0, 0))
-        if not own.active.any():
-            own.active = np.ones(group.size, bool)
+        before = everyone.active
+        table = _exchange(everyone, group, (JOINED, 0, 0, 0))
+        if not everyone.active.any():
+            everyone.active = np.ones(group.size, bool)
             return int(np.flatnonzero(before).max())
-        row = table[np.flatnonzero(own.active)[0]]
+        row = table[np.flatnonzero(everyone.active)[0]]
         if row[0] == STEP and stand_in is not None:
             stand_in(int(row[1]))
         else:
-            _contribute(group, row, int(own.active.sum()))
+            _contribute(group, row, int(everyone.active.sum()))
 
 
 def announce_step(number: int) -> None:
-    """Tell joined ranks that an exchange comes next which they know by its number."""
-    own = world()
-    _exchange(own, own.group(), (STEP, number, 0, 0))
+    """Announce step `number`, so that joined ranks take part through their `stand_in`."""
+    everyone = world()
+    _exchange(everyone, everyone.group(), (STEP, number, 0, 0))
 
 
 def begin_joining(joins: bool) -> None:
-    """From now on ranks announce what they do, until all have joined. Collective.
+    """Make the world group joinable from now on. Collective.
 
     Args:
-        joins: This rank is one of those that have no more data.
+        joins: Whether this rank has run out of data.
     """
-    own = world()
-    own.joinable = True
-    _exchange(own, own.group(), (JOINED if joins else 0, 0, 0, 0))
-    if not own.active.any():  # all at once
-        own.active = np.ones(own.size, bool)
+    everyone = world()
+    everyone.joinable = True
+    _exchange(everyone, everyone.group(), (JOINED if joins else 0, 0, 0, 0))
+    if not everyone.active.any():  # all at once
+        everyone.active = np.ones(everyone.size, bool)
 
 
-def announce(array: Any, op: str, own: ProcessGroup) -> int:
-    """Tell joined ranks which all-reduce comes next; returns how many have not joined.
+def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
+    """Announce an all-reduce to joined ranks, and return the number of active ranks.
 
     Raises:
         CollectiveError: The array or operation cannot be reduced.
@@ -85,17 +86,17 @@ def announce(array: Any, op: str, own: ProcessGroup) -> int:
             f"all_reduce ({op}) of {array.dtype} cannot be joined",
             remedy="use a float or integer dtype",
         )
-    _exchange(own, own.group(), (0, array.size, NUMBERS[array.dtype.num], OP_CODES[op]))
-    return int(own.active.sum())
+    _exchange(everyone, everyone.group(), (0, array.size, NUMBERS[array.dtype.num], OP_CODES[op]))
+    return int(everyone.active.sum())
 
 
 def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
-    """All-reduce to which joined ranks contribute neutral elements.
+    """Run an all-reduce to which joined ranks contribute identity elements.
 
     Args:
         array: (n,), changed in place.
         op: The operation; a mean is taken over the active ranks.
-        active: How many of them have not joined.
+        active: Number of ranks that have not joined.
     """
 
     def add(buffer: Any) -> None:
@@ -108,17 +109,17 @@ def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
             add(array)
 
 
-def _exchange(own: ProcessGroup, group: Group, mine: tuple[int, ...]) -> NDArray[Any]:
-    """What each rank is about to do, (P, len(mine)); updates `own.active`."""
-    table = np.zeros((group.size, len(mine)), np.int64)
+def _exchange(everyone: ProcessGroup, group: Group, entry: tuple[int, ...]) -> NDArray[Any]:
+    """All-gather the ranks' announcements into a table, and update `everyone.active`."""
+    table = np.zeros((group.size, len(entry)), np.int64)
     with group.during("join, or announcement of an all-reduce in a joinable world"):
-        group.comm.Allgather(np.array(mine, np.int64), table)
-    own.active = table[:, 0] != JOINED
+        group.comm.Allgather(np.array(entry, np.int64), table)
+    everyone.active = table[:, 0] != JOINED
     return table
 
 
 def _contribute(group: Group, row: NDArray[Any], active: int) -> None:
-    """Take part in what an active rank is about to do."""
+    """Contribute identity elements to the all-reduce that `row` announces."""
     _, length, code, op_code = (int(value) for value in row)
     dtype = next(dtype for dtype, known in CODES.items() if known == code)
     op = next(name for name, known in OP_CODES.items() if known == op_code)

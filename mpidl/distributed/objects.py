@@ -1,4 +1,4 @@
-"""Python objects, and the state of models and optimizers."""
+"""Collectives for Python objects, model parameters and optimizer state."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ PLAIN, PICKLED = b"V", b"P"  # the first byte of an object
 
 
 def broadcast_object(value: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
-    """The root's `value` on every rank.
+    """Return the root's `value` on every rank.
 
     Args:
-        value: Plain data (`mpidl.distributed.values`); or, among ranks that do not encrypt their
-            messages, any object that can be pickled. Ignored on other ranks.
-        root: A rank of the group.
-        group: The ranks, by default all.
+        value: Any picklable object. If messages are encrypted, only plain data is allowed: numbers,
+            strings, bytes, NumPy arrays and containers of these. Ignored except on the root.
+        root: Source rank within the group.
+        group: Process group; defaults to all ranks.
 
     Raises:
         CollectiveError: On every rank: the value cannot be sent, or roots differ.
@@ -51,7 +51,7 @@ def broadcast_object(value: Any, root: int = 0, *, group: ProcessGroup | None = 
 
 
 def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[Any]:
-    """Every rank's `value`, in rank order; values as of `broadcast_object`.
+    """Return every rank's `value` in rank order. See `broadcast_object` for the allowed types.
 
     Raises:
         CollectiveError: On every rank: one of the values cannot be sent.
@@ -70,7 +70,7 @@ def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[
 
 
 def _packed(value: Any, members: Group) -> tuple[bytes, str]:
-    """Its form and bytes, or why it cannot be sent."""
+    """Serialize a value. Return (bytes, ""), or (b"", reason) if it cannot be sent."""
     try:
         return PLAIN + values.encode(value), ""
     except (TypeError, ValueError, RecursionError) as error:
@@ -83,7 +83,7 @@ def _packed(value: Any, members: Group) -> tuple[bytes, str]:
 
 
 def _unpacked(raw: Any, members: Group) -> Any:
-    """What `_packed` was given; a rank that encrypts runs no code that another one has sent."""
+    """Deserialize the result of `_packed`. Encrypted groups reject pickles, which can run code."""
     form, content = raw[:1].tobytes(), raw[1:].data
     if form == PLAIN:
         return values.decode(content)
@@ -105,7 +105,7 @@ def _refused(where: str, reason: str) -> CollectiveError:
 
 
 def _broadcast_bytes(packed: bytes, length: int, root: int, members: Group) -> Any:
-    """In messages that MPI can count."""
+    """Broadcast bytes in messages that fit MPI's 32-bit counts."""
     raw = np.frombuffer(packed, np.uint8) if members.rank == root else np.empty(length, np.uint8)
     for start, stop in segments((0, length), transport.MOST):
         members.comm.Bcast(raw[start:stop], root=root)
@@ -120,8 +120,8 @@ def broadcast_parameters(
     Args:
         parameters: {name: array}, such as the `state_dict()` of a PyTorch module; or an mpidl
             model or its FlatParameters, with their running statistics.
-        root: A rank of the group.
-        group: The ranks, by default all.
+        root: Source rank within the group.
+        group: Process group; defaults to all ranks.
 
     Raises:
         CollectiveError: On every rank: names, shapes or dtypes differ between ranks, or an array
@@ -143,12 +143,12 @@ def broadcast_parameters(
         )
     named = {str(name): _taken(array, str(name)) for name, array in parameters.items()}
     with members.during("broadcast_parameters", None, f"root {root}"):
-        _check_equal({name: _kind(one) for name, one in named.items()}, members)
+        _check_equal({name: _kind(entry) for name, entry in named.items()}, members)
     for name in sorted(named):
-        one = named[name]
-        if isinstance(one, Taken):  # else refused
-            collectives.broadcast(one.flat, comm=members, root=root, name=name)
-            one.store()
+        entry = named[name]
+        if isinstance(entry, Taken):  # else refused
+            collectives.broadcast(entry.flat, comm=members, root=root, name=name)
+            entry.store()
 
 
 def broadcast_optimizer_state(
@@ -157,43 +157,43 @@ def broadcast_optimizer_state(
     """Copy the root's optimizer state to every rank, in place.
 
     Args:
-        optimizer: {name: array}, or an object with that as `state`; of mpidl's optimizers also the
-            number of steps taken.
-        root: A rank of the group.
-        group: The ranks, by default all.
+        optimizer: {name: array}, or an object whose `state` is such a mapping. For mpidl
+            optimizers, the step count is copied too.
+        root: Source rank within the group.
+        group: Process group; defaults to all ranks.
     """
     broadcast_parameters(getattr(optimizer, "state", optimizer), root, group=group)
-    own = getattr(optimizer, "optimizer", optimizer)  # of a fleet.DistributedOptimizer
-    if isinstance(own, Optimizer):
-        own.count = broadcast_object(own.count, root, group=group)
+    inner = getattr(optimizer, "optimizer", optimizer)  # of a fleet.DistributedOptimizer
+    if isinstance(inner, Optimizer):
+        inner.count = broadcast_object(inner.count, root, group=group)
 
 
 def _taken(array: Any, name: str) -> Taken | CollectiveError:
-    """An array to broadcast, or why it cannot be."""
+    """Return the validated array, or the error that explains why it cannot be broadcast."""
     try:
         return taken_for_copy(array, "broadcast_parameters", name)
     except CollectiveError as error:
         return error
 
 
-def _kind(one: Taken | CollectiveError) -> Kind:
-    """Shape, dtype, and why it cannot be broadcast."""
-    if isinstance(one, CollectiveError):
-        return "no usable array", "", ErrorRecord.of(one)
-    return str(tuple(one.view.shape)), str(one.flat.dtype), None
+def _kind(entry: Taken | CollectiveError) -> Kind:
+    """Return an entry's shape, dtype and error, for comparison among ranks."""
+    if isinstance(entry, CollectiveError):
+        return "no usable array", "", ErrorRecord.of(entry)
+    return str(tuple(entry.view.shape)), str(entry.flat.dtype), None
 
 
-def _check_equal(own: dict[str, Kind], members: Group) -> None:
-    """Raise on every rank for the first name that one of them lacks or holds otherwise."""
-    everyone = objects.allgather(members.comm, own, dict[str, Kind])
-    for name in sorted({name for held in everyone for name in held}):
-        for rank, held in enumerate(everyone):
-            record = held[name][2] if name in held else None
+def _check_equal(local: dict[str, Kind], members: Group) -> None:
+    """Raise on every rank for the first array that is missing, invalid or different on a rank."""
+    everyone = objects.allgather(members.comm, local, dict[str, Kind])
+    for name in sorted({name for arrays in everyone for name in arrays}):
+        for rank, arrays in enumerate(everyone):
+            record = arrays[name][2] if name in arrays else None
             error = record.error() if record is not None else None
-            if error is None and held.get(name) != everyone[0].get(name):
+            if error is None and arrays.get(name) != everyone[0].get(name):
                 kinds = [
-                    " x ".join(one[name][:2]) if name in one else "no such array"
-                    for one in (held, everyone[0])
+                    " x ".join(side[name][:2]) if name in side else "no such array"
+                    for side in (arrays, everyone[0])
                 ]
                 error = CollectiveError(
                     f"rank {rank} has {kinds[0]}, rank 0 has {kinds[1]}",

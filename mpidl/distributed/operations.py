@@ -1,4 +1,4 @@
-"""The collective operations on arrays of any shape."""
+"""Collectives on arrays of any shape. P is the number of ranks in the group."""
 
 from __future__ import annotations
 
@@ -28,44 +28,52 @@ def all_reduce(
     async_op: bool = False,
     name: str = "",
 ) -> Any:
-    """Reduce `array` over the group, in place.
+    """Reduce `array` over the group in place.
 
     Asynchronous all-reduces of up to 64 KiB that are queued together are fused into one message.
 
     Args:
-        array: Array of any shape, equal in shape and dtype on all ranks; of NumPy, CuPy, PyTorch,
-            PaddlePaddle, or whatever has DLPack or the buffer protocol.
+        array: NumPy, CuPy, PyTorch or PaddlePaddle array, or any object that supports DLPack or the
+            buffer protocol. Must have the same shape and dtype on all ranks.
         op: "sum", "mean", "product", "min" or "max".
-        group: The ranks, by default all.
-        async_op: Return a Handle at once.
-        name: For error messages.
+        group: Process group; defaults to all ranks.
+        async_op: If True, return a `Handle` immediately.
+        name: Name of the array in error messages.
 
     Returns:
-        `array`, or a Handle.
+        `array`, or a `Handle`.
 
     Raises:
-        CollectiveError: The array cannot be reduced, or the ranks disagree.
+        CollectiveError: The array cannot be reduced, or the ranks' calls do not match.
+
+    Example:
+        >>> import numpy as np
+        >>> import mpidl.distributed as dist
+        >>> dist.init()
+        >>> dist.all_reduce(np.full(3, dist.rank() + 1.0), op=dist.MEAN)  # 1.5 on two ranks
+        array([1., 1., 1.])
     """
-    own, taken = resolve_group(group), Taken(array, "all_reduce", name)
+    resolved, taken = resolve_group(group), Taken(array, "all_reduce", name)
     flat = taken.flat
-    if _joinable(own, async_op):
-        active = announce(flat, op, own)
-        if active < own.size:
-            reduce_among_active(flat, op, own.group(), active)
+    if _joinable(resolved, async_op):
+        active = announce(flat, op, resolved)
+        if active < resolved.size:
+            reduce_among_active(flat, op, resolved.group(), active)
             taken.store()
             return array
     elif async_op:
-        return own.async_channel().submit(Reduction(array, taken, op, name))
-    collectives.all_reduce(flat, comm=own.group(), op=op, name=name)
+        return resolved.async_channel().submit(Reduction(array, taken, op, name))
+    collectives.all_reduce(flat, comm=resolved.group(), op=op, name=name)
     taken.store()
     return array
 
 
 def _joinable(group: ProcessGroup, async_op: bool) -> bool:
-    """Whether joined ranks are to be told of an all-reduce, which must then be synchronous."""
+    """Return whether the group is joinable, in which case `async_op` is rejected."""
     if group.joinable and async_op:
         raise CollectiveError(
-            "a joinable world has no asynchronous all-reduce", remedy="use async_op=False"
+            "asynchronous all-reduce is not supported with joinable=True",
+            remedy="use async_op=False",
         )
     return group.joinable
 
@@ -78,45 +86,45 @@ def grouped_all_reduce(
     async_op: bool = False,
     name: str = "",
 ) -> Any:
-    """Reduce several arrays as one message for each dtype, in place.
+    """Reduce several arrays in place, using one message per dtype.
 
     Args:
-        arrays: As in `all_reduce`, the same on all ranks.
-        op: As in `all_reduce`.
-        group: The ranks, by default all.
-        async_op: Return a Handle at once.
-        name: For error messages.
+        arrays: List of arrays, with the same shapes and dtypes on all ranks.
+        op: "sum", "mean", "product", "min" or "max".
+        group: Process group; defaults to all ranks.
+        async_op: If True, return a `Handle` immediately.
+        name: Name of the arrays in error messages.
 
     Returns:
-        The arrays, or a Handle.
+        The list of arrays, or a `Handle`.
     """
     taken = [
-        Taken(array, "grouped_all_reduce", name) for array in _several(arrays, "grouped_all_reduce")
+        Taken(array, "grouped_all_reduce", name) for array in _as_list(arrays, "grouped_all_reduce")
     ]
-    flats = [one.flat for one in taken]
-    own = resolve_group(group)
-    joinable = _joinable(own, async_op)
+    flats = [entry.flat for entry in taken]
+    resolved = resolve_group(group)
+    joinable = _joinable(resolved, async_op)
 
     def operate(members: Group) -> Any:
         for dtype in dict.fromkeys(flat.dtype for flat in flats):
-            alike = [flat for flat in flats if flat.dtype == dtype]
-            fused = array_module(alike[0]).concatenate(alike)
-            sizes = [flat.size for flat in alike]
+            same_dtype = [flat for flat in flats if flat.dtype == dtype]
+            fused = array_module(same_dtype[0]).concatenate(same_dtype)
+            sizes = [flat.size for flat in same_dtype]
             # ranks compare names: other arrays of the same total length must differ in it
             mark = f"{len(sizes)} arrays fused {checksum(sizes, [])}"
             label = f"{name} ({mark})" if name else mark
             if joinable:
-                all_reduce(fused, op, group=own, name=label)
+                all_reduce(fused, op, group=resolved, name=label)
             else:
                 collectives.all_reduce(fused, comm=members, op=op, name=label)
             ends = np.cumsum(sizes)
-            for flat, end in zip(alike, ends, strict=True):
+            for flat, end in zip(same_dtype, ends, strict=True):
                 flat[...] = fused[int(end) - flat.size : int(end)]
-        for one in taken:
-            one.store()
+        for entry in taken:
+            entry.store()
         return list(arrays)
 
-    return launch(operate, own, async_op)
+    return launch(operate, resolved, async_op)
 
 
 def reduce(
@@ -127,12 +135,12 @@ def reduce(
     group: ProcessGroup | None = None,
     async_op: bool = False,
 ) -> Any:
-    """Reduce into the root's `array`; those of other ranks are unchanged.
+    """Reduce `array` over the group into the root's array. Other ranks' arrays are unchanged.
 
     Returns:
         `array`, or a Handle.
     """
-    own = resolve_group(group)
+    resolved = resolve_group(group)
     taken = Taken(array, "reduce")
 
     def operate(members: Group) -> Any:
@@ -142,7 +150,7 @@ def reduce(
             taken.store()
         return array
 
-    return launch(operate, own, async_op)
+    return launch(operate, resolved, async_op)
 
 
 def broadcast(
@@ -176,26 +184,26 @@ def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool 
 def grouped_all_gather(
     arrays: Sequence[Any], *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
-    """`all_gather` of several arrays; a list, or a Handle."""
+    """Run `all_gather` on each array. Return a list of the results, or a `Handle`."""
     taken = [
         Taken(array, "grouped_all_gather", writable=False)
-        for array in _several(arrays, "grouped_all_gather")
+        for array in _as_list(arrays, "grouped_all_gather")
     ]
 
     def operate(members: Group) -> Any:
-        return [_all_gathered(one, members) for one in taken]
+        return [_all_gathered(entry, members) for entry in taken]
 
     return launch(operate, resolve_group(group), async_op)
 
 
 def _all_gathered(taken: Taken, members: Group) -> Any:
-    whole = _with_own(taken, members)
+    whole = _gather_buffer(taken, members)
     collectives.all_gather(whole.reshape(-1), comm=members)
     return whole.reshape(members.size, *taken.view.shape)
 
 
-def _with_own(taken: Taken, members: Group) -> Any:
-    """Room for the arrays of all ranks, (P, n), with that of this one."""
+def _gather_buffer(taken: Taken, members: Group) -> Any:
+    """Allocate a (P, n) gather buffer and fill in this rank's row."""
     flat = taken.flat
     whole = array_module(flat).empty((members.size, flat.size), flat.dtype)
     whole[members.rank] = flat
@@ -205,25 +213,25 @@ def _with_own(taken: Taken, members: Group) -> Any:
 def reduce_scatter(
     array: Any, op: str = "sum", *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
-    """Reduce, and keep one of P equal blocks along the first axis.
+    """Reduce over the group, and give each rank one of P equal blocks along the first axis.
 
     Args:
         array: (n, ...), n a multiple of P; unchanged.
-        op: As in `all_reduce`.
-        group: The ranks, by default all.
-        async_op: Return a Handle at once.
+        op: "sum", "mean", "product", "min" or "max".
+        group: Process group; defaults to all ranks.
+        async_op: If True, return a `Handle` immediately.
 
     Returns:
         Block r on rank r, (n / P, ...), a new array; or a Handle.
     """
-    taken, own = Taken(array, "reduce_scatter", writable=False), resolve_group(group)
-    shape = _divisible_shape(taken, own.size, "reduce_scatter")
+    taken, resolved = Taken(array, "reduce_scatter", writable=False), resolve_group(group)
+    shape = _divisible_shape(taken, resolved.size, "reduce_scatter")
 
     def operate(members: Group) -> Any:
         part = collectives.reduce_scatter(taken.flat.copy(), comm=members, op=op)
         return part.reshape(shape[0] // members.size, *shape[1:])
 
-    return launch(operate, own, async_op)
+    return launch(operate, resolved, async_op)
 
 
 def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
@@ -231,8 +239,8 @@ def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> 
 
     Args:
         array: (n, ...), n a multiple of P; other ranks may pass None.
-        root: A rank of the group.
-        group: The ranks, by default all.
+        root: Source rank within the group.
+        group: Process group; defaults to all ranks.
 
     Returns:
         Block r on rank r, (n / P, ...), a new array.
@@ -255,63 +263,65 @@ def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> 
 
 
 def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, ...], Any]:
-    """Shape and dtype of the root's array, on all ranks; or its error is raised on all."""
-    told: Any = None
+    """Broadcast the shape and dtype of the root's array, or raise its error on all ranks."""
+    message: Any = None
     if members.rank == root:
         try:
             taken = Taken(array, "scatter", writable=False)
             shape = _divisible_shape(taken, members.size, "scatter")
-            told = shape, taken.flat.dtype.name
+            message = shape, taken.flat.dtype.name
         except CollectiveError as error:
             shown = error.replace(where=error.where or f"rank {root}", agreed=True)
-            told = ErrorRecord.of(shown)
+            message = ErrorRecord.of(shown)
     announced: Any = tuple[tuple[int, ...], str] | ErrorRecord
-    told = objects.bcast(members.comm, told, announced, root)
-    if isinstance(told, ErrorRecord):
-        raise told.error()
-    shape, dtype = told
+    message = objects.bcast(members.comm, message, announced, root)
+    if isinstance(message, ErrorRecord):
+        raise message.error()
+    shape, dtype = message
     return shape, np.dtype(dtype)
 
 
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
-    """The arrays of all ranks, stacked, on the root: (P, *shape); None on other ranks."""
+    """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
     members, taken = resolve_group(group).group(), Taken(array, "gather", writable=False)
-    whole = _with_own(taken, members)
+    whole = _gather_buffer(taken, members)
     collectives.gather(whole.reshape(-1), comm=members, root=root)
     return whole.reshape(members.size, *taken.view.shape) if members.rank == root else None
 
 
 def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
-    """Block d of rank s along the first axis becomes block s of rank d.
+    """Split `array` into P blocks along the first axis, and send block d to rank d.
 
     Args:
         array: (n, ...), n a multiple of P; unchanged.
-        group: The ranks, by default all.
-        async_op: Return a Handle at once.
+        group: Process group; defaults to all ranks.
+        async_op: If True, return a `Handle` immediately.
 
     Returns:
-        A new array of the same shape, or a Handle.
+        A new array of the same shape whose block s came from rank s, or a Handle.
     """
-    taken, own = Taken(array, "alltoall", writable=False), resolve_group(group)
-    shape = _divisible_shape(taken, own.size, "alltoall")
+    taken, resolved = Taken(array, "alltoall", writable=False), resolve_group(group)
+    shape = _divisible_shape(taken, resolved.size, "alltoall")
 
     def operate(members: Group) -> Any:
         received = array_module(taken.flat).empty_like(taken.flat)
         collectives.all_to_all(taken.flat, received, comm=members)
         return received.reshape(shape)
 
-    return launch(operate, own, async_op)
+    return launch(operate, resolved, async_op)
 
 
 @with_former_arguments
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
-    """Send to rank `dest` of the group; returns once the array may be changed."""
+    """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
     flat = Taken(array, "send", writable=False).flat
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
-    """Receive into `array`, of the sender's size and dtype. Returns it."""
+    """Receive into `array` from rank `source`, and return it. Size and dtype must match the
+    sender's.
+    """
     taken = Taken(array, "recv")
     collectives.recv(taken.flat, source, comm=resolve_group(group).group(), tag=tag)
     taken.store()
@@ -319,12 +329,12 @@ def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = 
 
 
 def barrier(*, group: ProcessGroup | None = None) -> None:
-    """Return once every rank of the group has called it."""
+    """Block until every rank of the group has called this function."""
     collectives.barrier(comm=resolve_group(group).group())
 
 
 def _divisible_shape(taken: Taken, size: int, what: str) -> tuple[int, ...]:
-    """The shape of an array that is divided into equal blocks along its first axis."""
+    """Return the array's shape, checking that its first axis is a multiple of `size`."""
     shape = tuple(taken.view.shape)
     if not shape or shape[0] % size:
         raise CollectiveError(
@@ -335,7 +345,7 @@ def _divisible_shape(taken: Taken, size: int, what: str) -> tuple[int, ...]:
     return shape
 
 
-def _several(arrays: Any, what: str) -> list[Any]:
+def _as_list(arrays: Any, what: str) -> list[Any]:
     if isinstance(arrays, str | bytes) or not isinstance(arrays, Sequence):
         raise CollectiveError(
             f"{what} needs a list of arrays, got {type(arrays).__name__}",

@@ -1,7 +1,7 @@
-"""Plain values of any nesting as bytes, without pickle: what they are is written beside them.
+"""Serializes nested plain Python values without pickle, so that decoding cannot run code.
 
-MessagePack has numbers, texts, bytes, lists and dictionaries with texts for keys; extensions hold
-the rest. Unlike pickles, such bytes cannot run code.
+MessagePack covers numbers, strings, bytes, lists and string-keyed dicts. Extension types cover the
+rest.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ Ext = msgspec.msgpack.Ext
 
 
 def encode(value: Any) -> bytes:
-    """The bytes of a value.
+    """Serialize a plain value.
 
     Args:
-        value: None, numbers, texts, bytes, NumPy arrays and scalars of numbers; lists, tuples,
-            sets and dictionaries of them. Subclasses are not plain.
+        value: None, a number, string, bytes, numeric NumPy array or scalar, or a list, tuple, set
+            or dict of these. Subclasses are not accepted.
 
     Raises:
-        TypeError: It holds something else.
-        RecursionError: It is nested too deeply, or holds itself.
+        TypeError: The value contains another type.
+        RecursionError: The value is nested too deeply or contains itself.
     """
     return msgspec.msgpack.encode(_plain(value))
 
@@ -71,16 +71,12 @@ _DECODERS: dict[int, Callable[[Any], Any]] = {
 
 
 def decode(raw: Any) -> Any:
-    """The value that `encode` was given.
-
-    Args:
-        raw: Its bytes, of another rank.
-    """
+    """Deserialize the result of `encode`."""
     try:
         return _decode(raw)
     except (ValueError, TypeError, RecursionError, MpidlError) as error:
         raise CollectiveError(
-            f"an object of another rank is malformed ({type(error).__name__})",
+            f"an object received from another rank is malformed ({type(error).__name__})",
             remedy="run the same version of mpidl on all ranks",
         ) from error
 
@@ -90,10 +86,10 @@ def _decode(raw: Any) -> Any:
 
 
 def _list(data: Any) -> list[Any]:
-    found = _decode(data)
-    if not isinstance(found, list):
-        raise ValueError("no list")
-    return found
+    items = _decode(data)
+    if not isinstance(items, list):
+        raise ValueError("expected a list")
+    return items
 
 
 def _extension(code: int, data: memoryview) -> Any:

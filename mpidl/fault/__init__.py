@@ -1,1 +1,1 @@
-"""Faults of ranks and machines: survived by the others, and simulated to test a job."""
+"""Fault tolerance, fault injection, and post-mortem diagnosis of failed jobs."""

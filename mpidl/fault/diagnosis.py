@@ -1,4 +1,4 @@
-"""From what the ranks of a job have recorded to who ended it: pure rules, without files or MPI."""
+"""Infers why a job ended from its ranks' flight records. Uses no files and no MPI."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from mpidl.fault.flight import Event, Flight, delay
 
-LATE = 3.0  # seconds without a sign of life, while others have given one
+LATE = 3.0  # a rank is late if its heartbeat is this many seconds older than the newest
 PLACES = {
     "setup": "in the set-up",
     "read": "waiting for samples",
@@ -22,24 +22,24 @@ PLACES = {
     "checkpoint": "writing a checkpoint",
     "finish": "at the end of the run",
 }
-# Errors of ranks that have lost another one
+# Errors that result from another rank's failure
 CONSEQUENCES = ("Exception: MPI_ERR", "Exception: MPIX_ERR", "RankLostError")
-SILENCED = "BrokenPipeError"  # of ranks whose launcher has ended, and with it their output
+SILENCED = "BrokenPipeError"  # raised when the launcher has exited and closed the rank's output
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What became of a job.
+    """Diagnosis of how a job ended.
 
     Attributes:
-        what: "finished", "stopped", "running", "error", "crashed" (by a signal of its own, as a
-            segmentation fault), "killed", "frozen", "hung", "awaited" (while the job runs: whether
-            it hangs is not known yet), "network", or "ended" (all ranks by a signal from outside).
-        sentence: One sentence: which ranks, where, since when, and who waits for whom.
-        ranks: Ranks that are the cause.
-        phase: Phase of the step in which these ranks were.
-        step: Step of the run.
-        nodes: Nodes that a new job should avoid.
+        what: "finished", "stopped", "running", "error", "crashed" (for example a segmentation
+            fault), "killed", "frozen", "hung", "awaited" (a running job waits for a rank that may
+            be slow or hung), "network", or "ended" (all ranks received an external signal).
+        sentence: One-sentence summary: which ranks, where, since when, and which ranks waited.
+        ranks: Ranks that caused the failure.
+        phase: Phase that those ranks were in.
+        step: Training step.
+        nodes: Nodes that a new job should exclude.
     """
 
     what: str
@@ -51,7 +51,7 @@ class Verdict:
 
 
 def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
-    """Say what became of a job.
+    """Determine how a job ended, or what it is doing if it is still running.
 
     Args:
         flights: Records of the ranks of a job, at least one.
@@ -67,13 +67,13 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
         then = reported[0].ended  # ranks that were stopped may have run again since
         if frozen := _frozen(named, then):
             return _blame("frozen", frozen, flights, then)
-        there = all(_took_part(one, reported[0]) for one in named)
-        return _blame("network" if there else "hung", named, flights, then)
+        all_arrived = all(_took_part(other, reported[0]) for other in named)
+        return _blame("network" if all_arrived else "hung", named, flights, then)
     raised = [flight for flight in flights if flight.end == "error"]
     if raised and all(flight.reason.startswith(SILENCED) for flight in raised):
         last = max((flight.last for flight in flights), key=lambda event: event.step)
         return _ended(last)
-    if first := [one for one in raised if not one.reason.startswith(CONSEQUENCES)]:
+    if first := [other for other in raised if not other.reason.startswith(CONSEQUENCES)]:
         return _error(min(first, key=lambda flight: flight.ended), flights)
     if crashed := [flight for flight in flights if flight.stack.crash]:
         return _blame("crashed", crashed, flights)
@@ -95,13 +95,13 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
 
 
 def _ended(last: Event) -> Verdict:
-    """All ranks at once, by whoever has ended their launcher."""
+    """Return the verdict for a job whose launcher was terminated."""
     what = f"all ranks were ended from outside, at step {last.step}: a time limit, or scancel"
     return Verdict("ended", what, phase=last.phase, step=last.step)
 
 
-def _took_part(one: Flight, waits: Flight) -> bool:
-    """Whether a rank is in the collective in which another one waits, or has done its part."""
+def _took_part(suspect: Flight, waits: Flight) -> bool:
+    """Return whether a rank has entered the collective that rank `waits` is blocked in."""
     call = waits.call
     if call is None:
         return False
@@ -111,18 +111,18 @@ def _took_part(one: Flight, waits: Flight) -> bool:
         wanted = call.what, call.nbytes, call.step
         return sum((each.what, each.nbytes, each.step) == wanted for each in flight.collectives)
 
-    return begun(one) >= begun(waits)
+    return begun(suspect) >= begun(waits)
 
 
 def _killed(flights: Sequence[Flight]) -> list[Flight]:
-    """Ranks without a last word, where the launcher has ended the others by a signal."""
-    told = [flight for flight in flights if flight.end or signal.SIGTERM in flight.signals]
-    silent = [flight for flight in flights if flight not in told]
-    return silent if told else []
+    """Return the ranks that left no end record, if other ranks left one or received SIGTERM."""
+    notified = [flight for flight in flights if flight.end or signal.SIGTERM in flight.signals]
+    silent = [flight for flight in flights if flight not in notified]
+    return silent if notified else []
 
 
 def _frozen(flights: Sequence[Flight], newest: float, late: float = LATE) -> list[Flight]:
-    """Ranks that did not run at all for the last seconds before `newest`."""
+    """Return the ranks that had no heartbeat in the `late` seconds before `newest`."""
     return [
         flight
         for flight in flights
@@ -132,35 +132,35 @@ def _frozen(flights: Sequence[Flight], newest: float, late: float = LATE) -> lis
 
 
 def _behind(flights: Sequence[Flight], newest: float, late: float) -> list[Flight]:
-    """Ranks that are in no collective while others have waited in one for long."""
-    waiting = [one for one in flights if one.call and newest - one.call.begun > late]
-    absent = [one for one in flights if not one.call and newest - one.last.time > late]
+    """Return the ranks that are outside any collective while others have long been waiting."""
+    waiting = [flight for flight in flights if flight.call and newest - flight.call.begun > late]
+    absent = [flight for flight in flights if not flight.call and newest - flight.last.time > late]
     return absent if waiting else []
 
 
 def _error(flight: Flight, flights: Sequence[Flight]) -> Verdict:
-    """Of the rank that has raised it, which the others may know."""
-    own = _failed_in(next((one for one in flights if one.rank in flight.causes), flight))
-    where = f"{PLACES[own.phase]}{_of_step(own.step)}"
+    """Return the verdict for an exception, attributed to the rank that originally raised it."""
+    event = _failed_in(next((other for other in flights if other.rank in flight.causes), flight))
+    where = f"{PLACES[event.phase]}{_of_step(event.step)}"
     who = f"rank {flight.causes[0]}" if flight.causes else "the job"
     sentence = f"{who} failed {where}: {flight.headline}"
-    return Verdict("error", sentence, flight.causes, own.phase, own.step)
+    return Verdict("error", sentence, flight.causes, event.phase, event.step)
 
 
 def _failed_in(flight: Flight) -> Event:
-    """The phase of an error: it travels to the other ranks in the exchange after that."""
+    """Return the phase in which an error arose; it is raised only in a later collective."""
     later = ("reduce", "update")
     if flight.last.phase not in later:
         return flight.last
-    before = (one for one in reversed(flight.events) if one.phase not in later)
-    found = next(before, flight.last)
-    return found if found.step == flight.last.step else flight.last
+    before = (event for event in reversed(flight.events) if event.phase not in later)
+    origin = next(before, flight.last)
+    return origin if origin.step == flight.last.step else flight.last
 
 
 def _blame(
     what: str, blamed: Sequence[Flight], flights: Sequence[Flight], then: float = math.inf
 ) -> Verdict:
-    """The verdict on ranks that have held up or ended the others, for what they did `then`."""
+    """Return the verdict that attributes the failure to `blamed`, as of time `then`."""
     last = min((flight.phase_at(then) for flight in blamed), key=lambda event: event.time)
     did = {
         "killed": "ended without a message (killed, out of memory, or its node was lost)",
@@ -176,7 +176,7 @@ def _blame(
     sentence = f"{name(blamed)} {did} {where}, since {at}"
     if others:
         sentence += f"; {name(others, nodes=False)} {'wait' if what == 'awaited' else 'waited'}"
-        if call := next((one.call for one in others if one.call), None):
+        if call := next((other.call for other in others if other.call), None):
             sentence += f" in {call.what}"
     every = {flight.node for flight in flights}
     nodes = tuple(sorted({flight.node for flight in blamed}))
@@ -191,7 +191,7 @@ def _blame(
 
 
 def _place(flight: Flight) -> str:
-    """Where in the code a rank crashed."""
+    """Format the code location at which a rank crashed."""
     return f" in {flight.stack.calls[0]}" if flight.stack.calls else ""
 
 
@@ -200,7 +200,7 @@ def _of_step(step: int) -> str:
 
 
 def name(flights: Sequence[Flight], *, nodes: bool = True) -> str:
-    """Ranks for people: "rank 2 on node17", "ranks 0, 1, 2 and 61 more"."""
+    """Format ranks for a message: "rank 2 on node17", "ranks 0, 1, 2 and 61 more"."""
     shown = ", ".join(str(flight.rank) for flight in flights[:8])
     more = f" and {len(flights) - 8} more" if len(flights) > 8 else ""
     on = f" on {', '.join(sorted({flight.node for flight in flights})[:8])}" if nodes else ""
@@ -208,7 +208,7 @@ def name(flights: Sequence[Flight], *, nodes: bool = True) -> str:
 
 
 def state(flight: Flight, verdict: Verdict) -> str:
-    """What a rank did at the end, in a few words."""
+    """Return a short description of a rank's last state."""
     if flight.end in ("finished", "stopped", "error"):
         return flight.end if flight.end != "error" else flight.headline
     if flight.rank in verdict.ranks:

@@ -1,8 +1,10 @@
-"""The file of the flight recorder: what one rank did last, in 12 KiB that outlive it.
+"""File format of the flight recorder: a 12 KiB record of one rank's latest activity.
 
-Fixed places. A header, the state now, a ring of the last phases, and one of the last collectives
-(`mpidl.comm.monitoring.journal`); bytes behind that are the signals that the process has received.
-What is read is checked: the writer may have died at any moment.
+The layout is fixed: a header, the current state, a ring buffer of recent phases and a ring buffer
+of recent collectives (`mpidl.comm.monitoring.journal`). Any further bytes are the numbers of the
+signals received. The reader validates everything, since the writer may have died mid-write.
+
+Stack traces are written by faulthandler to a second file next to the record.
 """
 
 from __future__ import annotations
@@ -25,14 +27,14 @@ from mpidl.files import reading
 STACKS_SUFFIX = ".stacks"
 MOST = 1 << 20  # bytes that are read
 STDERR = 2
-# The thread that trains was the first, and is listed last; "current" is the one that has crashed
+# faulthandler lists the main thread last; "Current thread" is the thread that crashed
 _THREAD = re.compile(r"^(Current thread|Thread) .*\n((?:  .*\n?)+)", re.MULTILINE)
 _FATAL = re.compile(r"^Fatal Python error: (.{1,200})$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
 class Stack:
-    """What a file says.
+    """A rank's parsed stack dump.
 
     Attributes:
         crash: Signal that has ended the process, such as "Segmentation fault"; empty if none has.
@@ -44,7 +46,7 @@ class Stack:
 
 
 class Stacks:
-    """Writes the stacks of this process, once; after a crash in any case.
+    """Dumps this process's stack traces: once on request, and always after a crash.
 
     The recorder and watchdog threads call `write` and the main thread calls `close`, under a lock.
 
@@ -52,7 +54,7 @@ class Stacks:
         path: File to create.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The file cannot be created.
     """
 
     def __init__(self, path: Path) -> None:
@@ -63,14 +65,14 @@ class Stacks:
         faulthandler.enable(self._file)
 
     def write(self) -> None:
-        """Write where all threads are now, unless that was done before."""
+        """Dump the stacks of all threads, unless they were already dumped."""
         with self._lock:
             if not self._written and not self._file.closed:
                 self._written = True
                 faulthandler.dump_traceback(self._file)
 
     def close(self) -> None:
-        """Write no more; crashes are told on standard error again, if they were before."""
+        """Close the file, and send crash dumps to stderr again if they went there before."""
         if self._before:
             faulthandler.enable(STDERR)
         else:
@@ -80,17 +82,17 @@ class Stacks:
 
 
 def read_stack(path: Path) -> Stack:
-    """What is in the file of a rank; nothing where there is none."""
+    """Parse a rank's stack dump. A missing file gives an empty `Stack`."""
     try:
         with path.open("rb") as file:
             text = file.read(MOST).decode("utf-8", "replace")
     except OSError:
         return Stack()
-    text = "".join(one if one.isprintable() or one == "\n" else "?" for one in text)
+    text = _printable(text)
     fatal = _FATAL.search(text)
     threads = _THREAD.findall(text, fatal.end() if fatal else 0)
     if fatal:
-        threads = [one for one in threads if one[0].startswith("Current")]
+        threads = [thread for thread in threads if thread[0].startswith("Current")]
     calls = threads[-1][1].splitlines() if threads else []
     return Stack(fatal[1] if fatal else "", tuple(call.strip() for call in calls))
 
@@ -110,13 +112,13 @@ KEPT = (AT_JOURNAL - AT_RING) // PHASE.size  # phases
 SIZE = AT_JOURNAL + journal.SIZE
 ENDS = ("finished", "stopped", "error", "watchdog")
 FOLDER, SUFFIX = "flight", ".flight"  # a folder for each job of a run, a file for each rank
-SIGNALS = 64  # bytes of them that are read
-PATIENCE = 1.0  # seconds in which a rank that runs says so, also on a busy machine
+SIGNALS = 64  # maximum number of recorded signals to read
+PATIENCE = 1.0  # seconds within which a live rank updates its heartbeat, even under load
 
 
 @dataclass(frozen=True)
 class Event:
-    """A phase that a rank began.
+    """The start of a phase on one rank.
 
     Attributes:
         time: Seconds since 1970, by the clock of rank 0 when the job started.
@@ -130,19 +132,19 @@ class Event:
 
 @dataclass(frozen=True)
 class Collective:
-    """Something that ranks did together, or were doing at the end.
+    """A recorded collective call.
 
     Attributes:
-        what: Operation and buffer, such as "all_reduce (sum), gradients".
+        what: Operation and buffer name, such as "all_reduce (sum), gradients".
         state: "running", "done" or "failed".
-        begun: Time of its beginning, in seconds since 1970.
-        ended: Time of its end, in seconds since 1970; 0.0 while it runs.
-        nbytes: Size in bytes of its buffer.
-        algorithm: Name of the algorithm; empty if it has no rounds.
-        round: Number of the last round that it began, from 1.
-        peer: Rank whose message it awaited last; -1 if none.
-        awaited: Size of that message in bytes.
-        step: Step of the run.
+        begun: Start time, in seconds since 1970.
+        ended: End time, in seconds since 1970; 0.0 while running.
+        nbytes: Buffer size in bytes.
+        algorithm: Name of the algorithm; empty if the call has no rounds.
+        round: Number of the last round started, from 1.
+        peer: Rank from which a message was last awaited; -1 if none.
+        awaited: Size in bytes of the awaited message.
+        step: Training step.
     """
 
     what: str
@@ -158,7 +160,7 @@ class Collective:
     phase: str = PHASES[0]
 
     def __str__(self) -> str:
-        """For people: "all_reduce (sum), gradients, 4096 B, round 2 of ring, awaits rank 3"."""
+        """Format as "all_reduce (sum), gradients, 4096 B, round 2 of ring, awaits rank 3"."""
         parts = [self.what]
         if self.nbytes:
             parts.append(f"{self.nbytes:,} B")
@@ -171,24 +173,24 @@ class Collective:
 
 @dataclass(frozen=True)
 class Flight:
-    """What is known of one rank.
+    """One rank's flight record. All times are in seconds since 1970.
 
     Attributes:
-        node: Host name of its node.
-        process: Process ID on that node.
-        started: Time of its start; this and all other times are seconds since 1970.
-        alive: Time at which it was last seen to run.
-        collectives: Its last collectives, in the order in which they began.
-        frozen: Begin and end of the time in which it did not run at all, if that took seconds.
-        end: How it has ended, one of `ENDS`; empty if it has not written that.
-        ended: Time at which it wrote that.
-        reason: Message of the error that has ended it.
-        causes: Ranks that it holds responsible for its end.
-        signals: Numbers of the signals that it has received.
-        events: Its last phases, in order.
-        stack: Where it was in the code when it crashed, waited for too long or was told to end.
-        memory: The most bytes of memory that the process has used; 0: not known, as of 0.2.0.
-        totals: Seconds in each phase that is over, by name; not of the one that it is in.
+        node: Host name.
+        process: Process ID.
+        started: Start time.
+        alive: Time of the last heartbeat.
+        events: Latest phases, oldest first.
+        collectives: Latest collectives, oldest first.
+        frozen: Start and end of the last gap of several seconds between heartbeats, if any.
+        end: How the rank ended, one of `ENDS`; empty if it wrote no end record.
+        ended: Time of the end record.
+        reason: Message of the error that ended the rank.
+        causes: Ranks that caused this rank to end.
+        signals: Numbers of the signals received.
+        stack: Stack trace at the time of a crash, timeout or SIGTERM.
+        memory: Peak memory use in bytes; 0 if unknown (records of 0.2.0).
+        totals: Seconds spent in each phase, excluding the phase in progress.
     """
 
     rank: int
@@ -211,13 +213,13 @@ class Flight:
 
     @property
     def call(self) -> Collective | None:
-        """The collective in progress; the innermost one."""
-        running = (one for one in reversed(self.collectives) if one.state == "running")
+        """The innermost collective in progress, or None."""
+        running = (call for call in reversed(self.collectives) if call.state == "running")
         return next(running, None)
 
     @property
     def last(self) -> Event:
-        """The phase that it was in."""
+        """The rank's last phase."""
         return self.phase_at(math.inf)
 
     @property
@@ -226,37 +228,36 @@ class Flight:
         return self.reason.partition("\n")[0] or "an error"
 
     def phase_at(self, time: float) -> Event:
-        """The phase that it was in at that time."""
+        """Return the phase that the rank was in at `time`."""
         begun = [event for event in self.events if event.time <= time]
         return begun[-1] if begun else Event(self.started, 0, PHASES[0])
 
     @property
     def seen(self) -> float:
-        """When it last did anything."""
+        """Time of the last heartbeat or phase change."""
         return max(self.alive, self.last.time)
 
 
 def path_of(folder: Path, rank: int) -> Path:
-    """The file of a rank."""
     return folder / f"rank-{rank:05}{SUFFIX}"
 
 
 def read(path: Path) -> Flight:
-    """Read the file of a rank, also while it is written.
+    """Read a rank's flight record, which may still be being written.
 
     Raises:
-        DataError: It is none, or damaged.
+        DataError: The file is not a flight record, or is corrupt.
     """
     with reading(path), path.open("rb") as file:
         data = file.read(SIZE + SIGNALS)
     if len(data) < SIZE or not data.startswith(MAGIC):
-        raise DataError("is no file of the flight recorder", file=path)
+        raise DataError("is not a flight recorder file", file=path)
     _, rank, ranks, process, wall, monotonic, node = HEADER.unpack_from(data)
     if rank >= ranks or not (math.isfinite(wall) and math.isfinite(monotonic)):
-        raise DataError("is damaged: its header makes no sense", file=path)
+        raise DataError("is damaged: its header is invalid", file=path)
 
     def clock(seconds: float) -> float:
-        """A time of the process as one of the day."""
+        """Convert the rank's monotonic time to wall-clock time."""
         return float(wall + seconds - monotonic if seconds and math.isfinite(seconds) else wall)
 
     (alive,) = ALIVE.unpack_from(data, AT_ALIVE)
@@ -276,7 +277,7 @@ def read(path: Path) -> Flight:
         end=end if end in ENDS else "",
         ended=clock(ended),
         reason=_text(reason),
-        causes=tuple(one for one in causes if 0 <= one < ranks) if end in ENDS else (),
+        causes=tuple(cause for cause in causes if 0 <= cause < ranks) if end in ENDS else (),
         signals=tuple(data[SIZE:]),
         stack=read_stack(path.with_suffix(STACKS_SUFFIX)),
         memory=COUNT.unpack_from(data, AT_MEMORY)[0],
@@ -285,69 +286,72 @@ def read(path: Path) -> Flight:
 
 
 def read_all(folder: Path) -> list[Flight]:
-    """The ranks of a job whose files can be read, in order."""
-    found = []
+    """Return the readable flight records of a job, in rank order."""
+    flights = []
     for path in sorted(folder.glob(f"*{SUFFIX}")):
         try:
-            found.append(read(path))
+            flights.append(read(path))
         except DataError:  # a node died before its first block was written
             continue
-    return found
+    return flights
 
 
 def delay(ranks: int, nodes: int) -> float:
-    """Seconds from one time to the next at which a rank lets other nodes see what it has written.
+    """Return the interval in seconds at which ranks flush their records for other nodes.
 
-    On one node they see it at once: 0. Many ranks write less often, for the sake of the server.
+    It is 0 on a single node, and grows with the number of ranks to limit file server load.
     """
     return max(2.0, ranks / 100) if nodes > 1 else 0.0
 
 
 def look(folder: Path) -> tuple[list[Flight], bool]:
-    """The ranks of a job, and whether it still runs.
+    """Return a job's flight records and whether the job is still running.
 
-    It does if some rank gives a sign of life while this waits: no clocks are compared.
+    The job counts as running if any heartbeat changes during a short wait, so no clocks are
+    compared.
     """
     first = flights = read_all(folder)
     deadline = time.monotonic() + PATIENCE
     if flights:
-        deadline += 2 * delay(flights[0].ranks, len({one.node for one in flights}))
-    while not all(one.end for one in flights) and time.monotonic() < deadline:
+        deadline += 2 * delay(flights[0].ranks, len({flight.node for flight in flights}))
+    while not all(flight.end for flight in flights) and time.monotonic() < deadline:
         time.sleep(0.1)
         flights = read_all(folder)
-        if {one.rank: one.alive for one in flights} != {one.rank: one.alive for one in first}:
+        if {flight.rank: flight.alive for flight in flights} != {
+            flight.rank: flight.alive for flight in first
+        }:
             return flights, True
     return flights, False
 
 
 def _events(data: bytes, clock: Callable[[float], float]) -> tuple[Event, ...]:
     (count,) = COUNT.unpack_from(data, AT_COUNT)
-    found = []
+    events = []
     for number in range(max(0, count - KEPT), min(count, 1 << 62)):
         begun, step, phase = PHASE.unpack_from(data, AT_RING + number % KEPT * PHASE.size)
         if phase < len(PHASES):
-            found.append(Event(clock(begun), step, PHASES[phase]))
-    return tuple(found)
+            events.append(Event(clock(begun), step, PHASES[phase]))
+    return tuple(events)
 
 
 def _totals(data: bytes) -> dict[str, float]:
-    found = struct.unpack_from(f"={PLACES}d", data, AT_TOTALS)
-    return {phase: t for phase, t in zip(PHASES, found, strict=False) if 0 < t < math.inf}
+    seconds = struct.unpack_from(f"={PLACES}d", data, AT_TOTALS)
+    return {phase: t for phase, t in zip(PHASES, seconds, strict=False) if 0 < t < math.inf}
 
 
 def _collectives(
     data: bytes, ranks: int, clock: Callable[[float], float]
 ) -> tuple[Collective, ...]:
-    """The entries of a journal."""
+    """Decode the entries of a collective journal."""
     count = max(0, min(memoryview(data).cast("q")[journal.COUNT], 1 << 62))
-    found = []
+    calls = []
     for number in range(max(0, count - journal.CALLS), count):
         at = (1 + number % journal.CALLS) * journal.ENTRY
         peer, awaited, turn, begun, ended, nbytes, step, phase = struct.unpack_from("=8q", data, at)
         what = _text(data[at : at + journal.ENTRY][journal.TEXT])
         if not (what and begun > 0 and 0 <= phase < len(PHASES)):
             continue  # the process died while it was written
-        found.append(
+        calls.append(
             Collective(
                 what=what,
                 state="running" if not ended else "done" if ended > 0 else "failed",
@@ -362,21 +366,24 @@ def _collectives(
                 phase=PHASES[phase],
             )
         )
-    return tuple(found)
+    return tuple(calls)
 
 
 def _text(raw: bytes) -> str:
-    """Up to the first zero, without what a terminal would obey."""
-    text = raw.split(b"\0", 1)[0].decode("utf-8", "replace")
-    return "".join(one if one.isprintable() or one == "\n" else "?" for one in text)
+    """Decode a NUL-terminated string, replacing control characters."""
+    return _printable(raw.split(b"\0", 1)[0].decode("utf-8", "replace"))
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
 
 
 def end_record(time: float, how: str, reason: str, causes: Sequence[int]) -> bytes:
-    """How a rank ends, as in its file."""
+    """Encode the record of how a rank ended."""
     named = [*causes, *([-1] * 8)][:8]
     return END.pack(time, *named, how.encode(), reason.encode()[:959])
 
 
 def jobs(run: Path) -> Sequence[Path]:
-    """The folders of the jobs of a run, the newest last."""
+    """Return the flight record folders of a run's jobs, oldest first."""
     return sorted(path for path in (run / FOLDER).glob("*") if path.is_dir())

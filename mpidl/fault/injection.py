@@ -1,8 +1,7 @@
-"""Makes simulated faults happen in this process: mpidl train --simulate "kill:2@step=50".
+"""Fault injection for testing jobs: `mpidl train --simulate "kill:2@step=50"`.
 
-Nothing in the training loop knows of them. They begin where the loop enters a phase
-(mpidl.comm.monitoring.phases) or a collective sends a message, and do what the operating system
-would do.
+The training loop has no injection code. Faults trigger when it enters a phase
+(`mpidl.comm.monitoring.phases`) or a collective sends a message, and imitate real failures.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ KINDS: Mapping[str, str] = {
     "error": "raises an exception",
     "clock": "sees the time of day jump back by an hour",
 }
-# Phases in which a fault can begin, and collectives: between two messages of one.
+# Trigger points: the start of a phase, or between two messages of a collective.
 PLACES = (
     *("step", *(phase for phase in PHASES if phase != "finish")),
     *("reduce_scatter", "all_gather", "all_reduce"),
@@ -59,12 +58,12 @@ class Fault(NamedTuple):
     """A fault to simulate.
 
     Attributes:
-        text: The words of the fault, as the user wrote them.
+        text: The fault specification as the user wrote it.
         kind: What happens, one of `KINDS`.
         ranks: Ranks that have the fault; empty for all.
-        place: Point of a step at which it happens, one of `PLACES`.
+        place: Trigger point within a step, one of `PLACES`.
         step: First step in which it can happen.
-        delay: Seconds between that point and the fault.
+        delay: Seconds between the trigger and the fault.
         factor: How many times slower the ranks become, for "slow".
     """
 
@@ -77,7 +76,7 @@ class Fault(NamedTuple):
     factor: float = 1.0
 
     def __str__(self) -> str:
-        """For people: "rank 2 ends at once, as by kill -9 (reduce, from step 50 on)"."""
+        """Describe the fault: "rank 2 ends at once, as by kill -9 (reduce, from step 50 on)"."""
         who = f"rank {', '.join(map(str, self.ranks))}" if self.ranks else "every rank"
         what = KINDS[self.kind].replace("so many", f"{self.factor:g}")
         where = f"at step {self.step}" if self.place == "step" else self.place
@@ -86,57 +85,54 @@ class Fault(NamedTuple):
 
 
 def parse(text: str, ranks: int) -> tuple[Fault, ...]:
-    """Read faults separated by spaces.
+    """Parse the space-separated fault specifications of `--simulate`.
 
-    What is random (the rank "any", a step of "10..90") is drawn from `seed=N`, alike on all ranks.
-
-    Args:
-        text: Words of `--simulate`.
+    Random choices (rank "any", step range "10..90") are seeded by `seed=N`, so all ranks agree.
 
     Raises:
-        ConfigError: Some word is none; every rank comes to the same result.
+        ConfigError: On every rank, if a specification is invalid.
     """
     words = text.split()
-    seeds = [found[1] for word in words if (found := _SEED.fullmatch(word))]
-    wanted = [word for word in words if not _SEED.fullmatch(word)]
-    if not wanted:
-        raise _refuse("names no fault", text)
+    seeds = [match[1] for word in words if (match := _SEED.fullmatch(word))]
+    specs = [word for word in words if not _SEED.fullmatch(word)]
+    if not specs:
+        raise _refuse("no fault is specified", text)
     return tuple(
         _read(word, ranks, Random(f"{'-'.join(seeds)}/{index}/{word}"))
-        for index, word in enumerate(wanted)
+        for index, word in enumerate(specs)
     )
 
 
 def _read(word: str, ranks: int, random: Random) -> Fault:
-    found = _FAULT.fullmatch(word)
+    match = _FAULT.fullmatch(word)
     kind = word.partition(":")[0].partition("@")[0]
     if kind not in KINDS:
-        raise _refuse(f"there is no fault {kind!r}", word, nearest(kind, KINDS))
-    if found is None:
-        raise _refuse("cannot be understood", word)
-    place = found["place"] or "step"
+        raise _refuse(f"unknown fault {kind!r}", word, nearest(kind, KINDS))
+    if match is None:
+        raise _refuse("invalid fault specification", word)
+    place = match["place"] or "step"
     if place not in PLACES:
-        raise _refuse(f"there is no place {place!r}", word, nearest(place, PLACES))
-    struck = _ranks(found["ranks"], kind, ranks, random, word)
-    first = int(found["first"] or 1)
-    last = int(found["last"] or first)
+        raise _refuse(f"unknown trigger point {place!r}", word, nearest(place, PLACES))
+    affected = _ranks(match["ranks"], kind, ranks, random, word)
+    first = int(match["first"] or 1)
+    last = int(match["last"] or first)
     if last < first:
-        raise _refuse(f"no step lies in {first}..{last}", word)
-    factor = float(found["factor"] or 1)
-    if (kind == "slow") != (found["factor"] is not None) or (kind == "slow" and factor <= 1):
-        raise _refuse('"slow", and no other fault, has a factor above 1: slow:3x5', word)
+        raise _refuse(f"the step range {first}..{last} is empty", word)
+    factor = float(match["factor"] or 1)
+    if (kind == "slow") != (match["factor"] is not None) or (kind == "slow" and factor <= 1):
+        raise _refuse('only "slow" takes a factor, which must be above 1: slow:3x5', word)
     step = random.randint(first, last)
-    return Fault(word, kind, struck, place, step, float(found["delay"] or 0), factor)
+    return Fault(word, kind, affected, place, step, float(match["delay"] or 0), factor)
 
 
 def _ranks(text: str | None, kind: str, ranks: int, random: Random, word: str) -> tuple[int, ...]:
     if text is None:
         if kind == "full":  # the ranks write to one file system
             return ()
-        raise _refuse("does not say which rank", word)
+        raise _refuse("the fault must specify a rank", word)
     struck = (random.randrange(ranks),) if text == "any" else tuple(map(int, text.split(",")))
     if max(struck) >= ranks:
-        raise _refuse(f"there is no rank {max(struck)}: the job has {ranks}, from 0 on", word)
+        raise _refuse(f"there is no rank {max(struck)}: ranks are 0 to {ranks - 1}", word)
     return struck
 
 
@@ -144,7 +140,7 @@ def _refuse(what: str, word: str, remedy: str = REMEDY) -> ConfigError:
     return ConfigError(what, where=f"{OPTION} {word!r}", option=OPTION, remedy=remedy, agreed=True)
 
 
-MARKS = "simulated-faults.txt"  # in the folder of the run: which faults have happened
+MARKS = "simulated-faults.txt"  # file in the run folder that lists the faults already triggered
 DISK_CALLS = ("posix_fallocate", "pwrite", "pwritev")
 HOUR = 3600.0
 STEP_BEGINS = "read"
@@ -152,15 +148,16 @@ LOUD = "SIMULATED FAULT"
 
 
 def simulate_faults(text: str, context: Context, folder: Path, *, resumes: bool) -> Injector:
-    """Make faults happen in this job, and say so. Collective.
+    """Enable fault injection in this job and log a notice. Collective.
 
     Args:
-        text: Words of `--simulate` (see `mpidl.fault.injection`).
-        folder: Folder of the run.
-        resumes: The run may go on from a checkpoint: what has happened in it does not come again.
+        text: Value of `--simulate`.
+        folder: Run folder.
+        resumes: Whether the run may resume from a checkpoint. Triggered faults are then not
+            repeated.
 
     Raises:
-        ConfigError: `text` cannot be understood.
+        ConfigError: `text` is invalid.
     """
     faults = parse(text, context.size)
 
@@ -178,23 +175,23 @@ def simulate_faults(text: str, context: Context, folder: Path, *, resumes: bool)
 
 
 class SimulatedError(RuntimeError):
-    """The exception of the fault "error"."""
+    """Raised by the "error" fault."""
 
 
 class Injector:
-    """Waits for the places of this rank's faults, from when it is made until `close`.
+    """Triggers this rank's faults, from construction until `close`.
 
-    A fault happens once in a run, also if that is resumed: the folder of the run remembers it. A
-    slow rank stays slow.
+    Each fault is recorded in the run folder and triggers once per run, even across resumes. A slow
+    rank stays slow.
 
     Args:
-        faults: Faults of all ranks together.
-        folder: Folder of the run.
+        faults: Faults of all ranks.
+        folder: Run folder.
 
     Attributes:
-        waiting: Faults of this rank that have not happened yet.
-        slower: How many times slower this rank is to compute.
-        poisoned: Whether the next loss becomes NaN.
+        waiting: This rank's faults that have not triggered yet.
+        slower: Slowdown factor for this rank's computation.
+        poisoned: Whether the next loss is replaced by NaN.
     """
 
     def __init__(self, faults: Iterable[Fault], rank: int, folder: Path) -> None:
@@ -204,8 +201,8 @@ class Injector:
         self.slower = 1.0
         self.poisoned = False
         done = set(self.marks.read_text().splitlines()) if self.marks.exists() else set()
-        own = [fault for fault in self.faults if rank in fault.ranks or not fault.ranks]
-        self.waiting = [fault for fault in own if self._mark(fault) not in done]
+        local = [fault for fault in self.faults if rank in fault.ranks or not fault.ranks]
+        self.waiting = [fault for fault in local if self._mark(fault) not in done]
         self._actions: dict[str, Callable[[], None]] = {
             "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
             "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
@@ -221,11 +218,11 @@ class Injector:
         self._phase_entered(*phases.current())
 
     def again(self) -> Injector:
-        """One for the same process in a run that goes on without lost ranks."""
+        """Return a new injector for this process, for continuing after a rank failure."""
         return Injector(self.faults, self.rank, self.marks.parent)
 
     def close(self) -> None:
-        """Let nothing happen any more."""
+        """Disable all remaining faults."""
         phases.forget(self._phase_entered)
         on_messages(None)
         self.waiting = []
@@ -250,7 +247,7 @@ class Injector:
             self.waiting.remove(fault)
         except ValueError:  # another communicating thread has just triggered it
             return
-        if fault.delay:  # in C code that keeps Python's lock it comes at its end
+        if fault.delay:  # C code that holds the GIL postpones the timer until it returns
             timer = threading.Timer(fault.delay, self._happen, (fault,))
             timer.daemon = True
             timer.start()
@@ -273,7 +270,7 @@ class Injector:
 
 
 def hang() -> NoReturn:
-    """Wait for ever, in Python: the watchdog shows this name in the stack."""
+    """Block forever. The watchdog shows this function's name in the stack trace."""
     while True:
         time.sleep(1)
 
@@ -284,13 +281,13 @@ def fail() -> NoReturn:
 
 
 def turn_clock_back() -> None:
-    """From now on the time of day is an hour earlier, as after a correction of the clock."""
+    """Set `time.time` back by an hour, like a clock correction."""
     now = time.time
     time.time = lambda: now() - HOUR
 
 
 def fill_disk() -> None:
-    """From now on the calls that reserve and write blocks of files find the disk full."""
+    """Make the system calls that allocate and write file blocks fail with ENOSPC."""
 
     def refuse(*args: Any, **options: Any) -> NoReturn:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -1,8 +1,8 @@
-"""How long ranks may wait for each other in each part of a run: learned from the run itself.
+"""Adaptive watchdog timeouts for each part of a run.
 
-One limit for all is too short for an evaluation of an hour, or lets a job of short steps hang for
-long. So the longest time that each part has taken counts; it is kept in the folder of the run, for
-the jobs that go on with it.
+A single timeout is either too short for an hour-long evaluation or lets a job with short steps hang
+for a long time. Each part's timeout is therefore derived from its longest duration so far, which is
+saved in the run folder for resumed jobs.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from mpidl.errors import UNDECODABLE
 from mpidl.fault.flight import FOLDER
 from mpidl.files import write_atomically
 
-# Seconds that each part may take in any case. Set-up may verify all data sets, which ranks divide
-# by shards; the first step reads the first samples.
+# Minimum timeout of each part in seconds. Set-up may verify every shard of the datasets, and the
+# first step has to load its samples.
 FLOORS: Mapping[str, float] = {
     "setup": 1800.0,
     "first step": 600.0,
@@ -34,16 +34,16 @@ FLOORS: Mapping[str, float] = {
     "finish": 600.0,
 }
 WITHIN = frozenset(("forward", "backward", "reduce", "update"))  # a step, which begins with "read"
-FACTOR, MORE = 20.0, 3600.0  # times the longest so far, but at most an hour more
+FACTOR, MORE = 20.0, 3600.0  # timeout = min(FACTOR * longest, longest + MORE)
 NAME = "limits.json"
 _current: Limits | None = None  # one run at a time trains in a process
 
 
 class Limits:
-    """Learns from the phases that this process enters.
+    """Derives timeouts from the durations of this process's phases.
 
     Args:
-        path: File that keeps the times; None on ranks that do not write it.
+        path: File that stores the durations; None on ranks that do not write it.
         longest: Longest duration of each part so far, in seconds.
         clock: Returns the time in seconds; tests pass their own.
     """
@@ -61,7 +61,7 @@ class Limits:
         self._begun = clock()
 
     def entered(self, phase: str, step: int) -> None:
-        """Count the time of the part that ends with this phase."""
+        """Record the duration of the part that ends when `phase` starts."""
         if phase in WITHIN:
             return
         if phase == "read":
@@ -69,45 +69,45 @@ class Limits:
         else:
             part = phase
         now = self.clock()
-        if phase != "setup":  # ranks were lost: what others waited for was no part of the run
+        if phase != "setup":  # set-up restarts after a rank failure; ignore the time spent waiting
             self.longest[self.part] = max(self.longest[self.part], now - self._begun)
         if self.part in ("checkpoint", "evaluate") or phase == "finish":
             self.save()
         self.part, self._begun = part, now
 
     def allowed(self) -> float:
-        """Seconds that others may be waited for now."""
+        """Return the timeout of the current part in seconds."""
         seen = self.longest[self.part]
         return max(FLOORS[self.part], min(FACTOR * seen, seen + MORE))
 
     def least(self) -> float:
-        """Seconds that others may be waited for now also where a shorter limit is set.
+        """Return the lower bound in seconds that applies even if the user sets a shorter timeout.
 
-        One rank may have more data to verify than the others.
+        During set-up, one rank may have much more data to verify than the others.
         """
         return FLOORS["setup"] if self.part == "setup" else 0.0
 
     def save(self) -> None:
-        """Keep them for later jobs; a disk that is full is no reason to end this one."""
+        """Save the durations for later jobs, ignoring write errors."""
         if self.path is not None:
             with suppress(OSError), write_atomically(self.path, durable=False) as partial:
                 partial.write_bytes(msgspec.json.encode(self.longest))
 
 
 def load(path: Path) -> dict[str, float]:
-    """What earlier jobs have learned; nothing where the file is missing or damaged."""
+    """Load the durations saved by earlier jobs; return {} if the file is missing or corrupt."""
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
+        durations = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
     except (OSError, *UNDECODABLE):
         return {}
-    return {part: seen for part, seen in found.items() if math.isfinite(seen) and seen >= 0}
+    return {part: seen for part, seen in durations.items() if math.isfinite(seen) and seen >= 0}
 
 
 def learn(run: Path, context: Context) -> Callable[[], float]:
-    """Learn the limits of a run from now on. Collective.
+    """Start tracking a run's phase durations. Collective.
 
     Returns:
-        What says the limit of the moment, also in later runs of this process.
+        A function that returns the current timeout, also for later runs in this process.
     """
     global _current
     path = run / FOLDER / NAME
@@ -124,17 +124,17 @@ def _allowed() -> float:
 
 
 def least() -> float:
-    """See `Limits.least`; of the run that is learned from."""
+    """Return `Limits.least` of the current run, or 0 if there is none."""
     return _current.least() if _current is not None else 0.0
 
 
 def start_watchdog(limit: float | Literal["auto"], run: Path, context: Context) -> None:
-    """Miss ranks that others wait for, from now on. Collective.
+    """Start the watchdog, which reports ranks that do not reach a collective in time. Collective.
 
-    Before anything is read: a file system that does not answer stops a rank for ever. Once the
-    watchdog runs, another call changes nothing.
+    Call this before reading any data, because an unresponsive file system blocks a rank forever. A
+    watchdog that is already running is kept.
 
     Args:
-        limit: Seconds to wait; "auto": as long as the run has needed before.
+        limit: Timeout in seconds, or "auto" to derive it from the run's earlier durations.
     """
     watchdog.start(context.comm, None if limit == "auto" else limit, learn(run, context), least)

@@ -1,4 +1,4 @@
-"""The ranks that are left of a job, with the spares among them."""
+"""Tracks the surviving ranks of a job, and assigns them to training or spare roles."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ class Member(msgspec.Struct, frozen=True):
 
     Attributes:
         process: Rank in `MPI.COMM_WORLD`, which never changes.
-        rank: Rank among those that train; -1 for a spare.
+        rank: Rank among the training processes; -1 for a spare.
         pid: Process ID on its node.
-        place: Rank at the start, or that of the rank that it has replaced; -1 for a spare.
+        place: Initial training rank, inherited from the replaced process for a former spare; -1 for
+            a spare.
     """
 
     process: int
@@ -41,12 +42,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 def assign_ranks(members: Sequence[Member], spares: int) -> list[Member]:
-    """At the start ranks are numbered node by node, and the last ones are the spares.
-
-    Args:
-        members: Members of the whole job, in order.
-        spares: Number of spare ranks at the start.
-    """
+    """Assign the initial ranks node by node. The last `spares` members become spares."""
     order = _by_node(members)[: len(members) - spares]
     return _number(
         members, [msgspec.structs.replace(m, place=rank) for rank, m in enumerate(order)]
@@ -58,26 +54,26 @@ def reassign_ranks(
     present: Sequence[Member],
     fits: Callable[[int], int] = lambda ranks: ranks,
 ) -> list[Member]:
-    """Spares take the places of lost ranks; where there are none left, the others close up.
+    """Replace failed ranks with spares, and renumber the survivors if the spares run out.
 
     Args:
         before: Members at the last assignment.
-        present: Members that are left.
-        fits: Returns how many of a number of ranks can train together; the others wait as spares.
+        present: Surviving members.
+        fits: Function that returns how many of n ranks can train together. The rest become spares.
 
     Returns:
-        Those who are left, in the order of `present`.
+        The surviving members with their new ranks, in the order of `present`.
     """
-    here = {member.process for member in present}
-    training = sorted((one for one in before if one.rank >= 0), key=lambda member: member.rank)
-    empty = [member for member in training if member.process not in here]
-    waiting = [member for member in before if member.rank < 0 and member.process in here]
+    alive = {member.process for member in present}
+    training = sorted((old for old in before if old.rank >= 0), key=lambda member: member.rank)
+    empty = [member for member in training if member.process not in alive]
+    waiting = [member for member in before if member.rank < 0 and member.process in alive]
     taken = {
         gone.process: msgspec.structs.replace(member, place=gone.place)
         for member, gone in zip(waiting, empty, strict=False)
     }
     assigned = [taken.get(member.process, member) for member in training]
-    assigned = [member for member in assigned if member.process in here]
+    assigned = [member for member in assigned if member.process in alive]
     if len(taken) < len(empty):
         assigned = _by_node(assigned)
         assigned = assigned[: fits(len(assigned))]
@@ -85,13 +81,13 @@ def reassign_ranks(
 
 
 def lost(before: Sequence[Member], present: Sequence[Member]) -> list[Member]:
-    """Who was there and is not any more."""
+    """Return the members of `before` that are missing from `present`."""
     here = {member.process for member in present}
     return [member for member in before if member.process not in here]
 
 
 def _by_node(members: Sequence[Member]) -> list[Member]:
-    """The same, those of one node behind each other."""
+    """Return the members grouped by node, otherwise keeping their order."""
     first: dict[str, int] = {}
     for index, member in enumerate(members):
         first.setdefault(member.host, index)
@@ -99,13 +95,13 @@ def _by_node(members: Sequence[Member]) -> list[Member]:
 
 
 def _number(members: Sequence[Member], assigned: Sequence[Member]) -> list[Member]:
-    """Give ranks in the order of `assigned`; the others wait."""
-    found = {
+    """Number the members in `assigned` consecutively, and make all other members spares."""
+    numbered = {
         member.process: msgspec.structs.replace(member, rank=rank)
         for rank, member in enumerate(assigned)
     }
     return [
-        found.get(member.process) or msgspec.structs.replace(member, rank=-1, place=-1)
+        numbered.get(member.process) or msgspec.structs.replace(member, rank=-1, place=-1)
         for member in members
     ]
 
@@ -115,12 +111,12 @@ MAPS = Path("/proc/self/maps")
 
 @dataclass(frozen=True)
 class LostRanks:
-    """What has happened since the work was begun the last time.
+    """The rank failures since training last started.
 
     Attributes:
-        lost: Members that are gone, with the ranks that they had.
-        since: When this rank noticed (`time.monotonic`); None on a rank that was a spare.
-        places: For each rank that trains now, which rank of the start it is, or has replaced.
+        lost: Failed members, with the ranks that they had.
+        since: `time.monotonic()` when this rank detected the failure; None on a former spare.
+        places: `Member.place` of each rank that now trains.
     """
 
     lost: tuple[Member, ...]
@@ -128,7 +124,7 @@ class LostRanks:
     places: tuple[int, ...] = ()
 
     def __str__(self) -> str:
-        """For people: "rank 2 (node1)"."""
+        """List the failed ranks, such as "rank 2 (node1)"."""
         return ", ".join(
             f"rank {member.rank} ({member.host})"
             if member.rank >= 0
@@ -138,16 +134,16 @@ class LostRanks:
 
 
 class Pool:
-    """All ranks that are left.
+    """All surviving ranks of a job, including spares.
 
     Args:
-        fits: Returns how many of a number of ranks can train together; 0 if none.
-        patience: Seconds that ranks may take to come together after a loss.
+        fits: Function that returns how many of n ranks can train together; 0 if none.
+        patience: Function that returns the seconds that ranks may take to regroup after a failure.
 
     Attributes:
-        comm: Communicator of all ranks that are left.
+        comm: Communicator of all surviving ranks.
         members: Members at the last call of `assign`.
-        since: When this rank noticed the last loss (`time.monotonic`).
+        since: `time.monotonic()` when this rank detected the last failure.
     """
 
     def __init__(
@@ -172,18 +168,18 @@ class Pool:
 
     @property
     def everyone(self) -> Context:
-        """All that are left, as ranks of one job."""
+        """Context of all surviving ranks, including spares."""
         comm = self.comm
         return replace(self._context, comm=comm, rank=comm.Get_rank(), size=comm.Get_size())
 
     def assign(self) -> LostRanks | None:
-        """Decide who trains. Collective.
+        """Assign training and spare roles. Collective.
 
         Returns:
-            What was lost since the last time; None at the start.
+            The failures since the previous call, or None on the first call.
         """
-        own = Member(mpi.load().COMM_WORLD.Get_rank(), -1, socket.gethostname(), os.getpid())
-        present = objects.allgather(self.comm, own, Member)
+        local = Member(mpi.load().COMM_WORLD.Get_rank(), -1, socket.gethostname(), os.getpid())
+        present = objects.allgather(self.comm, local, Member)
         loss = None
         if self.members:
             gone = tuple(lost(self.members, present))
@@ -201,20 +197,22 @@ class Pool:
     @property
     def training(self) -> list[int]:
         """The ranks of `comm` that train, in their new order."""
-        assigned = [(one.rank, index) for index, one in enumerate(self.members) if one.rank >= 0]
+        assigned = [
+            (member.rank, index) for index, member in enumerate(self.members) if member.rank >= 0
+        ]
         return [index for _, index in sorted(assigned)]
 
     def connect(self, loss: LostRanks | None) -> Context | None:
-        """Bring those together who train. Collective.
+        """Create the context of the training ranks. Collective.
 
         Args:
             loss: Result of `assign`.
 
         Returns:
-            They; None on a spare.
+            The context, or None on a spare.
 
         Raises:
-            PlatformError: They are too few; on all of them.
+            PlatformError: On all training ranks, if too few are left.
         """
         if loss is None and self.training == list(range(self._context.size)):
             return self._context
@@ -223,7 +221,7 @@ class Pool:
         comm = self.comm.Split(0 if rank >= 0 else MPI.UNDEFINED, rank)
         if comm == MPI.COMM_NULL:
             return None
-        context = renew(comm)  # before the check: errors are told by way of it
+        context = renew(comm)  # before the check, because errors are reported through it
         self._check(context.size, loss)
         return context
 
@@ -240,18 +238,22 @@ class Pool:
         )
 
     def neighbors(self) -> list[int]:
-        """The other ranks of `comm` on this node; none before they are known."""
+        """Return the other ranks of `comm` on this node, or [] before `assign`."""
         if not self._assigned:
             return []
-        own, host = self.comm.Get_rank(), socket.gethostname()
-        return [rank for rank, one in enumerate(self.members) if one.host == host and rank != own]
+        this_rank, host = self.comm.Get_rank(), socket.gethostname()
+        return [
+            rank
+            for rank, peer in enumerate(self.members)
+            if peer.host == host and rank != this_rank
+        ]
 
     def end(self, ranks: list[int]) -> None:
         """Kill ranks of this node, by their numbers in `comm`."""
         self.end_ranks([self.members[rank].process for rank in ranks])
 
     def end_ranks(self, processes: list[int]) -> None:
-        """Kill ranks of this node that others wait for too long: stopped ones do not end otherwise.
+        """Kill the given ranks if they are on this node. SIGKILL also ends stopped processes.
 
         Args:
             processes: Ranks in `MPI.COMM_WORLD`.
@@ -263,7 +265,7 @@ class Pool:
                     os.kill(member.pid, signal.SIGKILL)
 
     def shrink(self) -> None:
-        """Go on with the ranks that are left. Collective."""
+        """Replace `comm` with a communicator of the surviving ranks. Collective."""
         mpi.never_finalize()
         watchdog.stop()
         losses.allow_waits()
@@ -271,7 +273,7 @@ class Pool:
 
 
 def remove_segments(processes: set[int]) -> None:
-    """Remove what lost ranks have left in the shared memory of this node.
+    """Delete the shared-memory files that failed ranks left on this node.
 
     Open MPI names their segments /dev/shm/sm_segment.HOST.USER.JOB.RANK, and every rank of the node
     has mapped them.

@@ -1,9 +1,8 @@
-"""The flight recorder: writes what this rank does into a small file that outlives the process.
+"""Flight recorder: logs this rank's activity to a small file that survives a crash.
 
-The file is mapped into memory, so that a phase or a collective costs a fraction of a microsecond,
-and the operating system keeps what was written when the process is killed. A thread says that the
-process runs, and writes its stacks when it is told to end. `mpidl why` reads the files of all
-ranks.
+The file is memory-mapped, so recording a phase or collective takes under a microsecond, and the
+operating system keeps the data if the process is killed. A background thread writes a heartbeat and
+dumps the stacks on SIGTERM. `mpidl why` reads the files of all ranks.
 """
 
 from __future__ import annotations
@@ -43,26 +42,26 @@ try:
     from mpidl._kernels import fast_shared
 
     _record_fast = fast_shared.record
-    _enter = getattr(fast_shared, "enter", None)  # of a clone that was upgraded, but not set up
+    _enter = getattr(fast_shared, "enter", None)  # missing if the kernels are outdated
 except ImportError:  # built without Python.h
     _record_fast = None
 
-TICK = 0.2  # seconds between looks of the thread: mpirun soon kills a rank that it has told to end
-FREEZE = 3.0  # seconds without a look that are told
+TICK = 0.2  # heartbeat interval in seconds; short, as mpirun follows SIGTERM with SIGKILL
+FREEZE = 3.0  # heartbeat gaps longer than this many seconds are recorded
 CODES = {phase: code for code, phase in enumerate(phases.PHASES)}
-# Names of this module, since looking them up elsewhere takes a third of the time of an event
+# Module-level aliases: the attribute lookups would take a third of the time of an event
 _pack, LENGTH, KEPT = flight.PHASE.pack_into, flight.PHASE.size, flight.KEPT
 
 
 class Recorder:
-    """Records from when it is made until `close`. For the main thread, as all signal handlers.
+    """Records from construction until `close`. Must be created in the main thread.
 
     Each region of the mapped file has one writer: the main thread records phases, and the recorder
     thread the heartbeat and memory use. The end record is written once, by the first `end` call.
 
     Args:
         folder: Folder for the records of the job; it must exist.
-        wall: Seconds since 1970 by the clock of rank 0, since clocks of nodes may differ.
+        wall: Current time on rank 0 in seconds since 1970, used because node clocks may differ.
         nodes: Number of nodes of the job.
 
     Raises:
@@ -102,15 +101,15 @@ class Recorder:
         watchdog.reports.append(self._watchdog_reports)
         phases.listen(self.note)
         self.note(*phases.current())
-        self._thread = threading.Thread(target=self._look, name="mpidl-recorder", daemon=True)
+        self._thread = threading.Thread(target=self._heartbeat, name="mpidl-recorder", daemon=True)
         self._thread.start()
 
     def note(self, phase: str, step: int) -> None:
-        """Add a phase."""
+        """Record the start of a phase."""
         count, code, place, now = self._count[0], CODES[phase], self._journal.place, monotonic()
         self._add_time(now)
         _pack(self._memory, AT_RING + count % KEPT * LENGTH, now, step, code)
-        self._count[0] = count + 1  # last: it is complete
+        self._count[0] = count + 1  # written last, so readers never see a partial entry
         place[1] = step  # journal.STEP and PHASE, for the collectives to come
         place[2] = code
 
@@ -121,8 +120,8 @@ class Recorder:
             begun, _, code = flight.PHASE.unpack_from(self._memory, at)
             self._totals[code] += now - begun
 
-    def _look(self) -> None:
-        """Until the end: say that the process runs; write its stacks when it is told to end."""
+    def _heartbeat(self) -> None:
+        """Write heartbeats until closed, and dump the stacks after SIGTERM."""
         last = flushed = time.monotonic()
         while not self._over.wait(TICK):
             now = time.monotonic()
@@ -142,13 +141,13 @@ class Recorder:
         flight.COUNT.pack_into(self._memory, flight.AT_MEMORY, used)
 
     def _watchdog_reports(self, text: str, causes: Sequence[int]) -> None:
-        """A rank waits for too long: write the stacks of this one, and any report."""
+        """Dump this rank's stacks on a watchdog timeout, and record any report."""
         self._stacks.write()
         if text:
             self.end("watchdog", text, causes)
 
     def end(self, how: str, reason: str = "", causes: Sequence[int] = ()) -> None:
-        """Write how this rank ends; the first one holds.
+        """Record how this rank ends. Only the first call has an effect.
 
         Args:
             how: How this rank ends, one of `flight.ENDS`.
@@ -161,7 +160,7 @@ class Recorder:
             self._memory[AT_END : AT_END + len(record)] = record
 
     def _causes(self, error: BaseException) -> list[int]:
-        """The rank that an error names; none for one that all ranks have alike."""
+        """Return the rank that caused `error`, or [] if all ranks raised it independently."""
         named = re.match(r"rank (\d{1,7})\b", getattr(error, "where", ""))
         if named:
             return [int(named[1])]
@@ -194,13 +193,13 @@ class Recorder:
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:
-    """What SIGTERM does where nobody handles it."""
+    """Perform the default action of SIGTERM."""
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
 
 
 def _map(path: Path) -> Any:
-    """A new file of zeros in memory; with its blocks, or writing to it would end the process."""
+    """Create and map a zeroed file. Its blocks are reserved, or a full disk would cause SIGBUS."""
     path.write_bytes(bytes(flight.SIZE))
     reserve(path, flight.SIZE)
     with path.open("rb+") as file:

@@ -1,4 +1,4 @@
-"""The section `[fault]` of a run."""
+"""The `[fault]` settings section."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ from mpidl.options import Place, Section
 
 
 class FaultConfig(Section, frozen=True):
-    """What a run does when it loses ranks; needs `mpirun --with-ft ulfm`.
+    """Fault tolerance: how a run continues after ranks fail. Requires `mpirun --with-ft ulfm`.
 
     Attributes:
-        mode: "off": the job ends, and can be resumed; "shrink": it goes on with the ranks that are
-            left; "spare": ranks that wait idle take the places of the lost ones, then as "shrink".
-        spares: How many of the job's ranks wait idle at first.
-        min_ranks: With fewer ranks left the job ends.
-        copy_steps: Steps between copies of the state in the memory of other ranks, for strategies
-            whose ranks do not all hold the whole state; at most so many steps are repeated.
+        mode: Response to a rank failure. "off": the job ends and can be resumed. "shrink": training
+            continues with the surviving ranks. "spare": idle spare ranks replace the failed ranks;
+            once no spares are left, the job shrinks.
+        spares: Number of the job's ranks that start as idle spares.
+        min_ranks: Minimum number of training ranks. The job ends if fewer survive.
+        copy_steps: Number of steps between in-memory backups of sharded state on other ranks. At
+            most this many steps are repeated after a failure.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[str, ...]]]] = {"spares": ("mode", ("spare",))}
@@ -29,7 +30,9 @@ class FaultConfig(Section, frozen=True):
     copy_steps: Annotated[int, Meta(ge=1)] = 50
 
     def check(self, place: Place) -> None:
-        """The mode "spare" needs spare ranks."""
+        """Check that mode "spare" has at least one spare rank."""
         if self.mode == "spare" and not self.spares:
             remedy = f"set {place.name('spares')} = 1, and start one rank more"
-            raise place.error("there are no spare ranks", "spares", remedy=remedy)
+            raise place.error(
+                'mode "spare" requires spare ranks, but spares is 0', "spares", remedy=remedy
+            )

@@ -1,7 +1,7 @@
-"""Runs work of all ranks again with those that are left, each time that some are lost.
+"""Detects rank failures and restarts the work on the surviving ranks.
 
-The ranks that are left agree on how the work has ended (MPIX_Comm_agree), make a new communicator
-(MPIX_Comm_shrink; Bland et al., 2013), and begin anew in the same processes.
+The survivors agree on the outcome of the work (MPIX_Comm_agree), build a new communicator
+(MPIX_Comm_shrink; Bland et al., 2013) and restart within the same processes.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ GRACE = 2.0  # seconds that a message may take
 
 
 class PresenceCheck:
-    """Asks once who is there. Every rank that is there makes one.
+    """One-time roll call among a node's ranks after a failure. Kills ranks that do not respond.
+
+    A stopped or hung rank would otherwise block the survivors' agreement forever.
 
     Args:
-        comm: Communicator of all ranks from before the loss, which is not revoked.
-        neighbors: The other ranks of this node in it.
-        end: Function that ends the given neighbors.
+        comm: Unrevoked communicator of all ranks from before the failure.
+        neighbors: The other ranks of `comm` on this node.
+        end: Function that kills the given ranks.
     """
 
     def __init__(
@@ -54,14 +56,14 @@ class PresenceCheck:
             self._unless_lost(rank, lambda to: self._sends.append(comm.Isend(b"", to, HERE)))
 
     def _unless_lost(self, rank: int, ask: Callable[[int], Any]) -> Any:
-        """Ask MPI about a rank; a lost one is not missing."""
+        """Return `ask(rank)`, or True if MPI reports that the rank has failed."""
         try:
             return ask(rank)
         except mpi.load().Exception:
             return True
 
     def look(self) -> None:
-        """Take the messages that have come; at the end of the time, end the ranks without one."""
+        """Poll for responses, and kill the unresponsive ranks after the deadline."""
         if not self._missing:
             return
         for rank in list(self._missing):
@@ -76,37 +78,37 @@ class PresenceCheck:
             self._end(missing)
 
 
-TICK = 0.02  # seconds; a look takes about 10 us
+TICK = 0.02  # polling interval in seconds; one poll takes about 10 us
 TAG = 1  # of messages that nobody sends
 
 
 class Watched(Protocol):
-    """Whom a monitor looks after."""
+    """The set of ranks that a `Monitor` watches."""
 
     @property
     def comm(self) -> MPITypes.Intracomm:
-        """All ranks."""
+        """Communicator of all ranks."""
 
     def neighbors(self) -> list[int]:
-        """The other ranks of `comm` on this node."""
+        """Return the other ranks of `comm` on this node."""
 
     def end(self, ranks: list[int]) -> None:
-        """Kill some of them."""
+        """Kill the given ranks of `comm`."""
 
     def patience(self) -> float:
-        """Seconds that ranks may take to come together after a loss."""
+        """Return the seconds that ranks may take to regroup after a failure."""
 
 
 class Monitor(threading.Thread):
-    """Looks for lost ranks as long as its block lasts.
+    """Thread that polls for rank failures for the duration of a `with` block.
 
-    MPI tells of a loss only who calls it, and ranks that wait in the memory of their node do not:
-    a thread does it for them. The thread owns a cloned communicator. It signals other threads only
-    through its events, `losses.STOP`, and by revoking their communicators.
+    MPI reports a failure only inside an MPI call, and ranks that wait in shared memory make none.
+    The thread owns a cloned communicator. It signals other threads only through its events,
+    `losses.STOP`, and by revoking their communicators.
 
     Attributes:
-        noticed: Event that is set once ranks are lost.
-        arrived: Event to set when this rank has ended its work and agrees with the others.
+        noticed: Set when a failure is detected.
+        arrived: Set by the caller when this rank has left its work and joins the agreement.
     """
 
     def __init__(self, ranks: Watched) -> None:
@@ -120,11 +122,11 @@ class Monitor(threading.Thread):
         self._comm: MPITypes.Intracomm | None = None  # of this thread only, and never revoked
         try:
             self._comm = ranks.comm.Clone()
-        except mpi.load().Exception:  # at this very moment
+        except mpi.load().Exception:  # a rank failed during the clone
             self._notice()
 
     def run(self) -> None:
-        """Look until the end; after a loss, again and again: new communicators may be made."""
+        """Poll until stopped. After a failure, keep revoking any newly created communicators."""
         while not self._over.wait(TICK):
             if not self.noticed.is_set() and self._is_lost():
                 self._notice()
@@ -140,16 +142,16 @@ class Monitor(threading.Thread):
         assert self._comm is not None
         MPI = mpi.load()
         try:
-            self._comm.Iprobe(MPI.ANY_SOURCE, TAG)  # lets MPI take the news
+            self._comm.Iprobe(MPI.ANY_SOURCE, TAG)  # lets MPI process failure notifications
             return bool(self._comm.Get_failed().Get_size())
         except MPI.Exception:
             return True
 
     def _look_for_missing(self) -> None:
-        """End ranks that know nothing of the loss after a long time.
+        """Kill ranks that have not reacted to a failure within the timeout.
 
-        Ranks of this node end them; one that hangs alone on its node ends itself; and where such a
-        one is stopped, the job ends.
+        Other ranks on the same node kill such a rank. A hung rank that is alone on its node kills
+        itself; if it is stopped and cannot, the job is aborted.
         """
         late = time.monotonic() - self._since - self._ranks.patience()
         if late < 0:
@@ -170,11 +172,10 @@ class Monitor(threading.Thread):
             self._roll.look()
 
     def confirms(self, error: Exception, patience: float) -> bool:
-        """Whether an error came from the loss of ranks.
+        """Return whether `error` was caused by a rank failure.
 
         Args:
-            error: Exception that this rank has raised.
-            patience: Seconds that the news of a loss may take.
+            patience: Seconds to wait for a failure notification.
         """
         return losses.is_loss(error) or self.noticed.wait(patience)
 
@@ -189,40 +190,41 @@ class Monitor(threading.Thread):
 
 T_co = TypeVar("T_co", covariant=True)
 T = TypeVar("T")
-DONE, LOST, FAILED = 0b11, 0b10, 0b01  # the ranks agree on the bits that all of them have
-PATIENCE = 1.0  # seconds that the news of a loss may take, after an error that it may have caused
-NAP = 2e-3  # seconds between two looks at an agreement
+DONE, LOST, FAILED = 0b11, 0b10, 0b01  # the agreement is a bitwise AND over ranks
+PATIENCE = 1.0  # seconds to wait for a failure notification after an unexplained error
+NAP = 2e-3  # polling interval of the agreement in seconds
 
 
 class SurvivableWork(Protocol[T_co]):
-    """What the ranks of a job do together, and go on with when some of them are lost."""
+    """Collective work that can continue after some ranks fail."""
 
     def fits(self, ranks: int) -> int:
-        """How many of so many ranks can do it, the others waiting as spares; 0: none."""
+        """Return how many of `ranks` ranks can do the work, or 0. The rest become spares."""
 
     def patience(self) -> float:
-        """Seconds that ranks may need until they notice that others were lost."""
+        """Return the seconds that ranks may need to detect a failure."""
 
     def rescue(self, everyone: Context, training: list[int]) -> None:
-        """After a loss, before `train`: save what those have that will not go on. Collective.
+        """After a failure and before `train`, save the state of ranks that stop training.
+        Collective.
 
         Args:
-            everyone: All ranks that are left, with the spares.
-            training: Those of them that continue to train, in their new order.
+            everyone: All surviving ranks, including spares.
+            training: The ranks of `everyone` that will train, in their new order.
         """
 
     def train(self, context: Context, loss: LostRanks | None) -> T_co:
-        """Begin, or go on after a loss. Collective among those who train."""
+        """Start the work, or resume it after a failure. Collective among training ranks."""
 
     def wait(self) -> None:
-        """Called once on a spare: to be ready soon when it is needed."""
+        """Prepare a spare so that it can take over quickly. Called once."""
 
 
 def check_reported(config: FaultConfig, context: Context) -> None:
-    """Refuse to promise what this job cannot do.
+    """Check that the MPI library supports fault tolerance in this job.
 
     Raises:
-        PlatformError: MPI does not report lost ranks, or not to threads.
+        PlatformError: ULFM is not enabled, or MPI lacks THREAD_MULTIPLE.
     """
     if not losses.reported() or not context.threads_allowed:
         raise PlatformError(
@@ -235,18 +237,18 @@ def check_reported(config: FaultConfig, context: Context) -> None:
 
 
 def survive(context: Context, config: FaultConfig, work: SurvivableWork[T]) -> T | None:
-    """Do `work`, and go on with it with the ranks that are left whenever some are lost.
+    """Run `work`, resuming it on the surviving ranks after each failure. Collective.
 
     Args:
-        context: All ranks of the job. Collective.
-        config: Section `fault`: number of spares, and of ranks that must be left.
+        context: All ranks of the job.
+        config: The `[fault]` settings.
 
     Returns:
-        What `work.train` returned; None on a rank that was a spare at the end.
+        The result of `work.train`, or None on a rank that finished as a spare.
 
     Raises:
-        PlatformError: Too few ranks are left; on all of them.
-        MpidlError: What `work` has raised on all ranks.
+        PlatformError: On all ranks, if too few are left.
+        MpidlError: `work` raised it on all ranks.
     """
     pool = Pool(context, config, work.fits, work.patience)
     losses.end_ranks = pool.end_ranks
@@ -254,7 +256,7 @@ def survive(context: Context, config: FaultConfig, work: SurvivableWork[T]) -> T
     while True:
         result: T | None = None
         error: Exception | None = None
-        own = DONE
+        outcome = DONE
         with Monitor(pool) as monitor:
             try:
                 loss = pool.assign()
@@ -269,15 +271,15 @@ def survive(context: Context, config: FaultConfig, work: SurvivableWork[T]) -> T
                     work.wait()
             except Exception as raised:
                 error, agreed = raised, getattr(raised, "agreed", False)
-                own = FAILED if agreed else LOST
+                outcome = FAILED if agreed else LOST
                 if monitor.confirms(raised, 0.0 if agreed else PATIENCE):
-                    own = LOST
+                    outcome = LOST
                 elif not agreed:
-                    raise  # of this rank alone: it ends the job
-            if own == LOST:
+                    raise  # an error on this rank only, which aborts the job
+            if outcome == LOST:
                 pool.since = time.monotonic()
             monitor.arrived.set()
-            verdict = agree(pool.comm, own)
+            verdict = agree(pool.comm, outcome)
         if verdict == DONE:
             return result
         if not verdict & LOST:
@@ -287,17 +289,14 @@ def survive(context: Context, config: FaultConfig, work: SurvivableWork[T]) -> T
         pool.shrink()
 
 
-def agree(comm: Any, own: int) -> int:
-    """How the work has ended on all ranks that are left. Collective.
+def agree(comm: Any, outcome: int) -> int:
+    """Return the bitwise AND of the surviving ranks' outcomes. Collective.
 
     Args:
-        comm: Communicator of all ranks, with those that were lost.
-        own: How the work has ended on this rank: `DONE`, `LOST` or `FAILED`.
-
-    Returns:
-        The bits that all of them have.
+        comm: Communicator of all ranks, including failed ranks.
+        outcome: This rank's outcome: `DONE`, `LOST` or `FAILED`.
     """
-    flag = np.array([own], np.int32)
+    flag = np.array([outcome], np.int32)
     MPI = mpi.load()
     comm.Ack_failed()
     request = comm.Iagree(flag)

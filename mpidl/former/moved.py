@@ -157,6 +157,7 @@ mpidl.fault.grammar mpidl.fault.injection
 mpidl.fault.monitor mpidl.fault.survive
 mpidl.fault.presence mpidl.fault.survive
 mpidl.fault.stacks mpidl.fault.flight
+mpidl.migrations.data_set_3 mpidl.migrations
 mpidl.migrations.releases mpidl.migrations.opening
 mpidl.models.added mpidl.models.defaults
 mpidl.models.base mpidl.models

@@ -1,13 +1,11 @@
-"""What earlier releases have stored, as this one stores it.
+"""Migrates files written by earlier releases to the current formats.
 
-A file says the version of its format. For each version that a release has written and that is not
-the present one there is a module here, with a function from the tree in the file to a tree of the
-next such version; `migrate` goes on until the present one. The functions know nothing of the rest
-of mpidl, which changes: a step stays as it is when it has been written. They read files where they
-are and write nothing.
+Each stored file declares its format version. A migration step converts the parsed contents of one
+released version to the next, and `migrate` chains the steps. Steps do not depend on the rest of
+mpidl and never change once released. They work in memory and write nothing.
 
-Modules are imported when an old file is met. `mpidl.migrations.opening` tells which release has
-written which version.
+Step modules are imported on demand. `mpidl.migrations.opening` lists which release wrote which
+version.
 """
 
 from __future__ import annotations
@@ -18,32 +16,34 @@ from typing import Any
 
 Tree = Mapping[str, Any]
 
-# (format, version) -> the module whose function `migrate` leads to the next version
-STEPS = {
+# (format, version) -> the module whose `migrate` function converts to the next version; or the
+# next version's number, if that version only adds optional fields
+STEPS: dict[tuple[str, int], str | int] = {
     ("data set", 1): "mpidl.migrations.data_set_1",
-    ("data set", 3): "mpidl.migrations.data_set_3",
+    ("data set", 3): 4,
     ("checkpoint", 1): "mpidl.migrations.checkpoint_1",
-    ("checkpoint", 4): "mpidl.migrations.checkpoint_4",
+    ("checkpoint", 4): 5,
 }
 
 
 def is_old(kind: str, version: Any) -> bool:
-    """Whether `migrate` knows a version of a format."""
+    """Return whether `migrate` has a step for this version of a format."""
     return type(version) is int and (kind, version) in STEPS
 
 
 def migrate(kind: str, tree: Tree, current: int) -> Tree:
-    """A tree of an earlier version as one of the current version.
+    """Convert the parsed contents of a file to version `current`, without modifying `tree`.
 
     Args:
-        kind: The format, as in `STEPS`.
-        tree: What a file holds; it stays as it is.
-        current: The version that is wanted.
+        kind: Name of the format, as in `STEPS`.
 
     Raises:
-        msgspec.ValidationError: The tree is not what that version has.
+        msgspec.ValidationError: `tree` does not match the schema of its declared version.
     """
     while tree["version"] != current:
-        step = import_module(STEPS[kind, tree["version"]])
-        tree = step.migrate(tree)
+        step = STEPS[kind, tree["version"]]
+        if isinstance(step, int):
+            tree = {**tree, "version": step}
+        else:
+            tree = import_module(step).migrate(tree)
     return tree

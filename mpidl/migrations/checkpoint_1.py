@@ -1,8 +1,8 @@
-"""Metadata of checkpoints of 0.1.0 (version 1) as those of 0.2.0 (version 4).
+"""Migrates checkpoint metadata from version 1 (mpidl 0.1.0) to version 4 (0.2.0).
 
-All datasets are the same. Runs were classifications of one input field. There was no run state but
-the scale of the loss; what else a run has to keep of 0.1.0, to go on with the same numbers, is
-added to it as `numbers`.
+The HDF5 datasets are unchanged. Version 1 supported only classification from one input field, and
+stored no run state except the loss scale. The state needed to resume with identical results is
+added as `numbers`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mpidl.migrations.parameters_1 import rename
 
 
 class Part(msgspec.Struct):
-    """The checksum of elements [start, stop) of a dataset."""
+    """Checksum of elements [start, stop) of an HDF5 dataset."""
 
     dataset: str
     start: int
@@ -26,7 +26,7 @@ class Part(msgspec.Struct):
 
 
 class Inputs(msgspec.Struct):
-    """The input and the label of a run."""
+    """The input feature and label of a run."""
 
     feature: str
     label: str
@@ -37,7 +37,7 @@ class Inputs(msgspec.Struct):
 
 
 class Meta(msgspec.Struct):
-    """All of the metadata."""
+    """Checkpoint metadata of version 1."""
 
     step: int
     epoch: int
@@ -52,7 +52,7 @@ class Meta(msgspec.Struct):
 
 
 def migrate(tree: Tree) -> Tree:
-    """See `mpidl.migrations`."""
+    """Convert version 1 metadata to version 4."""
     old = msgspec.convert(tree, Meta)
     return {
         "version": 4,
@@ -84,16 +84,16 @@ def _inputs(inputs: Inputs) -> Tree:
 
 
 def _evaluated(old: Meta) -> int:
-    """The step of the newest evaluation: at the end of an epoch or of the run."""
+    """Return the step of the last evaluation, at the end of an epoch or of the run."""
     ended = old.config.get("train", {}).get("max_steps") == old.step
     return old.step if ended else old.step - old.epoch_step
 
 
 def _numbers(old: Meta) -> dict[str, float]:
-    """The run state by its names of now."""
-    found = {"begun.by": 1.0}
+    """Return the run state under its current keys."""
+    state = {"begun.by": 1.0}
     if old.config.get("train", {}).get("precision") == "float16":
-        found["scaler.scale"] = old.loss_scale
+        state["scaler.scale"] = old.loss_scale
     if old.config.get("sync", {}).get("strategy") == "local_sgd":
-        found["strategy.count"] = 0.0  # steps counted anew after each start
-    return found
+        state["strategy.count"] = 0.0  # steps counted anew after each start
+    return state

@@ -1,8 +1,7 @@
-"""Data sets of 0.1.0 (version 1) as those of 0.2.0 (version 3).
+"""Migrates dataset manifests from version 1 (mpidl 0.1.0) to version 3 (0.2.0).
 
-What a field is for was its meaning and is its role. Statistics have got a checksum. Features have
-none for each channel, and labels none at all: both may be missing. The shards are the same, also
-where the names of fields are not.
+A field's `meaning` becomes its `role`, and statistics gain a checksum. Per-channel and label
+statistics are optional and stay absent. Shard files are unchanged, even if fields are renamed.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class Statistics(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Field(msgspec.Struct, forbid_unknown_fields=True):
-    """One array of each sample."""
+    """One field of a sample."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -37,7 +36,7 @@ class Field(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Shard(msgspec.Struct, forbid_unknown_fields=True):
-    """One file."""
+    """One shard file."""
 
     file: str
     samples: int
@@ -46,7 +45,7 @@ class Shard(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, forbid_unknown_fields=True):
-    """All of manifest.json."""
+    """manifest.json of version 1."""
 
     format: str
     version: Literal[1]
@@ -57,19 +56,19 @@ class Manifest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def migrate(tree: Tree) -> Tree:
-    """See `mpidl.migrations`."""
+    """Convert a version 1 manifest to version 3."""
     old = msgspec.convert(tree, Manifest)
     names = {name: plain_name(name) for name in old.fields}
     fields = {names[name]: _field(field) for name, field in old.fields.items()}
-    found = {**msgspec.to_builtins(old), "version": 3, "fields": fields}
+    manifest = {**msgspec.to_builtins(old), "version": 3, "fields": fields}
     if names.keys() != set(names.values()):  # the files keep the names
         datasets = {new: name for name, new in names.items()}
-        found["shards"] = [{**shard, "datasets": datasets} for shard in found["shards"]]
-    return found
+        manifest["shards"] = [{**shard, "datasets": datasets} for shard in manifest["shards"]]
+    return manifest
 
 
 def plain_name(name: str) -> str:
-    """The name of a field, which cannot lead into groups of a file since 0.2.0."""
+    """Replace "/" in a field name, which has been disallowed since 0.2.0."""
     return name.replace("/", ".")
 
 
@@ -85,7 +84,7 @@ def _field(field: Field) -> dict[str, Any]:
     }
 
 
-def _statistics(found: Statistics) -> dict[str, Any]:
-    numbers = struct.pack("<2d", found.mean, found.std)
+def _statistics(old: Statistics) -> dict[str, Any]:
+    numbers = struct.pack("<2d", old.mean, old.std)
     checksum = hashlib.sha256(numbers).hexdigest()[:16]
-    return {"mean": found.mean, "std": found.std, "checksum": checksum}
+    return {"mean": old.mean, "std": old.std, "checksum": checksum}

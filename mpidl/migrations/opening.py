@@ -1,4 +1,8 @@
-"""Opens files of other versions than the present one: migrated, with a note, or refused."""
+"""Opens files of other format versions: migrates old files and rejects unknown versions.
+
+`FORMATS` lists the released versions of each format, and is shown in
+docs/reference/compatibility.md.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +19,10 @@ from mpidl.migrations import Tree, is_old, migrate
 
 @dataclass(frozen=True)
 class Format:
-    """A format of files.
+    """The released versions of a file format.
 
     Attributes:
-        files: Where it is found, for people.
+        files: Description of the files that use the format.
         versions: Version -> the first release that wrote it, ascending.
     """
 
@@ -39,14 +43,16 @@ FORMATS = {
 
 
 def refuse(kind: str, version: Any, writer: Any = None) -> tuple[str, str]:
-    """What is wrong with a file whose version this release cannot read, and the remedy.
+    """Return the error message and remedy for a version that this release cannot read.
 
     Args:
-        kind: The format, as in `FORMATS`.
-        writer: The release that wrote it, where the file says so.
+        kind: Name of the format, a key of `FORMATS`.
+        writer: Release that wrote the file, if the file records it.
     """
     known = FORMATS[kind].versions
-    this = f"mpidl {mpidl.__version__} reads " + " and ".join(f"version {one}" for one in known)
+    this = f"mpidl {mpidl.__version__} reads " + " and ".join(
+        f"version {number}" for number in known
+    )
     what = f"it is a {kind} of version {version!r}"
     if type(version) is not int or version <= max(known):
         return f"{what}, which no release has written; {this}", f"make the {kind} again"
@@ -60,44 +66,37 @@ _NOTED: set[str] = set()  # kinds of files: a run reads many of each
 def open_tree(
     kind: str, tree: Tree, current: int, where: str, error: type[MpidlError], otherwise: str = ""
 ) -> Tree:
-    """What a file holds, as one of the current version would.
+    """Migrate the parsed contents of a file to version `current`.
 
     Args:
-        kind: The format, as in `FORMATS`.
-        tree: What the file holds: its version, and the release that wrote it if it says so.
-        current: The version that is wanted.
-        where: Its path.
-        error: For files that cannot be read.
-        otherwise: What else could be done about those.
+        kind: Name of the format, a key of `FORMATS`.
+        tree: Parsed contents, with "version" and optionally "release".
+        where: Path of the file.
+        error: Exception class to raise for an unsupported version.
+        otherwise: Text to append to that exception's remedy.
 
     Raises:
-        MpidlError: `error`: no release has written that version, or only a later one.
-        msgspec.ValidationError: The tree is not what that version has.
+        MpidlError: Of class `error`, if the version is unknown or newer than this release.
+        msgspec.ValidationError: `tree` does not match the schema of its declared version.
     """
     version: Any = tree.get("version")
     if not is_old(kind, version):
         what, remedy = refuse(kind, version, tree.get("release"))
         raise error(what, file=where, remedy=remedy + otherwise)
-    found = migrate(kind, tree, current)
+    migrated = migrate(kind, tree, current)
     _note(kind, version, where)
-    return found
+    return migrated
 
 
 def note_unread(kind: str, version: int, writer: str, where: str) -> None:
-    """Tell the user, on rank 0, of a file that a run can do without, and has to.
-
-    Args:
-        kind: The format, as in `FORMATS`.
-        writer: The release that wrote it, where the file says so.
-        where: Its path.
-    """
+    """Log on rank 0 that the optional file `where` is ignored because of its version."""
     if not launcher.rank():
         what, remedy = refuse(kind, version, writer)
         logger.notice(f"{where} is not used: {what}; {remedy}")
 
 
 def _note(kind: str, version: int, where: str) -> None:
-    """Tell the user of the first old file of a kind, on rank 0."""
+    """Log the first migrated file of each format, on rank 0."""
     if kind not in _NOTED and not launcher.rank():
         _NOTED.add(kind)
         release = FORMATS[kind].versions[version]

@@ -1,7 +1,7 @@
-"""Names of parameters in 0.1.0, in checkpoints and exported weights, as those of 0.2.0.
+"""Converts parameter names in checkpoints and exported weights from mpidl 0.1.0 to 0.2.0.
 
-A name is a path of layers, each called by its kind and a number: "res1.body.conv2.weight". Some
-kinds have other names now, and no two of them the same: the numbers stay.
+A name is a path of layers, each a type and an index: "res1.body.conv2.weight". Types were renamed
+one-to-one, so the indices are unchanged.
 """
 
 from __future__ import annotations
@@ -25,5 +25,5 @@ _LAYER = re.compile(rf"\b({'|'.join(KINDS)})(?=\d+\.)")
 
 
 def rename(name: str) -> str:
-    """The name of a parameter now: "residual1.body.conv2d2.weight"."""
-    return _LAYER.sub(lambda found: KINDS[found[1]], name)
+    """Return a parameter's current name, such as "residual1.body.conv2d2.weight"."""
+    return _LAYER.sub(lambda match: KINDS[match[1]], name)

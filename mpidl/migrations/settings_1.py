@@ -1,8 +1,7 @@
-"""Settings of 0.1.0 as those of 0.2.0: of TOML files, of `--set`, and in checkpoints.
+"""Converts settings from mpidl 0.1.0 to 0.2.0, in TOML files, `--set` and checkpoints.
 
-Options of a model stood in `model.options`, those of a strategy in a section of its own, and those
-of a compressor beside its name. Files do not say for which release they were written, and may have
-settings of both.
+In 0.1.0, model options were in `model.options`, each strategy had a subsection, and compressor
+options were directly in `[sync]`. Settings files have no version, and may mix both forms.
 """
 
 from __future__ import annotations
@@ -32,41 +31,37 @@ LAMB_EPS = 1e-8  # 1e-6 since then
 
 
 def migrate(tree: Tree) -> dict[str, Any]:
-    """Settings that mean now what they meant.
-
-    Args:
-        tree: All sections of a file that was written for 0.1.0.
-    """
-    found = rename(tree)
-    optim = found.get("optim")
+    """Convert the settings of a 0.1.0 file, preserving defaults that have since changed."""
+    settings = rename(tree)
+    optim = settings.get("optim")
     if isinstance(optim, Mapping) and optim.get("name") == "lamb":
-        found["optim"] = {"eps": LAMB_EPS, **optim}
-    return found
+        settings["optim"] = {"eps": LAMB_EPS, **optim}
+    return settings
 
 
 def migrate_all(tree: Mapping[str, Section]) -> dict[str, Any]:
-    """As `migrate`, of a tree that names all settings, as checkpoints and config.json do."""
+    """Convert a complete settings tree, as stored in checkpoints and config.json."""
     sync = tree.get("sync", {})
     others = [name for name in STRATEGIES if name != sync.get("strategy")]
-    own = {key: value for key, value in sync.items() if key not in others}
-    return migrate({**tree, "sync": own})
+    kept = {key: value for key, value in sync.items() if key not in others}
+    return migrate({**tree, "sync": kept})
 
 
 def rename(tree: Tree) -> dict[str, Any]:
-    """Settings by their names of now; those that have been renamed win over others."""
-    found = {
+    """Return the settings under their current names. An old name overrides the new name."""
+    settings = {
         name: dict(section) if isinstance(section, Mapping) else section
         for name, section in tree.items()
     }
-    if isinstance(found.get("model"), dict):
-        found["model"] = _model(found["model"])
-    if isinstance(found.get("train"), dict) and "label_smoothing" in found["train"]:
-        share = found["train"].pop("label_smoothing")
-        if share or found.get("loss"):
-            found["loss"] = _loss(found.get("loss"), share)
-    if isinstance(found.get("sync"), dict):
-        found["sync"] = _sync(found["sync"])
-    return found
+    if isinstance(settings.get("model"), dict):
+        settings["model"] = _model(settings["model"])
+    if isinstance(settings.get("train"), dict) and "label_smoothing" in settings["train"]:
+        smoothing = settings["train"].pop("label_smoothing")
+        if smoothing or settings.get("loss"):
+            settings["loss"] = _loss(settings.get("loss"), smoothing)
+    if isinstance(settings.get("sync"), dict):
+        settings["sync"] = _sync(settings["sync"])
+    return settings
 
 
 def _model(model: Section) -> Section:
@@ -79,9 +74,9 @@ def _model(model: Section) -> Section:
     return model
 
 
-def _loss(loss: Any, share: Any) -> Section:
-    found = dict(loss) if isinstance(loss, Mapping) else {}
-    return {**found, "name": "cross_entropy", "label_smoothing": share}
+def _loss(loss: Any, smoothing: Any) -> Section:
+    section = dict(loss) if isinstance(loss, Mapping) else {}
+    return {**section, "name": "cross_entropy", "label_smoothing": smoothing}
 
 
 def _sync(sync: Section) -> Section:
@@ -102,11 +97,11 @@ def _sync(sync: Section) -> Section:
 
 
 def _compression(chosen: Any, given: Section) -> Section:
-    """The compressor with its options; those of others had no effect."""
-    found = dict(chosen) if isinstance(chosen, Mapping) else {"name": chosen}
-    name = found.get("name", "none")
+    """Return the compression section, dropping options of other compressors."""
+    section = dict(chosen) if isinstance(chosen, Mapping) else {"name": chosen}
+    name = section.get("name", "none")
     if name == "none" or not isinstance(name, str):
         return {}
     unused = UNUSED.get(name, {"ratio", "rank"})
-    own = {key: value for key, value in given.items() if key not in unused}
-    return {"compression": found | own}
+    options = {key: value for key, value in given.items() if key not in unused}
+    return {"compression": section | options}

@@ -115,7 +115,8 @@ class TrainingJob(Generic[T]):
         fault, parallel = self._config.fault, self._config.parallel
         if is_protected(context.comm):  # MPIDL_CHANNEL, which the settings do not show
             raise ConfigError(
-                "encrypted ranks do not go on without lost ranks",
+                "a job with encrypted messages does not support fault tolerance: it cannot "
+                "continue after a rank fails",
                 setting="fault.mode",
                 remedy='set fault.mode = "off", or unset MPIDL_CHANNEL',
                 agreed=True,

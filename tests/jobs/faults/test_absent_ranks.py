@@ -44,7 +44,7 @@ def record(text, missing):
 def elsewhere():
     while not os.path.exists(folder / name) and time.monotonic() < deadline:
         time.sleep(0.02)
-watchdog.Watchdog._end = lambda self: None
+watchdog.Watchdog._abort = lambda self: None
 watchdog.HEAD_START = 0.1
 watchdog.reports.append(record)
 faulthandler.dump_traceback_later = lambda *args, **options: None
