@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import sys
 import typing
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -20,6 +21,25 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, Section, fields_of, say_ineffective, unknown_key
 
 T = TypeVar("T")
+
+
+def export_lazily(package: str, *entries: str) -> None:
+    """Let a package import the names that it exports on first use (PEP 562).
+
+    Args:
+        entries: "module:name name ...", for each module that defines such names.
+    """
+    module = sys.modules[package]
+    pairs = (entry.split(":") for entry in entries)
+    sources = {name: source for source, names in pairs for name in names.split()}
+
+    def get(name: str) -> Any:
+        if name not in sources:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        vars(module)[name] = value = getattr(importlib.import_module(sources[name]), name)
+        return value
+
+    vars(module).update(__getattr__=get, __dir__=lambda: sorted({*vars(module), *sources}))
 
 
 class NoOptions(Section, frozen=True):

@@ -43,7 +43,8 @@ from mpidl.config import Config
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import STATUSES
-from mpidl.former.rows import Call, every_table, names_of
+from mpidl.former.rows import Call
+from mpidl.former.tables import CALLS, NAMES, names_of
 from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
 from mpidl.registry import Choice, Selection
@@ -350,16 +351,13 @@ def variables() -> str:
 def names() -> str:
     """What earlier releases called otherwise, and how it is called now."""
     lines = ["| before | now | since |", "| --- | --- | --- |"]
-    for former in every_table():
-        for place in former.NAMES:
-            owner = place.removeprefix("mpidl.").replace(":", ".")
-            for old, row in names_of(place).items():
-                lines.append(f"| `{owner}.{old}` | {code(row.new)} | {row.since} |")
-        for place, call in former.CALLS.items():
-            owner = place.removeprefix("mpidl.").replace(":", ".").removesuffix(".__init__")
-            lines += [
-                f"| `{owner}{old}` | {new} | {call.since} |" for old, new in call_arguments(call)
-            ]
+    for place in NAMES:
+        owner = place.removeprefix("mpidl.").replace(":", ".")
+        for old, row in names_of(place).items():
+            lines.append(f"| `{owner}.{old}` | {code(row.new)} | {row.since} |")
+    for place, call in CALLS.items():
+        owner = place.removeprefix("mpidl.").replace(":", ".").removesuffix(".__init__")
+        lines += [f"| `{owner}{old}` | {new} | {call.since} |" for old, new in call_arguments(call)]
     return "\n".join(lines) + "\n"
 
 

@@ -15,7 +15,6 @@ REGISTRIES = {
     "mpidl/augment",
     "mpidl/cli",
     "mpidl/data/formats",
-    "mpidl/former/tables",
     "mpidl/models",
     "mpidl/nn/layers",
     "mpidl/nn/torch/convert",

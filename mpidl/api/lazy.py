@@ -16,7 +16,7 @@ from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError
 from mpidl.own.code import is_code
-from mpidl.task.custom import CUSTOM
+from mpidl.task.spec import CUSTOM
 from mpidl.train.feed.custom_data import compare_ranks, describe_training
 
 

@@ -27,7 +27,7 @@ from mpidl.own.code import is_code
 from mpidl.own.signature import parameters_of
 from mpidl.paths import expand_settings
 from mpidl.task import AUTO
-from mpidl.task.custom import CUSTOM
+from mpidl.task.spec import CUSTOM
 
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"

@@ -28,10 +28,8 @@ from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
 from mpidl.models import Split
-from mpidl.models.weights import load_tensors, load_weights
-from mpidl.nn import LOSSES, Coordinates, FlatParameters, Layer, Loss, Model
+from mpidl.nn import LOSSES, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS
-from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks, sharding_modules
 from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
@@ -59,6 +57,8 @@ def shard_modules(config: Config, context: Context) -> AbstractContextManager[No
     group = Group(context.comm, name="sharded module")
     gather = partial(all_gather, comm=group, name="parameters of the module")
     block = partial(block_range, context.rank, context.size)
+    from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks, sharding_modules
+
     ranks = ShardingRanks(context.size, block, gather, context.raise_on_all)
     return sharding_modules(ShardingProtocol(ranks, bucket_bytes(options.bucket_mib)))
 
@@ -193,6 +193,8 @@ def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) ->
     wanted = (*shape[:fields], *whole[fields:])
     try:
         layers = config.chosen(shape, whole[-1], **asdict(config.options))
+        from mpidl.nn import Coordinates
+
         if any(isinstance(one, Coordinates) for layer in layers for one in layer.walk()):
             raise ShapeError("it would take places in a part for places in the whole sample")
         found = model.admit(layers, shape)
@@ -390,10 +392,14 @@ def fill_model(model: Model, weights: str | None, gate: Admission, context: Cont
     with context.fail_together("loading weights"), gate.file(Path(weights)):
         if Path(weights).suffix == ckpt.SUFFIX:
             saved = ckpt.read_checkpoint(Path(weights), ema=True)
+            from mpidl.models.weights import load_tensors
+
             left = load_tensors(model, _tensors(saved, model), weights, new_outputs=True)
             load_python_state(model, saved.state)
             load_parameters(model, saved.state.shared)
         else:
+            from mpidl.models.weights import load_weights
+
             left = load_weights(model, weights, new_outputs=True)
     if left:
         logger.info(f"another number of outputs: {' and '.join(left)} start anew")

@@ -18,8 +18,6 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
-from mpidl.nn.losses.custom import OwnLoss
-from mpidl.nn.verify.compare import MAX_ELEMENTS, MAX_SAMPLES
 from mpidl.own.code import is_code
 from mpidl.task import Task
 
@@ -34,6 +32,8 @@ SPLIT_WARNING = (
 
 def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
     """Construct a loss that may have parameters, and return the layers that hold these."""
+    from mpidl.nn.losses.custom import OwnLoss
+
     if not (is_code(config.name) and isinstance(config.chosen, OwnLoss)):
         return []
     loss: Any = config.chosen(ops, **asdict(config.options))
@@ -72,6 +72,8 @@ def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, .
         shape: The shape of the model's output for a sample.
     """
     elements = math.prod(shape) + sum(math.prod(field.shape) for field in task.spec.features)
+    from mpidl.nn.verify.compare import MAX_ELEMENTS, MAX_SAMPLES
+
     count = min(len(reader), max(2, min(MAX_SAMPLES, MAX_ELEMENTS // elements)))
     rows = np.linspace(0, len(reader) - 1, count).astype(np.int64).tolist()
     pieces = [(row, row + 1) for row in rows]

@@ -10,7 +10,6 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.comm.objects import smallest
@@ -145,7 +144,7 @@ def pass_size(model: Model, through: Forward) -> int:
     while size > 1 and size * sample > model.ops.pass_bytes:
         size //= 2
     # stages have the activations of one micro-batch at a time
-    return min(most, size * through.pieces) if isinstance(through, DividedForward) else size
+    return min(most, size * getattr(through, "pieces", 1))
 
 
 @contextmanager
@@ -179,7 +178,8 @@ def evaluate(
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
     # ranks with other layers or another device might choose another one
-    among = through.division.context if isinstance(through, DividedForward) else context
+    division = getattr(through, "division", None)  # of a DividedForward
+    among = context if division is None else division.context
     batch = smallest(among.comm, pass_size(model, through))
     sums = np.zeros(task.sums)
     lenient = not isinstance(loss, RegressionLoss) or loss.leaves_out

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import ArrayLike, NDArray
 
-from mpidl.assembly.own_rows import OwnRows
 from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
 from mpidl.data.schema.field import Arrays, Field
@@ -25,6 +24,9 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.own.code import is_code
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import channel_shape, normalization
+
+if TYPE_CHECKING:
+    from mpidl.assembly.own_rows import OwnRows
 
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 

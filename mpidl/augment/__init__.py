@@ -6,11 +6,10 @@ docs/reference/models.md.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from mpidl.options import Place
-from mpidl.registry import Registry, Selection
+from mpidl.registry import Registry, Selection, export_lazily
 
 if TYPE_CHECKING:
     from mpidl.augment.base import Augmentation, Samples
@@ -26,15 +25,6 @@ __all__ = [
     "Samples",
     "mix_targets",
 ]
-
-# Imported on first use: a run without augmentation needs only the settings.
-_SUBMODULES = {
-    "Augmentation": "base",
-    "Samples": "base",
-    "Mixing": "mixing",
-    "mix_targets": "mixing",
-    "Pipeline": "pipeline",
-}
 
 # In the order in which they are applied
 AUGMENTATIONS: Registry[type[Augmentation]] = Registry(
@@ -63,7 +53,7 @@ class AugmentConfig(Selection, frozen=True):
     @property
     def pairs(self) -> bool:
         """Whether samples are mixed with partners."""
-        return any(issubclass(AUGMENTATIONS[name], __getattr__("Mixing")) for name in self.entries)
+        return not self.entries.keys().isdisjoint(("mixup", "cutmix"))
 
     def check(self, place: Place) -> None:
         """Refuse what cannot be together."""
@@ -87,7 +77,9 @@ class AugmentConfig(Selection, frozen=True):
             )
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _SUBMODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_SUBMODULES[name]}"), name)
+export_lazily(
+    __name__,
+    "mpidl.augment.base:Augmentation Samples",
+    "mpidl.augment.mixing:Mixing mix_targets",
+    "mpidl.augment.pipeline:Pipeline",
+)

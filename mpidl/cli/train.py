@@ -160,8 +160,6 @@ def _describe_run(trainer: Trainer) -> str:
 
 def _describe_division(trainer: Trainer) -> str:
     """How the model is divided, and how much of a step stages wait for each other."""
-    from mpidl.parallel.pipeline.simulate import simulate
-
     step = trainer.parts.step
     division = step.division
     if division is None:
@@ -172,6 +170,8 @@ def _describe_division(trainer: Trainer) -> str:
         return text
     even = [1.0] * division.stages.size
     chunks = len(step.model.chunks)
+    from mpidl.parallel.pipeline.simulate import simulate
+
     idle = simulate(division.schedule, step.micro_batches, even, even, chunks=chunks).bubble
     return (
         f"{text}, stages idle for {100 * idle:.0f} % of a step of {step.micro_batches} "

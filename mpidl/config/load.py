@@ -37,9 +37,7 @@ from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError
 from mpidl.fault.section import FaultConfig
 from mpidl.files import read_toml
-from mpidl.hub import find_file
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
-from mpidl.models.weights import check_model, read_settings
 from mpidl.options import Place, Section
 from mpidl.own.allowed import agreed, distrust, guarded
 from mpidl.own.code import Code
@@ -320,6 +318,9 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
         return
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
+    from mpidl.hub import find_file
+    from mpidl.models.weights import read_settings
+
     path = find_file(weights, "model.safetensors", beside="config.json")
     if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token
         find_file(weights, "model.safetensors", beside="generation_config.json")
@@ -330,6 +331,8 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
     name = str(given.get("name", kind))
     if name.rstrip(DIGITS) == kind.rstrip(DIGITS):  # resnet18 is a resnet
         given = {**told, **given}
+        from mpidl.models.weights import check_model
+
         if assumed := check_model(path):
             note(assumed)
     tree["model"] = {**given, "weights": str(path)}

@@ -14,7 +14,7 @@ from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet.former import rename_options
 from mpidl.former import with_former_names
-from mpidl.former.tables.fleet import GIVEN
+from mpidl.former.tables import GIVEN
 from mpidl.nn import Model
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, TypeVar
 
-from mpidl.former.rows import Call, calls_of, find, package_of
+from mpidl.former.rows import Call, find, package_of
+from mpidl.former.tables import calls_of
 from mpidl.former.warning import warn
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -11,7 +11,8 @@ from types import ModuleType
 from typing import Any
 
 from mpidl.former.moved import MOVED_IN_FOURTH
-from mpidl.former.rows import FOURTH, SECOND, THIRD, find, names_of
+from mpidl.former.rows import FOURTH, SECOND, THIRD, find
+from mpidl.former.tables import names_of
 from mpidl.former.warning import warn
 
 Table = tuple[tuple[str, str, str], ...]

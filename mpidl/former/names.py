@@ -10,17 +10,8 @@ from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
 from mpidl.former.calls import accept
-from mpidl.former.rows import (
-    THIRD,
-    Call,
-    Name,
-    Value,
-    Variable,
-    calls_of,
-    find,
-    names_of,
-    package_of,
-)
+from mpidl.former.rows import THIRD, Call, Name, Value, Variable, find, package_of
+from mpidl.former.tables import calls_of, names_of
 from mpidl.former.warning import warn
 
 T = TypeVar("T", bound=type[Any])
@@ -28,8 +19,12 @@ T = TypeVar("T", bound=type[Any])
 
 def provide_former_names(module: str) -> None:
     """Let a module give what it has under former names too (PEP 562)."""
+    namespace = vars(sys.modules[module])
+    get_lazy_export = namespace.get("__getattr__")
 
     def get(name: str) -> Any:
+        if get_lazy_export and name in namespace["__all__"]:
+            return get_lazy_export(name)
         row = None if name.startswith("__") else names_of(module).get(name)
         if row is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
-from types import ModuleType
 from typing import Any
 
 SECOND = "0.2.0"  # the release in which most names changed
@@ -83,43 +81,3 @@ def find(place: str) -> Any:
 def package_of(module: str) -> str:
     """The part of mpidl that a module belongs to: "mpidl.nn" of "mpidl.nn.layer"."""
     return ".".join(module.split(".")[:2])
-
-
-@cache
-def _table(package: str) -> ModuleType | None:
-    """The lines of a package, or None."""
-    if not package.startswith("mpidl."):
-        return None
-    name = package.replace("mpidl.", "mpidl.former.tables.")
-    try:
-        return importlib.import_module(name)
-    except ModuleNotFoundError:
-        return None
-
-
-@cache
-def names_of(place: str) -> dict[str, Name]:
-    """Former names of a module ("mpidl.nn") or class ("mpidl.nn:Layer")."""
-    table = _table(package_of(place.partition(":")[0]))
-    rows: Names = table.NAMES.get(place, {}) if table is not None else {}
-    return {old: Name(row) if isinstance(row, str) else row for old, row in rows.items()}
-
-
-@cache
-def calls_of(place: str) -> dict[str, Call]:
-    """Former arguments of the functions of a package, or of the methods of a class, by name."""
-    package, _, kind = place.partition(":")
-    table = _table(package)
-    rows: Mapping[str, Call] = table.CALLS if table is not None else {}
-    paths = {tuple(key.partition(":")[2].rpartition(".")[::2]): row for key, row in rows.items()}
-    return {name: row for (owner, name), row in paths.items() if owner == kind}
-
-
-def every_table() -> Iterator[ModuleType]:
-    """All of them, in the order of their names."""
-    from pkgutil import iter_modules
-
-    from mpidl.former import tables
-
-    for found in iter_modules(tables.__path__):
-        yield importlib.import_module(f"{tables.__name__}.{found.name}")

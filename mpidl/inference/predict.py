@@ -34,7 +34,7 @@ from mpidl.optim import RunState
 from mpidl.own.code import is_code
 from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
-from mpidl.task.custom import CUSTOM
+from mpidl.task.spec import CUSTOM
 
 
 class Predictor:

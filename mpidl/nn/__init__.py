@@ -1,44 +1,56 @@
 """Layers, losses and models over one flat parameter buffer."""
 
+from typing import TYPE_CHECKING
+
 from mpidl.former import provide_former_names
 from mpidl.nn.layer import Backward, Layer, Runtime
-from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax
-from mpidl.nn.layers.attention import SelfAttention
-from mpidl.nn.layers.constant import Affine, Constant, Coordinates
-from mpidl.nn.layers.containers import Concat, Identity, PerField, Recompute, Residual, Sequential
-from mpidl.nn.layers.conv import (
-    AvgPool2D,
-    Conv1D,
-    Conv2D,
-    Conv3D,
-    ConvTranspose2D,
-    GlobalAvgPool,
-    MaxPool2D,
-)
-from mpidl.nn.layers.dense import Dense
-from mpidl.nn.layers.embedding import ClassToken, Embedding, PositionalEmbedding
-from mpidl.nn.layers.experts import MixtureOfExperts
-from mpidl.nn.layers.graph import LayerGraph, Node
-from mpidl.nn.layers.norm import BatchNorm, GroupNorm, LayerNorm, RMSNorm
-from mpidl.nn.layers.recurrent import GRU, LSTM
-from mpidl.nn.layers.reshape import AlongAxis, Flatten, Permute, Pick, Reshape
-from mpidl.nn.layers.spectral import SpectralConv
 from mpidl.nn.losses import LOSSES, Loss, LossResult
-from mpidl.nn.losses.builtin import (
-    BCEWithLogitsLoss,
-    CrossEntropy,
-    H1Loss,
-    HuberLoss,
-    MAELoss,
-    MSELoss,
-    RelativeL2Loss,
-)
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
 from mpidl.nn.parameters import FlatParameters, ParameterShard
-from mpidl.nn.pytorch import from_torch, to_torch
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.storage import Storage, WholeStorage
-from mpidl.nn.unroll import Forward, FrameLoss, Unrolled
+from mpidl.registry import export_lazily
+
+if TYPE_CHECKING:
+    from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax
+    from mpidl.nn.layers.attention import SelfAttention
+    from mpidl.nn.layers.constant import Affine, Constant, Coordinates
+    from mpidl.nn.layers.containers import (
+        Concat,
+        Identity,
+        PerField,
+        Recompute,
+        Residual,
+        Sequential,
+    )
+    from mpidl.nn.layers.conv import (
+        AvgPool2D,
+        Conv1D,
+        Conv2D,
+        Conv3D,
+        ConvTranspose2D,
+        GlobalAvgPool,
+        MaxPool2D,
+    )
+    from mpidl.nn.layers.dense import Dense
+    from mpidl.nn.layers.embedding import ClassToken, Embedding, PositionalEmbedding
+    from mpidl.nn.layers.experts import MixtureOfExperts
+    from mpidl.nn.layers.graph import LayerGraph, Node
+    from mpidl.nn.layers.norm import BatchNorm, GroupNorm, LayerNorm, RMSNorm
+    from mpidl.nn.layers.recurrent import GRU, LSTM
+    from mpidl.nn.layers.reshape import AlongAxis, Flatten, Permute, Pick, Reshape
+    from mpidl.nn.layers.spectral import SpectralConv
+    from mpidl.nn.losses.builtin import (
+        BCEWithLogitsLoss,
+        CrossEntropy,
+        H1Loss,
+        HuberLoss,
+        MAELoss,
+        MSELoss,
+        RelativeL2Loss,
+    )
+    from mpidl.nn.pytorch import from_torch, to_torch
+    from mpidl.nn.unroll import Forward, FrameLoss, Unrolled
 
 __all__ = [
     "GRU",
@@ -110,4 +122,24 @@ __all__ = [
     "to_torch",
 ]
 
+export_lazily(
+    __name__,
+    "mpidl.nn.layers.activation:Activation Clip Dropout ReLU Softmax",
+    "mpidl.nn.layers.attention:SelfAttention",
+    "mpidl.nn.layers.constant:Affine Constant Coordinates",
+    "mpidl.nn.layers.containers:Concat Identity PerField Recompute Residual Sequential",
+    "mpidl.nn.layers.conv:AvgPool2D Conv1D Conv2D Conv3D ConvTranspose2D GlobalAvgPool MaxPool2D",
+    "mpidl.nn.layers.dense:Dense",
+    "mpidl.nn.layers.embedding:ClassToken Embedding PositionalEmbedding",
+    "mpidl.nn.layers.experts:MixtureOfExperts",
+    "mpidl.nn.layers.graph:LayerGraph Node",
+    "mpidl.nn.layers.norm:BatchNorm GroupNorm LayerNorm RMSNorm",
+    "mpidl.nn.layers.recurrent:GRU LSTM",
+    "mpidl.nn.layers.reshape:AlongAxis Flatten Permute Pick Reshape",
+    "mpidl.nn.layers.spectral:SpectralConv",
+    "mpidl.nn.losses.builtin:BCEWithLogitsLoss CrossEntropy H1Loss HuberLoss",
+    "mpidl.nn.losses.builtin:MAELoss MSELoss RelativeL2Loss",
+    "mpidl.nn.pytorch:from_torch to_torch",
+    "mpidl.nn.unroll:Forward FrameLoss Unrolled",
+)
 provide_former_names(__name__)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -18,7 +18,9 @@ from mpidl.former import with_former_names
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, layers_of
 from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.nn.tied import TiedCopy, Ties
-from mpidl.nn.torch.usage import Binding
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.usage import Binding
 
 Reduce = Callable[[NDArray[np.float64]], None]
 

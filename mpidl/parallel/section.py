@@ -9,10 +9,19 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from mpidl.options import LARGEST, OneOf, Place, Positive, Section
-from mpidl.parallel.mesh import Mesh
-from mpidl.parallel.pipeline.schedule import SCHEDULES
+from mpidl.registry import Registry
 
 Size = Annotated[int, Meta(ge=-1, le=LARGEST)]
+SCHEDULES: Registry[Any] = Registry(
+    "pipeline schedule",
+    "parallel.schedule",
+    {
+        "1f1b": "mpidl.parallel.pipeline.schedule:one_forward_one_backward",
+        "gpipe": "mpidl.parallel.pipeline.schedule:gpipe",
+        "interleaved": "mpidl.parallel.pipeline.schedule:interleaved",
+        "zero-bubble": "mpidl.parallel.pipeline.schedule:zero_bubble",
+    },
+)
 
 
 class ParallelConfig(Section, frozen=True):
@@ -72,6 +81,8 @@ class ParallelConfig(Section, frozen=True):
         """
         if -1 not in self.sizes.values():
             return self
+        from mpidl.parallel.mesh import Mesh
+
         return replace(self, **vars(Mesh.over(ranks, data=self.data, **self.sizes)))
 
     def gives_same_parts(self, other: ParallelConfig) -> bool:

@@ -1,20 +1,24 @@
 """How the ranks combine their work: strategies, by name."""
 
+from typing import TYPE_CHECKING
+
 from mpidl.former import provide_former_names
-from mpidl.registry import Registry
-from mpidl.sync.asynchronous.gossip import AsyncGossip
-from mpidl.sync.asynchronous.hogwild import Hogwild
-from mpidl.sync.asynchronous.parameter_server import OneSidedParameterServer, ParameterServer
+from mpidl.registry import Registry, export_lazily
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, mean_and_largest
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
-from mpidl.sync.synchronous.allreduce import AllReduce
-from mpidl.sync.synchronous.averaging import ParameterAveraging
-from mpidl.sync.synchronous.gossip import Gossip
-from mpidl.sync.synchronous.local_sgd import LocalSGD
-from mpidl.sync.synchronous.robust import Robust
 from mpidl.sync.synchronous.strategy import SynchronousStrategy
-from mpidl.sync.synchronous.zero import Zero
-from mpidl.sync.topology import Graph
+
+if TYPE_CHECKING:
+    from mpidl.sync.asynchronous.gossip import AsyncGossip
+    from mpidl.sync.asynchronous.hogwild import Hogwild
+    from mpidl.sync.asynchronous.parameter_server import OneSidedParameterServer, ParameterServer
+    from mpidl.sync.synchronous.allreduce import AllReduce
+    from mpidl.sync.synchronous.averaging import ParameterAveraging
+    from mpidl.sync.synchronous.gossip import Gossip
+    from mpidl.sync.synchronous.local_sgd import LocalSGD
+    from mpidl.sync.synchronous.robust import Robust
+    from mpidl.sync.synchronous.zero import Zero
+    from mpidl.sync.topology import Graph
 
 AnyStrategy = SynchronousStrategy | AsynchronousStrategy
 STRATEGIES: Registry[type[Strategy]] = Registry(
@@ -55,4 +59,17 @@ __all__ = [
     "mean_and_largest",
 ]
 
+export_lazily(
+    __name__,
+    "mpidl.sync.asynchronous.gossip:AsyncGossip",
+    "mpidl.sync.asynchronous.hogwild:Hogwild",
+    "mpidl.sync.asynchronous.parameter_server:OneSidedParameterServer ParameterServer",
+    "mpidl.sync.synchronous.allreduce:AllReduce",
+    "mpidl.sync.synchronous.averaging:ParameterAveraging",
+    "mpidl.sync.synchronous.gossip:Gossip",
+    "mpidl.sync.synchronous.local_sgd:LocalSGD",
+    "mpidl.sync.synchronous.robust:Robust",
+    "mpidl.sync.synchronous.zero:Zero",
+    "mpidl.sync.topology:Graph",
+)
 provide_former_names(__name__)

@@ -11,9 +11,8 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.task.base import Task, TaskData
-from mpidl.task.spec import InputSpec, Shape, TargetSpec
+from mpidl.task.spec import CUSTOM, InputSpec, Shape, TargetSpec
 
-CUSTOM = "custom"
 SPEC = InputSpec(CUSTOM, (), TargetSpec())
 
 

@@ -22,6 +22,7 @@ OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
     "a new model"
 )
+CUSTOM = "custom"  # the task of a module with `training_step`
 
 
 class FieldSpec(msgspec.Struct, frozen=True):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
+from typing import TYPE_CHECKING
 
 from mpidl.assembly.build import (
     build_chosen_loss,
@@ -17,8 +18,6 @@ from mpidl.assembly.build import (
     shard_modules,
     try_loss,
 )
-from mpidl.assembly.custom.build import build_step_model, is_custom
-from mpidl.assembly.custom.settings import check_settings, check_standard
 from mpidl.assembly.custom_loss import (
     describe_split,
     loss_of_model,
@@ -27,16 +26,12 @@ from mpidl.assembly.custom_loss import (
     reject_conflicts,
 )
 from mpidl.assembly.inputs import Inputs, choose_task
-from mpidl.assembly.own_rows import find_own_rows
-from mpidl.assembly.rank_samples import RankSamples
-from mpidl.assembly.samples import verify_conversion
 from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
-from mpidl.data import Reader
+from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
-from mpidl.data.loading.custom import CustomLoader
 from mpidl.data.loading.training import Draw, build_sampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.reference import is_cut
@@ -47,30 +42,30 @@ from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import Optimizer
 from mpidl.own.code import is_code
 from mpidl.own.python_state import list_names
-from mpidl.parallel.ranks import Division, divide_ranks
 from mpidl.privacy.section import PrivacyConfig
-from mpidl.privacy.steps import PrivateSteps, prepare
 from mpidl.storage import SecurityConfig
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
-from mpidl.task.custom import SPEC, CustomTask
+from mpidl.task.spec import CUSTOM
 from mpidl.train.evaluator import Evaluator, open_evaluator
-from mpidl.train.feed.augmentation import AugmentedInputs, augment
 from mpidl.train.feed.batches import Feed
-from mpidl.train.feed.custom_data import open_custom_readers
-from mpidl.train.feed.custom_step import CustomStepFeed
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
-from mpidl.train.feed.teacher import Teacher, open_teacher
 from mpidl.train.observers.events import Observers
-from mpidl.train.optimization.build import build_rates_and_ema, build_run_optimizer
-from mpidl.train.optimization.ema import WeightAverage
-from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
-from mpidl.train.optimization.phases import PhasedStep
-from mpidl.train.step.device_step import DeviceStep
-from mpidl.train.step.divided import DividedStep, check_divisible
+from mpidl.train.optimization.build import (
+    build_rates_and_ema,
+    build_run_optimizer,
+    find_configuring_layer,
+)
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.step.rates import Rates
+
+if TYPE_CHECKING:
+    from mpidl.parallel.ranks import Division
+    from mpidl.privacy.steps import PrivateSteps
+    from mpidl.train.feed.teacher import Teacher
+    from mpidl.train.optimization.ema import WeightAverage
+    from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 
 
 @dataclass(frozen=True)
@@ -125,16 +120,19 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
         MpidlError: Something is missing or does not fit; on all ranks together.
     """
     data, has_step = _open_data(config, context)
-    division = divide_ranks(config.parallel, context)
+    division = _divide_ranks(config, context)
     data_ranks = division.data_ranks if division else context
     task, inputs, run = _build_model(config, data, division, has_step=has_step)
     model = inputs.model
-    teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context)
+    teacher = private = None
+    if config.task.distill.run:
+        from mpidl.train.feed.teacher import open_teacher
+
+        teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context)
     if config.privacy.is_on:
         _check_private(config.model, data.train, teacher, context)
-    private = _make_private(config.privacy, config.train, len(data.train), context)
-    augmented = partial(augment, config.augment, config.model, config.train.seed, inputs, teacher)
-    feed = _build_feed(config, data, inputs, data_ranks, private, augmented)
+        private = _make_private(config.privacy, config.train, len(data.train), context)
+    feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete(run, feed, context, division)
     replicas = division.replicas if division else context
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
@@ -146,13 +144,22 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
         observers = (*observers, shares.speedometer)
     optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
-    if isinstance(task, CustomTask):
+    if has_step:
         step, evaluator = _build_custom(config, pieces)
     else:
         step, evaluator = _build_standard(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None)
     rate, ema = build_rates_and_ema(config, step, task, evaluator)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
+
+
+def _divide_ranks(config: Config, context: Context) -> Division | None:
+    """Return this rank's place among those that share the model, if any do. Collective."""
+    if not config.parallel.divides_model and config.parallel.data in (-1, context.size):
+        return None
+    from mpidl.parallel.ranks import divide_ranks
+
+    return divide_ranks(config.parallel, context)
 
 
 @dataclass(frozen=True)
@@ -194,11 +201,13 @@ def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evalua
     """Build the step and the evaluator of a module with `training_step`. Collective."""
     from mpidl.assembly.custom.batches import BatchSource
     from mpidl.train.optimization.custom_phases import PhasedCustomStep
+    from mpidl.train.optimization.module_optimizers import GradientRecorder
     from mpidl.train.step.custom.assemble import describe_run, open_step_evaluator
     from mpidl.train.step.custom.engine import CustomStep
     from mpidl.train.step.custom.probe import SplitProbe
 
     inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
+
     kind = PhasedCustomStep if isinstance(pieces.optimizer, GradientRecorder) else CustomStep
     step = kind(
         inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
@@ -252,9 +261,16 @@ def _open_gate(security: SecurityConfig, context: Context) -> Admission:
 def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     """Return the datasets, and whether the run has a custom step. Collective."""
     gate = _open_gate(config.security, context)
-    with shard_modules(config, context), context.fail_together("setting up the model"):
-        has_step = is_custom(config)
-    custom = open_custom_readers(config, context, collates=has_step)
+    has_step, custom = False, None
+    if is_code(config.model.name) or config.task.name == CUSTOM:
+        with shard_modules(config, context), context.fail_together("setting up the model"):
+            from mpidl.assembly.custom.build import is_custom
+
+            has_step = is_custom(config)
+    if config.data.custom_splits or config.data.source:
+        from mpidl.train.feed.custom_data import open_custom_readers
+
+        custom = open_custom_readers(config, context, collates=has_step)
     return DataSets(config.data, config.stage, gate, context, custom), has_step
 
 
@@ -289,6 +305,9 @@ def _build_model(
         or config.data.source
     ):
         return task, Inputs(task, model), run
+    from mpidl.assembly.own_rows import find_own_rows
+    from mpidl.assembly.rank_samples import RankSamples
+
     rows = find_own_rows(task, RankSamples(model, division))
     if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
         rows.select(reader)
@@ -317,22 +336,33 @@ def _build_standard_model(
 ) -> tuple[Task, Model]:
     task = choose_task(reader.manifest, config)
     if division is not None:
+        from mpidl.train.step.divided import check_divisible
+
         check_divisible(config, task)
     reader.select(task.spec.field_names)
     part = None if division is None else division.divide
     model = build_for_data(config.model, task, ops, config.train.precision, part, loss)
-    check_standard(config, model)
-    verify_conversion(reader, task, model)
+    if is_code(config.model.name) or config.data.collate or config.data.ragged != "pad":
+        from mpidl.assembly.custom.settings import check_standard
+
+        check_standard(config, model)
+    if "torch" in sys.modules:  # otherwise no layer can come from a module
+        from mpidl.assembly.samples import verify_conversion
+
+        verify_conversion(reader, task, model)
     say_remarks(model)
     _note_rounded_fields(model, task, reader.fields)
     return task, model
 
 
 def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> tuple[Task, Model]:
+    from mpidl.assembly.custom.batches import select_fields
+    from mpidl.assembly.custom.build import build_step_model
+    from mpidl.assembly.custom.settings import check_settings
+    from mpidl.task.custom import SPEC
+
     check_settings(config)
     model = build_step_model(config.model, ops, config.train.precision)
-    from mpidl.assembly.custom.batches import select_fields
-
     select_fields(config.data, reader, ", ".join(config.data.folders))
     return config.task.create(SPEC), model
 
@@ -378,6 +408,8 @@ def _make_private(
     """What `[privacy]` asks for. Collective."""
     steps = train.epochs * -(-samples // train.global_batch)
     steps = min(steps, train.max_steps or steps)
+    from mpidl.privacy.steps import prepare
+
     return prepare(privacy, samples, train.global_batch, steps, context)
 
 
@@ -387,7 +419,7 @@ def _build_feed(
     inputs: Inputs,
     data_ranks: Context,
     private: PrivateSteps | None,
-    augmented: Callable[[], AugmentedInputs | None],
+    teacher: Teacher | None,
 ) -> Feed:
     """Batches of the training data, in the order that `[data]` asks for. Collective."""
     data, sync, train = config.data, config.sync, config.train
@@ -409,13 +441,19 @@ def _build_feed(
             pairs=config.augment.pairs,
         )
         sampler = private.sampler(sampler) if private else sampler
-        changed = augmented()
+        augmented = None
+        if config.augment.entries:
+            from mpidl.train.feed.augmentation import augment
+
+            augmented = augment(config.augment, config.model, train.seed, inputs, teacher)
     loader = datasets.open_loader(sampler, data_ranks, train.micro_batches)
-    feed = Feed(loader, sampler, inputs, train.micro_batches, augmented=changed)
-    if isinstance(inputs.task, CustomTask):
+    feed = Feed(loader, sampler, inputs, train.micro_batches, augmented=augmented)
+    if inputs.spec.task == CUSTOM:
         with context.fail_together("setting up the batches"):
+            from mpidl.train.feed.custom_step import CustomStepFeed
+
             feed = CustomStepFeed(loader, inputs, config)
-    if isinstance(loader, CustomLoader) and data_ranks is context:
+    if type(loader) is not Loader and data_ranks is context:  # of a custom dataset
         feed.ranks = context
     return feed
 
@@ -448,11 +486,19 @@ def _build_step(
     observers: Observers,
 ) -> TrainingStep:
     """Takes the steps of whole replicas, or of a part of one."""
-    if isinstance(ranks, Division):
+    if not isinstance(ranks, Context):
         loss.check_outputs(model.ends.output_shape)
+        from mpidl.train.step.divided import DividedStep
+
         return DividedStep(model, loss, strategy, optimizer, ranks, options, observers)
     loss.check_outputs((options.through or model).output_shape)
-    queued = DeviceStep.serves(model.ops, strategy, optimizer, options)
-    kind = DeviceStep if queued else TrainingStep
-    kind = PhasedStep if isinstance(optimizer, GradientRecorder) else kind
+    kind: type[TrainingStep] = TrainingStep
+    if find_configuring_layer(model) is not None:
+        from mpidl.train.optimization.phases import PhasedStep
+
+        kind = PhasedStep
+    elif model.ops.captures:
+        from mpidl.train.step.device_step import DeviceStep
+
+        kind = DeviceStep if DeviceStep.serves(model.ops, strategy, optimizer, options) else kind
     return kind(model, loss, strategy, optimizer, ranks, options, observers)

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.evaluate import evaluate
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
@@ -18,9 +17,11 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ShapeError
 from mpidl.nn import Forward, Loss, Model
-from mpidl.parallel.ranks import Division
 from mpidl.task import Evaluation, Task, regrid
 from mpidl.train.feed.data_sets import DataSets
+
+if TYPE_CHECKING:
+    from mpidl.parallel.ranks import Division
 
 
 class Evaluator:
@@ -59,6 +60,8 @@ class Evaluator:
         if self._division is None:
             return None
         apart = self.inputs.rows is not None
+        from mpidl.assembly.divided_forward import DividedForward
+
         return DividedForward(self.inputs.model, self._division, apart=apart)
 
     def run(self, step: int = 0) -> Evaluation:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -27,9 +27,9 @@ from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
-from mpidl.train.callbacks.runner import CallbackRunner
 from mpidl.train.final_test import run_final_test
 from mpidl.train.observers.audit import security_observers
+from mpidl.train.observers.defaults import NoCallbacks
 from mpidl.train.observers.defaults import default_observers as default_observers
 from mpidl.train.observers.events import (
     EvaluationRecord,
@@ -39,11 +39,13 @@ from mpidl.train.observers.events import (
     RunTotals,
     StepRecord,
 )
-from mpidl.train.recovery.snapshots import NodeSnapshots
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import PendingSteps, take_steps
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
+
+if TYPE_CHECKING:
+    from mpidl.train.callbacks.runner import CallbackRunner
 
 PROOF = 10  # steps after which a checkpoint is known to be good to go on from
 
@@ -90,7 +92,11 @@ class Trainer:
             usual = default_observers(config, context) if observers is None else observers
             self.observers += usual
             self.observers += security_observers(config, context)
-            self.callbacks = CallbackRunner(self, callbacks)
+            self.callbacks: CallbackRunner | NoCallbacks = NoCallbacks(context)
+            if callbacks or config.train.callbacks:
+                from mpidl.train.callbacks.runner import CallbackRunner
+
+                self.callbacks = CallbackRunner(self, callbacks)
             self.observers += [self.callbacks, *self.callbacks.trackers]
             self.parts = assemble(config, context, self.observers)
             is_open = self.callbacks.adds_metrics
@@ -102,6 +108,8 @@ class Trainer:
             self.saver = Saver(config, context, self.parts, self._average, self.observers)
         self.saver.add_callbacks = self.callbacks.add_state
         if config.checkpoint.memory_steps:
+            from mpidl.train.recovery.snapshots import NodeSnapshots
+
             self.observers.append(NodeSnapshots(self))
         self._started = time.monotonic()
         self._first = 0  # finished steps when this job began

@@ -13,7 +13,7 @@ from mpidl.errors import ConfigError
 from mpidl.models.custom import OwnModel
 from mpidl.nn import Model
 from mpidl.task import AUTO
-from mpidl.task.custom import CUSTOM
+from mpidl.task.spec import CUSTOM
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.step.layer import StepModule

@@ -19,7 +19,6 @@ from mpidl.checkpoint.file.blocks import write_pieces
 from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import add_metadata, lay_out
-from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
 from mpidl.checkpoint.lock.file import RunLockError, verify_lock
 from mpidl.checkpoint.progress import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
@@ -191,6 +190,8 @@ def _write(
     unfinished, meta, parts = partial_path(path), held.meta, list[PartChecksum]()
     try:
         if protection:
+            from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
+
             parts = write_sealed_checkpoint(unfinished, held, context, protection)
         else:
             datasets, root = held.datasets, context.is_root

@@ -7,7 +7,7 @@ find what they need by the places of the parameters.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -21,7 +21,9 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters, Model
 from mpidl.nn.specs import ParameterPart, Slot
-from mpidl.parallel.ranks import Division
+
+if TYPE_CHECKING:
+    from mpidl.parallel.ranks import Division
 
 
 class Placement:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,9 +27,11 @@ from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Place
-from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 from mpidl.sync.strategy import Strategy
+
+if TYPE_CHECKING:
+    from mpidl.parallel.ranks import Division
 
 TOGETHER = 1 << 20  # elements checked at a time
 

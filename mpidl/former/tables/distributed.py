@@ -1,6 +1,1 @@
-"""Former names in mpidl.distributed."""
-
-from mpidl.former.rows import Call, Names
-
-NAMES: dict[str, Names] = {}
-CALLS = {"mpidl.distributed:send": Call(names={"to": "dest"})}
+"""Deprecated names."""

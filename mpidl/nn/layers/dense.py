@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Activated, Backward, Layer, Runtime, Shape
 from mpidl.nn.layers.activation import check_activation
-from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
+
+if TYPE_CHECKING:
+    from mpidl.nn.layers.embedding import Embedding
 
 
 class Dense(Layer):

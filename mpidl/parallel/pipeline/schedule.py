@@ -15,7 +15,7 @@ from functools import cache
 from typing import Literal, NamedTuple
 
 from mpidl.errors import ConfigError
-from mpidl.registry import Registry
+from mpidl.parallel.section import SCHEDULES as SCHEDULES
 
 
 class Action(NamedTuple):
@@ -39,16 +39,6 @@ class Action(NamedTuple):
 # (rank, ranks, micro-batches, chunks) -> the passes of the rank; for each chunk, the gradients of
 # parameters in the order of the micro-batches, in which they are summed
 Schedule = Callable[[int, int, int, int], Iterator[Action]]
-SCHEDULES = Registry[Schedule](
-    "pipeline schedule",
-    "parallel.schedule",
-    {
-        "1f1b": "mpidl.parallel.pipeline.schedule:one_forward_one_backward",
-        "gpipe": "mpidl.parallel.pipeline.schedule:gpipe",
-        "interleaved": "mpidl.parallel.pipeline.schedule:interleaved",
-        "zero-bubble": "mpidl.parallel.pipeline.schedule:zero_bubble",
-    },
-)
 
 
 def gpipe(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> Iterator[Action]:

@@ -19,7 +19,6 @@ from mpidl.comm import objects
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
 from mpidl.data.custom.seeding import private_generators, stream_seed
 from mpidl.errors import ConfigError, MpidlError, nearest
-from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task import Evaluation
@@ -27,12 +26,12 @@ from mpidl.train.callbacks.loading import HOOKS, callback_failure, load_callback
 from mpidl.train.callbacks.module import ModuleCopy
 from mpidl.train.callbacks.state import decode_callback_state, encode_callback_state
 from mpidl.train.callbacks.view import RunView
+from mpidl.train.observers.defaults import CALLBACK_STATE, note_missing_callbacks
 from mpidl.train.observers.events import Observer, RunResult, RunStart, SavedRecord, StepRecord
 
 if TYPE_CHECKING:
     from mpidl.train.trainer import Trainer
 
-STATE_SECTION = "callbacks"
 _FIRST_STREAM = 100  # of seeds; the lower ones belong to datasets
 _REMEDY = "correct the callback and resume the run; no training step is lost"
 
@@ -65,8 +64,7 @@ class CallbackRunner(Observer):
         self._root_states: dict[str, bytes] = {}  # as last saved by rank 0
         self._keeps_states = False
         self._ended_epoch = 0  # the step at which `on_epoch_end` was last called
-        if given or trainer.config.train.callbacks:
-            self._load(given)
+        self._load(given)
 
     def _load(self, given: Sequence[Any]) -> None:
         config, context = self._trainer.config, self._context
@@ -285,18 +283,16 @@ class CallbackRunner(Observer):
         for name, data in self._states.items():
             if self._root_states.get(name) != data:
                 section.own[name] = np.frombuffer(data, np.uint8)
-        state.add(STATE_SECTION, section)
+        state.add(CALLBACK_STATE, section)
         stopped_in = self._trainer.planned_steps if self.has_stopped else 0
         state.set_numbers(**{"hooks.ended_epoch": self._ended_epoch, "hooks.stopped": stopped_in})
 
     def load_state(self, state: RunState) -> None:
         """Restore the callbacks from the state of a run."""
-        section, step = state.take_section(STATE_SECTION), self._trainer.at.step
+        section, step = state.take_section(CALLBACK_STATE), self._trainer.at.step
         self._root_states = {name: array.tobytes() for name, array in section.shared.items()}
-        if missing := [name for name in self._root_states if name not in self._callbacks]:
-            text = f"the run had the callbacks {', '.join(missing)}, but this job does not"
-            if self._context.is_root:
-                logger.info(text)
+        missing = [name for name in self._root_states if name not in self._callbacks]
+        note_missing_callbacks(missing, self._context)
         self._ended_epoch = int(state.take_number("hooks.ended_epoch", step))
         # A run that is given another length continues.
         was_stopped = state.take_number("hooks.stopped", 0) == self._trainer.planned_steps

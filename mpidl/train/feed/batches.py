@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 from itertools import pairwise
+from typing import TYPE_CHECKING
 
 from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
@@ -12,8 +13,10 @@ from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.own.python_state import PythonState
-from mpidl.train.feed.augmentation import AugmentedInputs
 from mpidl.train.step.engine import MicroBatch, StepBatch
+
+if TYPE_CHECKING:
+    from mpidl.train.feed.augmentation import AugmentedInputs
 
 
 class Feed:

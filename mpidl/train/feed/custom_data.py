@@ -23,9 +23,9 @@ from mpidl.data.schema.field import Field
 from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.storage import choose_protection, read_bytes, write_output
+from mpidl.train.feed.data_sets import SOURCE
 
 SCAN_FILE = "dataset-statistics.json"
-SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
 
 
 class DatasetScan(msgspec.Struct, frozen=True):

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
-from mpidl.assembly.datasets import describe_for
 from mpidl.comm.context import Context
 from mpidl.config import DataConfig
 from mpidl.config.sections import Split
 from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
-from mpidl.data.custom.reader import CustomReader
-from mpidl.data.loading.custom import CustomLoader
 from mpidl.data.loading.loader import Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import open_training
-from mpidl.data.staging.stage import Staging, stage
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.task import InputSpec
-from mpidl.train.feed.custom_data import SOURCE
+
+if TYPE_CHECKING:
+    from mpidl.data.custom.reader import CustomReader
+    from mpidl.data.staging.stage import Staging
+
+SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
 
 
 class DataSets:
@@ -72,6 +74,8 @@ class DataSets:
         with self.context.fail_together("asking the policy"):
             for place in self._places if self.context.is_root else ():
                 self.gate.require_data(place)
+        from mpidl.data.staging.stage import stage
+
         return stage(self._places, copies, self.context, verify=self.config.verify)
 
     def _folders(self) -> Sequence[str]:
@@ -89,8 +93,12 @@ class DataSets:
     def open_loader(self, sampler: LaneSampler, ranks: Context, micro_batches: int) -> Loader:
         """Return the loader of the training data, after its fields have been selected."""
         reader = self._custom.get(SOURCE, self.train)
-        if not isinstance(reader, CustomReader):
+        if SOURCE not in self._custom and "train" not in self._custom:
             return Loader(reader, sampler, context=ranks)
+        from mpidl.data.custom.reader import CustomReader
+        from mpidl.data.loading.custom import CustomLoader
+
+        assert isinstance(reader, CustomReader)
         if reader is not self.train:
             reader.describe(self.train.fields)
         return CustomLoader(reader, sampler, micro_batches, self._stop_workers)
@@ -110,6 +118,8 @@ class DataSets:
             self.held_out[split] = custom = self._custom[split]
             if spec is not None:
                 with context.fail_together(f"reading {custom.dataset.name}"):
+                    from mpidl.assembly.datasets import describe_for
+
                     describe_for(custom, spec)
             return custom
         place = data.held_out[split]

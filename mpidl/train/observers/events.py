@@ -10,13 +10,15 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from mpidl.config.sections import Split
 from mpidl.data import Reader
-from mpidl.privacy.steps import PrivateSteps
 from mpidl.sync import StepScalars
 from mpidl.task import Evaluation
+
+if TYPE_CHECKING:
+    from mpidl.privacy.steps import PrivateSteps
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.comm.monitoring import losses
@@ -14,7 +14,6 @@ from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.plot import plot_run
 from mpidl.observe.progress import Progress
-from mpidl.privacy.steps import PrivateSteps
 from mpidl.task import format_metric, is_share
 from mpidl.train.observers.events import (
     EvaluationRecord,
@@ -24,6 +23,9 @@ from mpidl.train.observers.events import (
     RunStart,
     StepRecord,
 )
+
+if TYPE_CHECKING:
+    from mpidl.privacy.steps import PrivateSteps
 
 METRICS = "metrics.jsonl"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl.assembly.build import build_optimizer
 from mpidl.comm.context import Context
@@ -11,18 +11,17 @@ from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.nn.torch.lightning.classes import defines
 from mpidl.optim import Optimizer
 from mpidl.options import Place
 from mpidl.sync import AnyStrategy
 from mpidl.task import Task
 from mpidl.train.evaluator import Evaluator
-from mpidl.train.optimization.ema import WeightAverage
-from mpidl.train.optimization.groups import assign_groups
-from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
-from mpidl.train.optimization.phases import PhasedStep
 from mpidl.train.step.engine import TrainingStep
 from mpidl.train.step.rates import Rates
+
+if TYPE_CHECKING:
+    from mpidl.train.optimization.ema import WeightAverage
+    from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 
 
 def build_run_optimizer(
@@ -34,14 +33,18 @@ def build_run_optimizer(
         ConfigError: A setting is invalid, or would be ignored; on all ranks.
     """
     with context.fail_together("building the optimizer"):
-        if _find_configuring_layer(model) is not None:
+        if find_configuring_layer(model) is not None:
             _check_settings(config, strategy)
+            from mpidl.train.optimization.module_optimizers import GradientRecorder
+
             return GradientRecorder(strategy)
-        modules = [getattr(layer, "module", None) for layer in model.layers]
-        if any(defines(module, "configure_optimizers") for module in modules):
+        modules = [layer.module for layer in model.layers if hasattr(layer, "module")]
+        if modules and _configures_optimizers(modules):
             logger.info("task.name is set, so training_step and configure_optimizers are not used")
         optimizer = build_optimizer(config.optim, strategy.shard, model.ops)
         if config.optim.groups:
+            from mpidl.train.optimization.groups import assign_groups
+
             optimizer.groups = assign_groups(config.optim, model.parameters)
         return optimizer
 
@@ -50,21 +53,35 @@ def build_rates_and_ema(
     config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None
 ) -> tuple[Rates | ModuleOptimizers, WeightAverage | None]:
     """Return what sets the learning rate, and the moving average of the weights if there is one."""
-    ema = WeightAverage(config.optim.ema, engine, evaluator) if config.optim.ema else None
+    ema = None
+    if config.optim.ema:
+        from mpidl.train.optimization.ema import WeightAverage
+
+        ema = WeightAverage(config.optim.ema, engine, evaluator)
     steps = engine.strategy.run.epoch_steps
-    if not isinstance(engine, PhasedStep):
+    layer = find_configuring_layer(engine.model)
+    if layer is None:
         return Rates(config.optim, config.train, steps, engine.optimizer, task), ema
+    from mpidl.train.optimization.module_optimizers import ModuleOptimizers
+    from mpidl.train.optimization.phases import PhasedStep
     from mpidl.train.step.custom.assemble import describe_run  # imports PyTorch
 
+    assert isinstance(engine, PhasedStep)
     logger.info("the optimizer and the learning rate come from the module's configure_optimizers")
     engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
-    layer = _find_configuring_layer(engine.model)
     position = describe_run(config, steps, engine.context)
     engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator)
     return engine.rates, ema
 
 
-def _find_configuring_layer(model: Model) -> Any:
+def _configures_optimizers(modules: list[Any]) -> bool:
+    from mpidl.nn.torch.lightning.classes import defines
+
+    return any(defines(module, "configure_optimizers") for module in modules)
+
+
+def find_configuring_layer(model: Model) -> Any:
+    """Return the layer whose module defines `configure_optimizers`, or None."""
     """Return the layer whose module defines `configure_optimizers`, or None."""
     return next((layer for layer in model.layers if getattr(layer, "has_optimizers", False)), None)
 

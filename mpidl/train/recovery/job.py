@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -20,19 +20,17 @@ from mpidl.comm.context import Context, init
 from mpidl.comm.monitoring import phases
 from mpidl.comm.protected import is_protected
 from mpidl.config import Config
-from mpidl.data.staging.stage import close_stagings
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fault.limits import start_watchdog
-from mpidl.fault.pool import LostRanks
-from mpidl.fault.survive import check_reported, survive
 from mpidl.log import logger, route_messages
 from mpidl.optim import RunState
-from mpidl.parallel.fewer import count_fitting, divide_anew
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
-from mpidl.train.recovery.snapshots import LayerState, PartnerSnapshots
 from mpidl.train.trainer import Trainer
+
+if TYPE_CHECKING:
+    from mpidl.fault.pool import LostRanks
 
 T = TypeVar("T")
 
@@ -121,6 +119,8 @@ class TrainingJob(Generic[T]):
                 remedy='set fault.mode = "off", or unset MPIDL_CHANNEL',
                 agreed=True,
             )
+        from mpidl.fault.survive import check_reported, survive
+
         check_reported(fault, context)
         parallel = parallel.over(context.size - fault.spares)  # as it is divided at first
         self._config = replace(self._config, parallel=parallel)
@@ -129,6 +129,8 @@ class TrainingJob(Generic[T]):
     # --- what `survive` asks for ---
     def fits(self, ranks: int) -> int:
         """How many of so many ranks can divide the model and the data."""
+        from mpidl.parallel.fewer import count_fitting
+
         return count_fitting(self._config.parallel, ranks)
 
     def patience(self) -> float:
@@ -163,6 +165,8 @@ class TrainingJob(Generic[T]):
     def train(self, context: Context, loss: LostRanks | None) -> T:
         """Begin, or go on after a loss."""
         if loss is not None:
+            from mpidl.data.staging.stage import close_stagings
+
             close_stagings()
             self._lock.acquire(context)
         config = self._config if loss is None else self._config_after(loss)
@@ -185,6 +189,8 @@ class TrainingJob(Generic[T]):
     def _config_after(self, loss: LostRanks) -> Config:
         """The configuration for the ranks that train now."""
         config, ranks = self._verified(), len(loss.places)
+        from mpidl.parallel.fewer import divide_anew
+
         train, parallel = config.train, divide_anew(config.parallel, ranks)
         if not isinstance(train.shares, str):
             train = replace(train, shares=tuple(train.shares[place] for place in loss.places))
@@ -195,12 +201,16 @@ class TrainingJob(Generic[T]):
         """Run, and keep what the others need if this fails."""
         self._held = []
         store = PartnerStore(trainer.context, self._memory, self._losses)
+        from mpidl.train.recovery.snapshots import LayerState
+
         layers = LayerState(trainer.parts.model.parameters.state, trainer.parts.step.shared.varying)
         whole = trainer.parts.strategy.replicated and trainer.parts.step.division is None
         if whole:  # each rank has all of the state between steps, and keeps it when others are lost
             self._memory.clear()
             trainer.observers.append(layers)
         else:
+            from mpidl.train.recovery.snapshots import PartnerSnapshots
+
             trainer.observers.append(PartnerSnapshots(trainer, store))
         try:
             return self._finish(trainer, trainer.run())

@@ -21,7 +21,6 @@ from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.own.code import is_code
 from mpidl.toml import write_value
 from mpidl.train.feed.batches import Feed
-from mpidl.train.feed.custom_data import forget_scan
 
 FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
 LAMB_EPS = 1e-8
@@ -43,7 +42,9 @@ def follow_checkpoint(
         resumes: Whether the run goes on from a checkpoint in its folder, if there is any.
         file: The checkpoint that it goes on from; None: the newest.
     """
-    if not resumes and file is None:
+    if not resumes and file is None and config.data.custom_splits:
+        from mpidl.train.feed.custom_data import forget_scan
+
         forget_scan(config, context)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:

@@ -21,7 +21,6 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
-from mpidl.privacy.steps import check_resumed
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
 from mpidl.train.state.position import Position
@@ -272,7 +271,10 @@ class Restorer:
             what = "the run to resume has another teacher than task.distill names"
             remedy = "resume with the teacher that it had, unchanged, or start a new run"
             raise _mismatch(what, "task.distill", where, remedy)
-        check_resumed(meta.privacy, self.private, where)
+        if meta.privacy or self.private:
+            from mpidl.privacy.steps import check_resumed
+
+            check_resumed(meta.privacy, self.private, where)
         ema = meta.config["optim"].get("ema", 0.0)
         if bool(ema) != bool(self.config.optim.ema):
             what = f"optim.ema is {self.config.optim.ema}, but the run to resume has {ema}"

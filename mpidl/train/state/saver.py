@@ -28,7 +28,7 @@ from mpidl.models.defaults import shorten
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
-from mpidl.task.custom import CUSTOM
+from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.state.folder import begin_run, prepare_folder

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from mpidl.backend import Array
 from mpidl.comm.context import Context
@@ -18,9 +18,6 @@ from mpidl.comm.monitoring import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_global_norm
-from mpidl.parallel.ranks import Division
-from mpidl.privacy.passes import ClippedPasses, PassSums
-from mpidl.privacy.steps import GaussianNoise, PrivateSteps
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import TreeSum
@@ -28,6 +25,11 @@ from mpidl.train.step.dynamic.update import DynamicParameters
 from mpidl.train.step.full_memory import explain_memory
 from mpidl.train.step.passes import TrainingPasses
 from mpidl.train.step.shared_state import SharedState
+
+if TYPE_CHECKING:
+    from mpidl.parallel.ranks import Division
+    from mpidl.privacy.passes import ClippedPasses, PassSums
+    from mpidl.privacy.steps import GaussianNoise, PrivateSteps
 
 MicroBatch = tuple[Array, Array]  # inputs (n, ...) and targets (n, ...), on the device
 Taken = Callable[[], StepScalars]  # waits for a step; what `TrainingStep.run` returns and raises

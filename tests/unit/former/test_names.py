@@ -19,7 +19,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import send
 from mpidl.environment import RANK_VARIABLES
 from mpidl.former.names import FormerAttribute
-from mpidl.former.rows import Call, Name, every_table, find, names_of
+from mpidl.former.rows import Call, Name, find
+from mpidl.former.tables import CALLS, NAMES, names_of
 from mpidl.nn import BatchNorm, Conv2D, Dense, Layer, LossResult, Model, ParameterSpec, ReLU
 from mpidl.optim import SGD, Adam, AdamW, Optimizer
 
@@ -32,15 +33,13 @@ def outdated() -> Any:
 
 
 def former_names() -> Iterator[tuple[str, str, Name]]:
-    for table in every_table():
-        for place in table.NAMES:
-            for old, row in names_of(place).items():
-                yield place, old, row
+    for place in NAMES:
+        for old, row in names_of(place).items():
+            yield place, old, row
 
 
 def former_calls() -> Iterator[tuple[str, Call]]:
-    for table in every_table():
-        yield from table.CALLS.items()
+    yield from CALLS.items()
 
 
 @pytest.mark.parametrize(("place", "old", "row"), [*former_names()])

@@ -24,7 +24,6 @@ from mpidl.sync.synchronous.allreduce.exchange import (
     share_message,
     split_state,
 )
-from mpidl.sync.synchronous.allreduce.masked import MaskedSum
 from mpidl.sync.synchronous.allreduce.noise import NoiseMeter
 from mpidl.sync.synchronous.buckets import (
     Bucket,
@@ -137,6 +136,8 @@ class AllReduce(SynchronousStrategy):
         if self.compressor is not None:
             self.has_error_feedback = getattr(self.compressor.options, "error_feedback", False)
         if chosen.masked and context.size > 1:
+            from mpidl.sync.synchronous.allreduce.masked import MaskedSum
+
             self.compressor = MaskedSum(self.group)
         self.overlap = choose_overlap(
             *(chosen.overlap, self.group, context, on_host), packed=self.compressor is not None
