@@ -1,8 +1,8 @@
-/* Numbers that kernels take for a choice: read by C, by CUDA and by Python (mpidl.backend.kernels).
+/* Enum values that kernels take as arguments. Shared by C, CUDA and Python (mpidl.backend.kernels).
  */
 enum {
     ACT_RELU = 0,
-    ACT_GELU = 1, /* by erf */
+    ACT_GELU = 1, /* exact, with erf */
     ACT_GELU_TANH = 2,
     ACT_SILU = 3,
     ACT_TANH = 4,
@@ -19,29 +19,29 @@ enum {
     LOSS_RELATIVE_L2 = 4,
 };
 
-/* What lies beyond the edge of an image or a field. */
+/* How to extend an image or a field past its edge. */
 enum {
-    EDGE_FILL = 0, /* one number */
-    EDGE_WRAP = 1, /* the other side: periodic */
-    EDGE_REFLECT = 2, /* the inside, mirrored at the outermost element */
-    EDGE_NEAREST = 3, /* the outermost element */
+    EDGE_FILL = 0, /* a constant */
+    EDGE_WRAP = 1, /* periodic */
+    EDGE_REFLECT = 2, /* mirrored about the outermost element */
+    EDGE_NEAREST = 3, /* repeats the outermost element */
 };
 
-/* What the kernels of an update read from device memory: `step_control` writes it. */
+/* Layout of the control array, which `step_control` writes and the optimizer kernels read. */
 enum {
-    CONTROL_APPLY = 0, /* 0: nothing changes in this step */
-    CONTROL_FACTOR = 1, /* of the gradients */
+    CONTROL_APPLY = 0, /* 0 skips the update */
+    CONTROL_FACTOR = 1, /* multiplies the gradients */
     CONTROL_RATE = 2,
     CONTROL_FIX1 = 3, /* 1 - beta1^updates */
     CONTROL_FIX2 = 4,
     CONTROL_SIZE = 5,
 };
 
-/* What `step_control` keeps from step to step. */
+/* Layout of the state that `step_control` keeps across steps. */
 enum {
-    HELD_UPDATES = 0, /* so far */
-    HELD_HALTED = 1, /* not 0: a rank has failed, or the loss was not finite */
-    HELD_SCALE = 2, /* of the loss */
+    HELD_UPDATES = 0, /* updates applied so far */
+    HELD_HALTED = 1, /* nonzero after a rank failure or a non-finite loss */
+    HELD_SCALE = 2, /* loss scale */
     HELD_GOOD = 3, /* steps without an overflow since the scale changed */
     HELD_SIZE = 4,
 };

@@ -47,7 +47,7 @@ int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
     return 0;
 }
 
-/* Slopes of ReLU, tanh and both sigmoids from the output w, of the others from the input v. */
+/* Derivatives. ReLU, tanh and both sigmoids use the output w; the others use the input v. */
 ALWAYS_INLINE REAL NAME(relu_slope)(REAL w) {
     return w > 0 ? 1 : 0;
 }
@@ -91,9 +91,9 @@ int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, l
     return 0;
 }
 
-/* y = x / keep where kept, else 0. drawn: seed, step, part. Element i is kept by word i % 4 of
- * Philox4x32-10 (Salmon et al., 2011) with counter (i / 4, step, stream + part) and key seed: the
- * same mask forwards and backwards, on every device, without storing it. */
+/* y = x / keep for kept elements, else 0. `drawn` holds seed, step and part. Element i uses word i
+ * % 4 of Philox4x32-10 (Salmon et al., 2011) with counter (i / 4, step, stream + part) and key
+ * seed. The mask is thus the same in both passes and on every device, without being stored. */
 int NAME(dropout)(const REAL *x, REAL *y, long n, double keep, const long *drawn, long stream) {
     const long seed = drawn[0], step = drawn[1];
     const REAL scale = (REAL)(1 / keep);

@@ -1,17 +1,18 @@
-/* Scaled dot-product attention (Vaswani et al., 2017), head by head and by blocks of queries: the
- * scores of one block exist at a time. Queries lie at q[(b * tq + t) * q_row + h * dim], keys and
- * values at [(b * tk + t) * kv_row + h * dim], outputs and their gradients at [((b * tq + t) *
- * heads + h) * dim]. causal: query t sees keys up to t + tk - tq.
- */
+/* Scaled dot-product attention (Vaswani et al., 2017), computed per head and per block of queries.
+ * Only the scores of one block are materialized.
+ *
+ * Queries are at q[(b * tq + t) * q_row + h * dim], keys and values at [(b * tk + t) * kv_row + h *
+ * dim], outputs and their gradients at [((b * tq + t) * heads + h) * dim]. If causal, query t
+ * attends to the keys up to t + tk - tq. */
 #define QUERIES 32
 
-/* Where head `head` of sample `sample` begins in an array of `tokens` tokens a sample. */
+/* Return the offset of a sample's head in an array with `tokens` tokens per sample. */
 static inline long NAME(head_at)(long sample, long head, long tokens, long row, long dim) {
     return sample * tokens * row + head * dim;
 }
 
-/* scores (count, seen) of queries [first, first + count); unseen ones are -infinity. Returns how
- * many keys the block sees. */
+/* Compute scores (count, seen) for queries [first, first + count); masked scores are -infinity.
+ * Return `seen`, the number of keys that the block attends to. */
 static long NAME(scores)(const REAL *q, const REAL *k, REAL *scores, long first, long count,
                          const attention_geometry *g, double scale, int causal) {
     const long ahead = g->tk - g->tq, last = first + count + ahead;
@@ -29,8 +30,7 @@ static long NAME(scores)(const REAL *q, const REAL *k, REAL *scores, long first,
     return seen;
 }
 
-/* out, and lse (batch, heads, tq): the logarithm of the sum of exponentials of each query's scores.
- */
+/* Compute out, and lse (batch, heads, tq): the log-sum-exp of each query's scores. */
 int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *out, REAL *lse,
                             const attention_geometry *g, double scale, int causal) {
     const long batch = g->n, heads = g->heads, tq = g->tq, tk = g->tk, dim = g->dim,
@@ -132,11 +132,10 @@ int NAME(attention_backward)(const REAL *dout, const REAL *q, const REAL *k, con
 }
 #undef QUERIES
 
-/* Attention of tokens, each over the first visible[t] tokens of its own sequence, whose keys and
- * values lie in blocks of a cache: token c of sequence s in row table[s * columns + c / block] *
- * block + c % block, of heads * dim numbers. A token that sees none gives zeros. A result depends
- * on its own sequence alone. Either keys and values are given, or bytes of both with the value of
- * one step for each row and head. */
+/* Attention over a paged KV cache. Token t attends to the first visible[t] tokens of its sequence,
+ * and gives zeros if there are none. Token c of sequence s is stored in row table[s * columns + c /
+ * block] * block + c % block, of heads * dim elements. Results do not depend on other sequences.
+ * The cache is either floating point, or int8 with one scale per row and head. */
 typedef struct {
     const REAL *keys, *values;
     const int8_t *key_bytes, *value_bytes;
@@ -215,7 +214,7 @@ int NAME(cached_attention_int8)(const REAL *q, const int8_t *keys, const float *
     return NAME(attend)(&cache, q, out, owner, visible, tokens, heads, dim, (REAL)scale);
 }
 
-/* Bytes of one head of a token, and the value of one step; NaN where a number is not finite. */
+/* Quantize one head of a token to int8 and return its scale, or NaN if a value is not finite. */
 static float NAME(to_bytes)(const REAL *x, int8_t *to, long dim) {
     float peak = 0;
     int bad = 0;
@@ -230,8 +229,8 @@ static float NAME(to_bytes)(const REAL *x, int8_t *to, long dim) {
     return bad ? NAN : inverse > 0 ? peak / 127.0f : 0;
 }
 
-/* Put keys and values of tokens into rows at[t] of a cache of bytes. x (tokens, 3, heads, dim) has
- * queries, keys and values. */
+/* Write keys and values to rows at[t] of an int8 cache. x (tokens, 3, heads, dim) holds queries,
+ * keys and values. */
 int NAME(cache_int8)(const REAL *x, const long *at, int8_t *keys, float *key_steps, int8_t *values,
                      float *value_steps, long tokens, long slots, long heads, long dim) {
     (void)slots;

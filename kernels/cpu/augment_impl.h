@@ -1,13 +1,13 @@
-/* Augmentation of a batch. What is drawn for a sample is a function of (seed, epoch, number of the
- * sample) alone, by Philox4x32-10: the same on every rank, in every kernel and after a resume. */
+/* Batch augmentation. A sample's random numbers depend only on (seed, epoch, sample index), through
+ * Philox4x32-10, so they are the same on every rank, in every backend and after a resume. */
 #ifndef AUGMENT_DRAWS
 #define AUGMENT_DRAWS
 #ifdef __SSSE3__
 #include <immintrin.h>
 #endif
 enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX };
-#define DRAW_NOISE 0x80000000u /* and the number of 4 elements */
-enum { NOISE_LANES = 16 }; /* calls of the generator at once, of 4 numbers each */
+#define DRAW_NOISE 0x80000000u /* combined with the element index / 4 */
+enum { NOISE_LANES = 16 }; /* generator calls per batch, of 4 numbers each */
 
 ALWAYS_INLINE void draw(uint32_t words[4], long seed, long epoch, long sample, uint32_t stream) {
     words[0] = (uint32_t)sample;
@@ -17,14 +17,14 @@ ALWAYS_INLINE void draw(uint32_t words[4], long seed, long epoch, long sample, u
     philox(words, seed);
 }
 
-/* A whole number below `count`. */
+/* Map a random word to an integer in [0, count). */
 ALWAYS_INLINE long below(uint32_t word, long count) {
     return (long)(((uint64_t)word * (uint64_t)count) >> 32);
 }
 
-/* Where a sample's elements come from: element o of axis a of the result, which has `size` of them,
- * from element (mirrored[a] ? size - 1 - o : o) + shift[a], h and w of the result swapped before
- * where `swap`. */
+/* The transform of one sample. Element o of result axis a, which has `size` elements, comes from
+ * source element (mirrored[a] ? size - 1 - o : o) + shift[a]. If `swap` is set, the result's h and
+ * w are swapped first. */
 typedef struct {
     long shift[3];
     int swap, mirrored[3];
@@ -40,18 +40,18 @@ ALWAYS_INLINE placement place(const augment_geometry *g, long seed, long epoch, 
     const int code = move[3] & 7;
     p.swap = g->turn & 1 ? code & 1 : 0;
     p.mirrored[1] = g->turn ? code >> 1 & 1 : 0;
-    /* quarter turns alone: one mirrored axis with a swap, both or none without */
+    /* A pure rotation flips one axis if h and w are swapped, and otherwise both or none. */
     p.mirrored[2] = g->turn == 1 ? p.mirrored[1] ^ p.swap : g->turn ? code >> 2 & 1 : 0;
     if (g->mirror_h || g->mirror_w) {
         draw(mirror, seed, epoch, sample, DRAW_MIRROR);
-        /* of the result: where its axes are swapped, of the other axis of the source */
+        /* Flips refer to the result's axes, so after a swap they apply to the other source axis. */
         p.mirrored[1 + p.swap] ^= (long long)mirror[0] < g->mirror_h;
         p.mirrored[2 - p.swap] ^= (long long)mirror[1] < g->mirror_w;
     }
     return p;
 }
 
-/* The element within [0, size) that stands for `at`; -1 where there is none. */
+/* Map `at` into [0, size) according to the edge mode. -1 means the fill value. */
 ALWAYS_INLINE long fold(long at, long size, long edge) {
     if (at >= 0 && at < size) return at;
     switch (edge) {
@@ -62,13 +62,13 @@ ALWAYS_INLINE long fold(long at, long size, long edge) {
     }
 }
 
-/* Element j of `count` elements of a result comes from element j + first of its source, which has
- * those of [low, high). */
+/* Result element j of `count` comes from source element j + first, which exists for j in [low,
+ * high). */
 typedef struct {
     long first, low, high, count;
 } reach;
 
-/* A source of `size` elements; it is counted from its end on where the result is mirrored. */
+/* Return the reach into a source of `size` elements, counted from its end if mirrored. */
 ALWAYS_INLINE reach within(long shift, int mirrored, long size, long count) {
     const long first = mirrored ? size - count - shift : shift, low = first < 0 ? -first : 0;
     const reach found = {first, low < count ? low : count,
@@ -76,7 +76,7 @@ ALWAYS_INLINE reach within(long shift, int mirrored, long size, long count) {
     return found;
 }
 
-/* Reverse the order of 16 bytes or more, in blocks, the last of which overlaps the one before. */
+/* Reverse 16 or more bytes in blocks. The last block overlaps the previous one. */
 static inline void reverse_bytes(const uint8_t *in, uint8_t *out, long count) {
     for (long at = 0; at < count; at += 16) {
         const long to = at + 16 > count ? count - 16 : at;
@@ -91,11 +91,11 @@ static inline void reverse_bytes(const uint8_t *in, uint8_t *out, long count) {
     }
 }
 
-/* Reverse the order of pixels of 3 bytes, all but the last few; returns how many were written. */
+/* Reverse the order of 3-byte pixels, except the last few. Return the number written. */
 static inline long reverse_colors(const uint8_t *in, uint8_t *out, long pixels) {
     long i = 0;
 #ifdef __SSSE3__
-    /* 5 pixels at once; the byte before them goes where the next 5 will be */
+    /* Five pixels per shuffle. The spare byte is overwritten by the next five. */
     const __m128i order = _mm_setr_epi8(13, 14, 15, 10, 11, 12, 7, 8, 9, 4, 5, 6, 1, 2, 3, 0);
     for (; pixels - i > 5; i += 5) {
         const __m128i five = _mm_loadu_si128((const void *)(in + 3 * (pixels - i - 5) - 1));
@@ -107,8 +107,8 @@ static inline long reverse_colors(const uint8_t *in, uint8_t *out, long pixels) 
     return i;
 }
 
-/* The place 2^-32 * word of the way through a table of `count` numbers up to 2^30, in whole numbers
- * alone: the same in every kernel. */
+/* Interpolate a table of `count` values up to 2^30 at the relative position word / 2^32. Uses only
+ * integers, so that all backends agree exactly. */
 ALWAYS_INLINE long quantile(const long *table, long count, uint32_t word) {
     const uint64_t at = (uint64_t)word * (uint64_t)(count - 1);
     const long low = table[at >> 32], step = table[(at >> 32) + 1] - low;
@@ -127,8 +127,8 @@ ALWAYS_INLINE long quantile(const long *table, long count, uint32_t word) {
 #undef GIVEN
 #undef GATHER
 
-/* Turn vectors (u along h, v along w), two channels each of all elements of x, as the samples were
- * turned. Numbers are stored as u * scale + shift. */
+/* Rotate and flip vectors (u along h, v along w), each stored in two channels of x, to match the
+ * transform of their sample. A component u is stored as u * scale + shift. */
 int NAME(augment_vectors)(REAL *x, const long *samples, const long *vectors, long count, long seed,
                           long epoch, const augment_geometry *g, double shift) {
     const REAL twice = (REAL)(2 * shift);
@@ -150,7 +150,7 @@ int NAME(augment_vectors)(REAL *x, const long *samples, const long *vectors, lon
     return 0;
 }
 
-/* A square of `size` elements around a drawn one becomes 0, with probability chance / 2^32. */
+/* Zero a square of side `size` around a random pixel, with probability chance / 2^32. */
 int NAME(augment_cutout)(REAL *x, const long *samples, long seed, long epoch, long n, long h,
                          long w, long c, long size, long chance) {
     PARALLEL_FOR(n *size *size *c)
@@ -167,8 +167,8 @@ int NAME(augment_cutout)(REAL *x, const long *samples, long seed, long epoch, lo
     return 0;
 }
 
-/* x = share * x + (1 - share) * other for each of n samples of `size` elements, with a share from
- * the table of quantiles (in 2^-30), with probability chance / 2^32; otherwise share = 1. */
+/* Mixup of n samples of `size` elements: x = share * x + (1 - share) * other. With probability
+ * chance / 2^32, share is drawn from the quantile table (in units of 2^-30); otherwise it is 1. */
 int NAME(augment_mixup)(REAL *x, const REAL *other, REAL *share, const long *table,
                         const long *samples, long seed, long epoch, long n, long size, long count,
                         long chance) {
@@ -185,8 +185,8 @@ int NAME(augment_mixup)(REAL *x, const REAL *other, REAL *share, const long *tab
     return 0;
 }
 
-/* A box of x becomes that of other; the table has quantiles of its height and width as parts of the
- * image, in 2^-30. share: the part of the image that is left. */
+/* CutMix: copy a random box from `other` into x. The table holds quantiles of box side / image
+ * side, in units of 2^-30. `share` receives the fraction of the image that is kept. */
 int NAME(augment_cutmix)(REAL *x, const REAL *other, REAL *share, const long *table,
                          const long *samples, long seed, long epoch, long n, long h, long w, long c,
                          long count, long chance) {
@@ -210,14 +210,14 @@ int NAME(augment_cutmix)(REAL *x, const REAL *other, REAL *share, const long *ta
     return 0;
 }
 
-/* A factor within 1 - spread and 1 + spread. */
+/* Map a random word to a factor in [1 - spread, 1 + spread]. */
 ALWAYS_INLINE REAL NAME(factor)(uint32_t word, double spread) {
     return (REAL)(1 + spread * (2 * ((double)word / 4294967296.0) - 1));
 }
 
-/* Colors of n images of `pixels` pixels: brightness x = black + f (x - black), then contrast around
- * the mean gray of the image, then (c == 3) saturation around the gray of each pixel. Gray is the
- * mean of the channels, or 0.299 red + 0.587 green + 0.114 blue. */
+/* Color jitter of n images of `pixels` pixels. Applies brightness, x = black + f (x - black), then
+ * contrast around the image's mean gray, then (if c == 3) saturation around each pixel's gray. Gray
+ * is 0.299 red + 0.587 green + 0.114 blue, or the channel mean if c != 3. */
 int NAME(augment_jitter)(REAL *x, const long *samples, long seed, long epoch, long n, long pixels,
                          long c, double black, double brightness, double contrast,
                          double saturation) {
@@ -273,7 +273,7 @@ ALWAYS_INLINE void NAME(normals)(REAL *out, long seed, long epoch, long sample, 
         }
 }
 
-/* Add normal numbers times std to n samples of `size` elements. */
+/* Add Gaussian noise with standard deviation std to n samples of `size` elements. */
 int NAME(augment_noise)(REAL *x, const long *samples, long seed, long epoch, long n, long size,
                         double std) {
     const REAL scale = (REAL)std;

@@ -1,10 +1,10 @@
-/* Products of float32 matrices whose elements are rounded to bfloat16 on the way in: by tiles
- * (AMX), by dot products of pairs (AVX512-BF16), or, on other processors, as products of float32.
+/* float32 matmul with operands rounded to bfloat16. Uses AMX tiles, AVX512-BF16 dot products, or a
+ * float32 matmul of rounded copies on other processors.
  *
- * Each way sums over k in one order, whatever the other extents and the threads are, and cuts long
- * sums in the same places: a batch computed in parts gives the same bits. Neighbors along k lie
- * side by side as pairs: a factor A as (rows, pairs), B as panels of (pairs, 32 columns).
- */
+ * Each implementation sums over k in a fixed order and splits long sums at fixed positions,
+ * regardless of the other dimensions and the thread count. Splitting a batch therefore gives
+ * bitwise identical results. Elements adjacent along k are packed as pairs: A as (rows, pairs), B
+ * as panels of (pairs, 32 columns). */
 #include "dots.h"
 
 #define REAL float
@@ -14,8 +14,7 @@
 
 int mpidl_bfloat16 = BFLOAT16_OFF;
 
-/* Of the ways in mpidl.h the given one, or BFLOAT16_PLAIN where the processor has no such
- * instructions. */
+/* Return `way` (see mpidl.h) if the processor supports it, otherwise BFLOAT16_PLAIN. */
 int mpidl_find_bfloat16(int way) {
     const int has = mpidl_dots();
     if (way == BFLOAT16_AMX) return has & HAS_AMX ? way : BFLOAT16_PLAIN;
@@ -23,7 +22,7 @@ int mpidl_find_bfloat16(int way) {
     return way;
 }
 
-/* How products of float32 are made from now on. */
+/* Select the implementation of all following float32 matmuls. */
 void mpidl_set_bfloat16(int way) {
     mpidl_bfloat16 = mpidl_find_bfloat16(way);
 }
@@ -35,9 +34,9 @@ typedef struct {
     int relu, accumulate;
 } product;
 
-/* --- without instructions for them --- */
+/* --- emulation without bfloat16 instructions --- */
 
-/* The elements of x (rows, cols) rounded, in the order in which they lie in memory. */
+/* Return a rounded copy of x (rows, cols) in the same memory order. */
 static const float *round_matrix(const float *x, long *row, long *col, long rows, long cols,
                                  float *to) {
     const int turn = labs(*row) < labs(*col);
@@ -68,19 +67,19 @@ static int multiply_plain(product g) {
 
 #ifdef HAS_WIDE_DOTS
 enum {
-    COLUMNS = 32,            /* of a panel of B */
-    PAIRS = 256,             /* of a part of k: a panel of it has 32 KiB */
+    COLUMNS = 32,            /* per panel of B */
+    PAIRS = 256,             /* per block of k: a panel then takes 32 KiB */
     BLOCK = 16,              /* rows that are packed at once */
     CHUNK = 224,             /* rows of A that stay in the second-level cache: 7 x 32, 16 x 14 */
     WIDTH = 64 * COLUMNS,    /* columns of B that are packed at once */
     PANEL = PAIRS * COLUMNS, /* pairs of a panel */
-    AMX_ROWS = 2 * BLOCK,    /* of the results that tiles hold, two by two */
+    AMX_ROWS = 2 * BLOCK,    /* result rows held by 2 x 2 tiles */
     AVX512_ROWS = 14         /* 14 x 2 sums, 2 vectors of B and a pair of A <= 32 registers */
 };
 
 /* --- packing --- */
 
-/* Squares of 16 pairs are turned by the macros of transpose.h. */
+/* Blocks of 16 x 16 pairs are transposed with the macros of transpose.h. */
 #undef VECTOR_BYTES
 #define VECTOR_BYTES 64
 #define REAL_BYTES 4
@@ -91,7 +90,7 @@ enum {
 #include "transpose.h"
 #undef NAME
 
-/* 16 pairs of neighbors in memory. */
+/* Pack 32 consecutive floats as 16 pairs. */
 ALWAYS_INLINE ints16 pairs_along(const float *x) {
     shorts32 both;
     ROUND_BF16(both, *(const floats16 *)x, *(const floats16 *)(x + 16));
@@ -110,8 +109,8 @@ ALWAYS_INLINE ints16 pairs_across(const float *x, const float *y) {
     return (ints16)__builtin_shuffle(both, mixed);
 }
 
-/* 16 lines of 32 neighbors along k as pairs: to[line][pair], or to[pair][line] with `turned`. Lines
- * from `lines` on, and elements from `depth` on, are 0. */
+/* Pack 16 lines of 32 elements along k as pairs: to[line][pair], or to[pair][line] if `turned`.
+ * Lines from `lines` on and elements from `depth` on are zero. */
 static void pack_square(const float *x, long line, long k, long lines, long depth, int32_t *to,
                         long stride, int turned) {
     ints16 v[16];
@@ -133,7 +132,7 @@ static void pack_square(const float *x, long line, long k, long lines, long dept
     for (long i = 0; i < 16; i++) *(ints16 *)(to + i * stride) = v[i];
 }
 
-/* Rows [i, i + rows) of A at k0, filled with zeros to whole blocks. */
+/* Pack rows [i, i + rows) of A at k0, zero-padded to whole blocks. */
 static void pack_a(const product *g, long i, long rows, long k0, long depth, int32_t *packed) {
     PARALLEL_FOR(rows * depth)
     for (long r = 0; r < rows; r += BLOCK)
@@ -142,7 +141,7 @@ static void pack_a(const product *g, long i, long rows, long k0, long depth, int
                         depth - k, packed + r * PAIRS + k / 2, PAIRS, 0);
 }
 
-/* Columns [j, j + 32) of B at k0. */
+/* Pack columns [j, j + 32) of B at k0. */
 static void pack_b(const product *g, long j, long k0, long depth, int32_t *packed) {
     for (long k = 0; k < depth; k += 32)
         for (long c = 0; c < COLUMNS; c += 16)
@@ -152,7 +151,7 @@ static void pack_b(const product *g, long j, long k0, long depth, int32_t *packe
 
 /* --- tiles --- */
 
-/* c (32, 32), or its first 16 rows, += A B, or = with `first`. */
+/* Add A B to c (32, 32) or to its first 16 rows. If `first`, overwrite c instead. */
 static void tile_amx(long rows, const int32_t *a, const int32_t *b, long pairs, float *c, long row,
                      int first) {
     const long line = row * (long)sizeof(float), a_line = PAIRS * 4, b_line = COLUMNS * 4;
@@ -217,12 +216,12 @@ static void tile_avx512(long rows, const int32_t *a, const int32_t *b, long pair
 #define CALL(count) rows_avx512(count, a, b, pairs, c, row, first)
     if (rows == AVX512_ROWS)
         CALL(AVX512_ROWS);
-    else /* the last rows of a chunk, two by two: one more is computed, and not used */
+    else /* a chunk's last rows, in twos: an extra row is computed and discarded */
         for (; rows > 0; rows -= 2, a += 2 * PAIRS, c += 2 * row) CALL(2);
 #undef CALL
 }
 
-/* The bias and the ReLU of a finished tile; a NaN stays. */
+/* Apply bias and ReLU to a finished tile, propagating NaN. */
 static void finish(const product *g, float *c, long row, long rows, long j, long cols) {
     if (!g->bias && !g->relu) return;
     for (long r = 0; r < rows; r++, c += row)
@@ -232,7 +231,7 @@ static void finish(const product *g, float *c, long row, long rows, long j, long
         }
 }
 
-/* Columns [j, j + 32) of `rows` rows from i on. What hangs over an edge is computed aside. */
+/* Compute columns [j, j + 32) of rows [i, i + rows). Partial tiles use a temporary buffer. */
 static void multiply_panel(const product *g, const int32_t *a, const int32_t *b, long i, long rows,
                            long j, long depth, int first, int last) {
     const int amx = mpidl_bfloat16 == BFLOAT16_AMX;
@@ -257,7 +256,7 @@ static void multiply_panel(const product *g, const int32_t *a, const int32_t *b,
     }
 }
 
-/* The columns [j0, j0 + width) of a chunk of rows. The first chunk packs B for all. */
+/* Compute columns [j0, j0 + width) of a chunk of rows. The first chunk packs B for all chunks. */
 static void multiply_chunk(const product *g, long i, long j0, long width, long k0, int32_t *a,
                            int32_t *b) {
     const long rows = g->m - i < CHUNK ? g->m - i : CHUNK;

@@ -1,4 +1,4 @@
-/* What families call of each other, for an element type REAL. */
+/* Functions that kernel families call across files, for element type REAL. */
 int NAME(gemm)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, long b_col, REAL *c,
                long c_row, long c_col, const REAL *bias, long m, long n, long k, int relu,
                int accumulate);

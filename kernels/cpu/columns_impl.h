@@ -1,7 +1,7 @@
-/* Columns for convolutions of one to three dimensions with any stride, padding, dilation and
- * groups: the channels [first, first + c) of the input are taken. */
+/* im2col and col2im for convolutions in one to three dimensions with any stride, padding, dilation
+ * and groups. They process the input channels [first, first + c). */
 
-/* columns[(n, oz, oy, ox), (kz, ky, kx, c)]; 0 outside. */
+/* Fill columns[(n, oz, oy, ox), (kz, ky, kx, c)], with zeros for the padding. */
 int NAME(im2col)(const REAL *x, REAL *columns, const conv_geometry *g) {
     PARALLEL_FOR(g->n * g->od * g->oh * g->ow * g->kd * g->kh * g->kw * g->c)
     for (long line = 0; line < g->n * g->od * g->oh; line++) {
@@ -26,8 +26,8 @@ int NAME(im2col)(const REAL *x, REAL *columns, const conv_geometry *g) {
     return 0;
 }
 
-/* The transpose: dx (its channels [first, first + c)) = the sum of all column elements that came
- * from each; overwritten. */
+/* The transpose of im2col: overwrite channels [first, first + c) of dx with the sum of the column
+ * elements that came from each input element. */
 int NAME(col2im)(const REAL *columns, REAL *dx, const conv_geometry *g) {
     const long taps = g->kd * g->kh * g->kw * g->c;
     PARALLEL_FOR(g->n * g->d * g->h * g->w * g->kd * g->kh * g->kw * g->c)

@@ -1,7 +1,6 @@
-/* Quantizing and selecting gradients. All arrays are float32 on the full side.
-
-   Random numbers come from a hash of (seed, position): the same on every processor, no state
-   (Salmon et al., 2011, for the idea). */
+/* Gradient quantization and top-k selection. Uncompressed arrays are float32. Random numbers are a
+ * stateless hash of (seed, position), so they are the same on every processor (an idea from Salmon
+ * et al., 2011). A "class" is the upper 16 bits of a magnitude. */
 #include "half.h"
 #include "mpidl.h"
 #ifdef __F16C__
@@ -138,8 +137,8 @@ static inline uint32_t class_of(float x) {
     return (bits_of(x) & 0x7fffffff) >> 15;
 }
 
-/* The class such that `wanted` of the counted elements are in it or above; *above gets how many are
- * above it. */
+/* Return the highest class with at least `wanted` counted elements in or above it. *above receives
+ * the number strictly above it. */
 static int64_t cut(const uint32_t *count, int64_t wanted, int64_t *above) {
     int64_t bin = BINS - 1;
     *above = 0;
@@ -149,7 +148,7 @@ static int64_t cut(const uint32_t *count, int64_t wanted, int64_t *above) {
 
 enum { WIDE = 32 };
 
-/* Whether any of the WIDE magnitudes reaches the bar. */
+/* Return whether any of WIDE magnitudes reaches the threshold. */
 static inline int any_reaches(const float *x, uint32_t bar) {
     uint32_t any = 0;
     for (int j = 0; j < WIDE; j++) any |= (uint32_t)-((bits_of(x[j]) & 0x7fffffff) >= bar);
@@ -163,7 +162,7 @@ static inline int64_t collect_block(const float *x, int64_t at, int64_t m, uint3
     return found;
 }
 
-/* Elements of class `least` and above, at most `room`; -1 if there are more. */
+/* Collect the elements of class `least` and above. Return -1 if there are more than `room`. */
 static int64_t collect(const float *x, int64_t n, int64_t least, int32_t *index, int64_t room) {
     uint32_t bar = (uint32_t)(least << 15);
     int64_t found = 0;
@@ -176,8 +175,8 @@ static int64_t collect(const float *x, int64_t n, int64_t least, int32_t *index,
     return found;
 }
 
-/* The k largest of the candidates, if there are so many; *last gets the class of the smallest.
- * index may be candidate itself. */
+/* Select the k largest candidates, or all if there are fewer. *last receives the class of the
+ * smallest. index may alias candidate. */
 static int64_t choose(const float *x, const int32_t *candidate, int64_t near, int64_t k,
                       uint32_t *count, int32_t *index, float *value, int64_t *last) {
     int64_t above, found = 0;
@@ -196,8 +195,8 @@ static int64_t choose(const float *x, const int32_t *candidate, int64_t near, in
     return found;
 }
 
-/* As collect, of x + residual, which replaces both. Where there are too many, those that are not
- * among the k largest go. */
+/* Store x + residual in both arrays and collect as `collect` does. If there are too many
+ * candidates, drop those that are not among the k largest. */
 static int64_t add_and_collect(float *restrict x, float *restrict residual, int64_t n,
                                int64_t least, int32_t *index, int64_t room, int64_t k,
                                uint32_t *count) {
@@ -232,10 +231,12 @@ static int64_t room_for(int64_t n, int64_t k) {
     return n < 3 * k + 4096 ? n + 16 : 3 * k + 4096;
 }
 
-/* The k elements of the largest magnitude: their indices, ascending, and values. Magnitudes are
-   told apart by the upper 16 of their 31 bits; within the last such class the first ones are taken.
-   A NaN counts as largest. Returns k, or -1 without memory. A sample tells which elements are worth
-   a closer look; if it misled, all are looked at. */
+/* Find the k elements of largest magnitude: ascending indices and values. Only the upper 16 of the
+ * 31 magnitude bits are compared, ties go to the lowest indices, and NaN counts as largest. Return
+ * k, or -1 if out of memory.
+ *
+ * A sample of x gives a threshold for candidates. If that estimate fails, all elements are
+ * examined. */
 static int64_t find_topk(const float *x, int64_t n, int64_t k, int32_t *index, float *value) {
     int64_t room = room_for(n, k), above, last, near = -1, found = -1;
     uint32_t *count = calloc(BINS, sizeof *count);
@@ -257,8 +258,9 @@ static int64_t find_topk(const float *x, int64_t n, int64_t k, int32_t *index, f
     return found;
 }
 
-/* x += residual; residual = x without what is chosen; and the top k of x as above, in one pass if
- *hint, a class that they surpass, is still right. The hint is renewed; 0 is none. */
+/* Top-k with error feedback: x += residual, select the top k of x, and leave the rest in residual.
+ * Takes one pass if `hint`, a class below the top k, is still valid. The hint is updated; 0 means
+ * no hint. */
 int mpidl_topk_feedback_f32(float *restrict x, float *restrict residual, uint32_t *hint,
                             int32_t *index, float *value, long n, long k) {
     int64_t room = room_for(n, k), last = 0, found = -1;
@@ -270,7 +272,7 @@ int mpidl_topk_feedback_f32(float *restrict x, float *restrict residual, uint32_
     if (found != k) found = find_topk(x, n, k, index, value);
     free(count);
     free(candidate);
-    if (found == k && last == 0) /* by way of find_topk */
+    if (found == k && last == 0) /* fall back to find_topk */
         for (int64_t i = 0; i < k; i++)
             last = i == 0 || class_of(value[i]) < last ? class_of(value[i]) : last;
     *hint = last > 160 ? (uint32_t)last - 128
@@ -282,9 +284,9 @@ int mpidl_topk_f32(const float *x, int32_t *index, float *value, long n, long k)
     return find_topk(x, n, k, index, value) == k ? 0 : MPIDL_NO_MEMORY;
 }
 
-/* Indices (ascending) and values into a packet of `room` steps from one index to the next, less
-   one, in 16 bits, and then `room` values in bfloat16. Where a step is too long there are stops of
-   value zero on the way; what is left of the room is zero. */
+/* Encode ascending indices and their values as `room` 16-bit index deltas minus one, followed by
+ * `room` bfloat16 values. A delta that is too large is split by filler entries with value zero.
+ * Unused entries are zero. */
 int mpidl_topk_pack_f32(const int32_t *index, const float *value, uint16_t *packet, long k,
                         long room) {
     int64_t last = -1, used = 0;
@@ -301,8 +303,8 @@ int mpidl_topk_pack_f32(const int32_t *index, const float *value, uint16_t *pack
     return 0;
 }
 
-/* y[index] += sign * value for all of a packet. all_finite: whether all
-   values are finite; an index beyond n ends it. */
+/* y[index] += sign * value for every entry of a packet, stopping at an index beyond n. all_finite
+ * receives whether all values are finite. */
 int mpidl_topk_unpack_f32(const uint16_t *packet, float *y, uint8_t *all_finite, long room, long n,
                           int sign) {
     const float factor = (float)sign;
@@ -319,8 +321,7 @@ int mpidl_topk_unpack_f32(const uint16_t *packet, float *y, uint8_t *all_finite,
     return 0;
 }
 
-/* float32 (n) to 16-bit floats: bfloat16 or IEEE binary16. Beyond the range of the latter:
- * infinity. */
+/* Convert n float32 values to bfloat16 or IEEE binary16. Overflow gives infinity. */
 int mpidl_half_pack_f32(const float *x, uint16_t *out, long n, int bf16) {
     int64_t i = 0;
     if (bf16) {
@@ -336,7 +337,7 @@ int mpidl_half_pack_f32(const float *x, uint16_t *out, long n, int bf16) {
     return 0;
 }
 
-/* 16-bit floats (n) to y, or `sign` times onto y where sign is not 0. */
+/* Convert n 16-bit floats into y, or add `sign` times them to y if sign is not 0. */
 int mpidl_half_unpack_f32(const uint16_t *x, float *y, long n, int bf16, int sign) {
     const float keep = sign ? 1 : 0, factor = sign ? (float)sign : 1;
     int64_t i = 0;

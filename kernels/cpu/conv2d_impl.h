@@ -1,14 +1,14 @@
-/* 2-D convolution, NHWC, direct: no im2col. In a padded NHWC image the kw * ci inputs under one
- * kernel row are contiguous, so a convolution is, for each kernel row, a matrix product whose left
- * rows overlap. The tile keeps TILE_ROWS output pixels times TILE_VECTORS vectors of output
- * channels in registers.
- */
+/* Direct 2-D convolution in NHWC, without im2col.
+ *
+ * In a padded NHWC image, the kw * ci inputs under one kernel row are contiguous. Each kernel row
+ * is therefore a matmul whose left operand has overlapping rows. A tile keeps TILE_ROWS output
+ * pixels times TILE_VECTORS vectors of output channels in registers. */
 
 typedef struct {
     long height, width, channels; /* of one source image */
     long step; /* distance of its pixels in the padded image: 1, or the stride in an input gradient
                 */
-    long top, left; /* zeros before it */
+    long top, left; /* leading zero padding */
     long padded_height, padded_width;
 } NAME(padding_t);
 
@@ -34,7 +34,7 @@ ALWAYS_INLINE void NAME(store)(REAL *to, VEC value, long count) {
         for (long i = 0; i < count; i++) to[i] = value[i];
 }
 
-/* rows output pixels times one panel of output channels. */
+/* Compute `rows` output pixels for one panel of output channels. */
 ALWAYS_INLINE void NAME(forward_tile)(const int rows, const REAL *a, long a_step, long a_line,
                                       long kh, long depth, const REAL *panel, const REAL *bias,
                                       int relu, REAL *out, long out_channels, long channels) {
@@ -61,14 +61,14 @@ ALWAYS_INLINE void NAME(forward_tile)(const int rows, const REAL *a, long a_step
     for (int r = 0; r < rows; r++)
 #pragma GCC unroll 2
         for (int v = 0; v < TILE_VECTORS; v++) {
-            /* x < 0 ? 0 : x keeps a NaN, so that a broken network is noticed */
+            /* x < 0 ? 0 : x propagates NaN, so that divergence is detected */
             if (relu) acc[r][v] = (VEC)((IVEC)acc[r][v] & ~(IVEC)(acc[r][v] < (REAL)0));
             NAME(store)(out + r * out_channels + v * LANES, acc[r][v], channels - v * LANES);
         }
 }
 
-/* depth rows of one kernel row times one panel of output channels, summed over some rows of output
- * pixels and added to dw. */
+/* Add to dw the gradient of some weights of one kernel row and one panel of output channels, summed
+ * over several rows of output pixels. */
 ALWAYS_INLINE void NAME(weight_tile)(const int rows, const REAL *a, long a_step, long a_line,
                                      const REAL *dy, long dy_channels, long out_height,
                                      long out_width, REAL *dw, long dw_channels) {
@@ -215,7 +215,7 @@ int NAME(conv2d_backward_weights)(const REAL *in, const REAL *dout, REAL *dw, RE
     REAL *widened =
         wide == g->outputs ? NULL : NAME(zeros)(SCRATCH_OUTPUT, pixels * wide * mpidl_threads);
     if (!padded || !sums || (wide != g->outputs && !widened)) return MPIDL_NO_MEMORY;
-    PARALLEL { /* each thread goes through all images for its own tiles of dw */
+    PARALLEL { /* each thread loops over all images for its tiles of dw */
         REAL *own = padded + THREAD * space,
              *wider = widened ? widened + THREAD * pixels * wide : NULL;
         for (long i = 0; i < g->n; i++) {

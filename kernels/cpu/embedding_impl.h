@@ -1,4 +1,4 @@
-/* Rows of a table, by number. */
+/* Embedding lookup and its gradient. */
 
 /* y (count, width) = table[ids]. */
 int NAME(embedding_forward)(const REAL *table, const int64_t *ids, REAL *y, long count,

@@ -1,8 +1,8 @@
-/* Samples moved, mirrored and turned, from an element type GIVEN: out = in * scale + shift, fill
- * beyond an edge that is EDGE_FILL. Included by augment_impl.h for each GIVEN. */
+/* Shift, flip and rotate samples of element type GIVEN, with out = in * scale + shift, and `fill`
+ * past an EDGE_FILL edge. augment_impl.h includes this file once per GIVEN. */
 
-/* A copy in whole blocks, the last of which overlaps the one before: short rows would take longer
- * in the call of memcpy. */
+/* Copy in whole blocks, the last overlapping the previous one. Faster than memcpy for short rows.
+ */
 ALWAYS_INLINE void GATHER(copy)(GIVEN *restrict out, const GIVEN *restrict in, long count) {
     if (count < 16)
         for (long i = 0; i < count; i++) out[i] = in[i];
@@ -13,7 +13,7 @@ ALWAYS_INLINE void GATHER(copy)(GIVEN *restrict out, const GIVEN *restrict in, l
         }
 }
 
-/* Pixels of c channels in reverse order. */
+/* Copy pixels of c channels in reverse order. */
 ALWAYS_INLINE void GATHER(reverse)(const GIVEN *restrict in, GIVEN *restrict out, long pixels,
                                    long c) {
     if (c == 1 && sizeof(GIVEN) == 1 && pixels >= 16)
@@ -30,13 +30,13 @@ ALWAYS_INLINE void GATHER(reverse)(const GIVEN *restrict in, GIVEN *restrict out
             for (long k = 0; k < c; k++) out[c * i + k] = in[c * (pixels - 1 - i) + k];
 }
 
-/* `run` pixels of c channels, from source pixels `step` elements apart. */
+/* Copy `run` pixels of c channels from source pixels that are `step` elements apart. */
 ALWAYS_INLINE void GATHER(run)(const REAL *restrict in, long step, REAL *restrict out, long run,
                                long c) {
     const long count = run * c;
-    if (step == c && count >= 8 && count <= 64) /* the call of memcpy would take longer */
+    if (step == c && count >= 8 && count <= 64) /* faster than calling memcpy */
         for (long at = 0; at < count; at += 8) {
-            const long from = at + 8 > count ? count - 8 : at; /* overlaps the one before */
+            const long from = at + 8 > count ? count - 8 : at; /* overlapping block */
             memcpy(out + from, in + from, 8 * sizeof(REAL));
         }
     else if (step == c) memcpy(out, in, (size_t)count * sizeof(REAL));
@@ -53,8 +53,8 @@ ALWAYS_INLINE void GATHER(fill)(REAL *out, long count, REAL value) {
     for (long i = 0; i < count; i++) out[i] = value;
 }
 
-/* A row of `count` pixels whose source pixels lie along one axis: from element `first` on, forwards
- * or backwards (sign), `step` elements apart. */
+/* Copy a row of `count` pixels from one source axis, starting at element `first`, in direction
+ * `sign`, with a stride of `step` elements. */
 ALWAYS_INLINE void GATHER(row)(const REAL *in, long step, long size, long edge, long first,
                                long sign, REAL *out, long count, long c, REAL fill) {
     for (long done = 0, run; done < count; done += run) {
@@ -69,8 +69,7 @@ ALWAYS_INLINE void GATHER(row)(const REAL *in, long step, long size, long edge, 
     }
 }
 
-/* The columns of `count` rows of a result, from rows `step` elements apart in x, that lie beyond an
- * edge. */
+/* Write the out-of-bounds columns of `count` result rows. Source rows are `step` elements apart. */
 ALWAYS_INLINE void GATHER(sides)(const GIVEN *x, long step, GIVEN *out, long count,
                                  const augment_geometry *g, reach w) {
     const long c = g->c;
@@ -81,7 +80,7 @@ ALWAYS_INLINE void GATHER(sides)(const GIVEN *x, long step, GIVEN *out, long cou
                 GATHER(copy)(out + j * c, x + fold(j + w.first, g->w, g->edge_w) * c, c);
 }
 
-/* As `sides`, all columns; none beyond an edge that is EDGE_FILL. */
+/* Write all columns of `count` result rows, except those past an EDGE_FILL edge. */
 ALWAYS_INLINE void GATHER(rows)(const GIVEN *x, long step, GIVEN *out, long count,
                                 const augment_geometry *g, reach w) {
     const long run = (w.high - w.low) * g->c;
@@ -93,12 +92,12 @@ ALWAYS_INLINE void GATHER(rows)(const GIVEN *x, long step, GIVEN *out, long coun
         GATHER(sides)(x, step, out, count, g, w);
 }
 
-/* A sample whose axes keep their places, in its own type: out of x, or where columns are mirrored
- * out of x reversed as a whole. Nothing is written beyond an edge that is EDGE_FILL. */
+/* Gather a sample without swapping axes or converting its type. If columns are mirrored, x is the
+ * fully reversed sample. Elements past an EDGE_FILL edge are not written. */
 ALWAYS_INLINE void GATHER(collect)(const GIVEN *x, GIVEN *out, const augment_geometry *g,
                                    placement p, reach w) {
     const long row = g->w * g->c, plane = g->h * row;
-    const int down = p.mirrored[1] != p.mirrored[2]; /* rows of x are taken from the last on */
+    const int down = p.mirrored[1] != p.mirrored[2]; /* read rows bottom-up */
     const reach h = within(p.shift[1], p.mirrored[1], g->h, g->oh);
     for (long d = 0; d < g->od; d++) {
         const long from = fold(d + p.shift[0], g->d, g->edge_d);
@@ -114,7 +113,7 @@ ALWAYS_INLINE void GATHER(collect)(const GIVEN *x, GIVEN *out, const augment_geo
     }
 }
 
-/* Give all that lies beyond an edge that is EDGE_FILL the value `beyond`. */
+/* Set all elements past an EDGE_FILL edge to `beyond`. */
 ALWAYS_INLINE void GATHER(surround)(REAL *out, const augment_geometry *g, placement p, reach w,
                                     REAL beyond) {
     const long c = g->c;
@@ -131,8 +130,8 @@ ALWAYS_INLINE void GATHER(surround)(REAL *out, const augment_geometry *g, placem
         }
 }
 
-/* A sample whose axes keep their places; `held` has room for it and its result. It is collected in
- * its own type and converted as a whole, in one long vector loop. */
+/* Transform a sample without swapping axes. `held` is scratch space for the sample and its result.
+ * Gathering in the source type first lets the conversion run as one long vector loop. */
 ALWAYS_INLINE void GATHER(move)(const GIVEN *x, GIVEN *held, REAL *out, const augment_geometry *g,
                                 placement p, REAL a, REAL b, REAL beyond) {
     const long pixels = g->d * g->h * g->w, size = g->od * g->oh * g->ow * g->c;
@@ -149,20 +148,20 @@ ALWAYS_INLINE void GATHER(move)(const GIVEN *x, GIVEN *held, REAL *out, const au
     if (open && beyond != b) GATHER(surround)(out, g, p, w, beyond);
 }
 
-/* Give `width` elements of each of `count` rows the value `beyond`, one column or four after
- * another: stores alone, as reading what was just written would take longer. */
+/* Set `width` elements in each of `count` rows to `beyond`, one or four columns at a time. Uses
+ * only stores, because reloading freshly written data is slower. */
 ALWAYS_INLINE void GATHER(flank)(REAL *out, long count, long row, long width, REAL beyond) {
     const long block = width < 4 ? 1 : 4;
     for (long k = 0; k < width; k += block) {
-        REAL *at = out + (k + block > width ? width - block : k); /* overlaps the one before */
+        REAL *at = out + (k + block > width ? width - block : k); /* overlaps */
         for (long i = 0; i < count; i++, at += row)
             if (block == 1) at[0] = beyond;
             else at[0] = at[1] = at[2] = at[3] = beyond;
     }
 }
 
-/* As `move`, for planes that keep their size, with edges that are EDGE_FILL: all elements are
- * shifted alike and converted in one vector loop, and what came round an edge is written over. */
+/* Fast path of `move` for uncropped planes with EDGE_FILL edges: shift and convert all elements in
+ * one vector loop, then overwrite those that wrapped around an edge. */
 ALWAYS_INLINE void GATHER(slide)(const GIVEN *x, GIVEN *held, REAL *out, const augment_geometry *g,
                                  placement p, REAL a, REAL b, REAL beyond) {
     const long c = g->c, row = g->w * c;
@@ -187,7 +186,7 @@ ALWAYS_INLINE void GATHER(slide)(const GIVEN *x, GIVEN *held, REAL *out, const a
     GATHER(flank)(out + h.low * row + w.high * c, rows, row, row - w.high * c, beyond);
 }
 
-/* A sample whose axes h and w are swapped; `held` has room for it. */
+/* Transform a sample whose h and w axes are swapped. `held` is scratch space for the sample. */
 ALWAYS_INLINE void GATHER(turn)(const GIVEN *x, REAL *held, REAL *out, const augment_geometry *g,
                                 placement p, REAL a, REAL b, REAL beyond) {
     const long row = g->w * g->c, plane = g->h * row, side = g->ow;

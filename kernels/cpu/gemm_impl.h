@@ -1,13 +1,11 @@
-/* Matrix products of any strides. Blocks of A and of B are copied so that a tile reads memory in
- * one direction, unless the copy would be read a few times only; how that is done, and how many
- * threads do it, changes no bit of the result (see tile.h): a batch computed in parts gives the
- * same.
- */
+/* GEMM with arbitrary strides. Blocks of A and B are packed so that a tile reads memory
+ * sequentially, unless the packed copy would be used only a few times. Results are bitwise
+ * independent of the packing, the thread count and the number of rows (see tile.h). */
 #include "transpose.h"
 #define DEPTH 256              /* a panel of B of this depth stays in the first-level cache */
 #define CHUNK (16 * TILE_ROWS) /* rows of A that stay in the second-level cache */
 #define WIDTH (64 * PANEL)     /* columns of B that are packed at once */
-#define FEW 8                  /* uses of a packed factor that do not pay for packing it */
+#define FEW 8                  /* packing does not pay off for this few uses */
 
 typedef struct {
     const REAL *a, *b, *bias;
@@ -18,8 +16,8 @@ typedef struct {
 
 #define GROUPS ((TILE_ROWS + LANES - 1) / LANES) /* vectors that hold a column of a tile */
 
-/* TILE_ROWS rows of `depth` neighbors each, as [k][TILE_ROWS]. The last vector of a column is
- * written beyond it, and overwritten by the next one: `packed` has room for one more vector. */
+/* Pack TILE_ROWS contiguous rows of `depth` elements as [k][TILE_ROWS]. The last vector of each
+ * column spills into the next column, so `packed` needs room for one extra vector. */
 static void NAME(pack_rows)(const REAL *a, long a_row, long depth, REAL *packed) {
     long k = 0;
     for (; k + LANES <= depth; k += LANES) {
@@ -43,9 +41,9 @@ static void NAME(pack_rows)(const REAL *a, long a_row, long depth, REAL *packed)
         for (long r = 0; r < TILE_ROWS; r++) packed[k * TILE_ROWS + r] = a[r * a_row + k];
 }
 
-#define NEAR 8 /* steps of k: neighbors in memory are read while they are in the cache */
+#define NEAR 8 /* steps of k per block, so that adjacent data is read while cached */
 
-/* `tiles` tiles whose rows lie side by side, as [tile][k][TILE_ROWS]. */
+/* Pack `tiles` tiles of a column-contiguous A as [tile][k][TILE_ROWS]. */
 static void NAME(pack_columns)(const REAL *a, long a_k, long tiles, long depth, REAL *packed) {
     for (long k0 = 0; k0 < depth; k0 += NEAR)
         for (long t = 0; t < tiles; t++)
@@ -54,7 +52,7 @@ static void NAME(pack_columns)(const REAL *a, long a_k, long tiles, long depth, 
                        TILE_ROWS * sizeof(REAL));
 }
 
-/* Rows [i, i + rows) of A at k0, as [tile][k][TILE_ROWS]. */
+/* Pack rows [i, i + rows) of A at k0 as [tile][k][TILE_ROWS]. */
 static void NAME(pack_a)(const NAME(gemm_t) * g, long i, long rows, long k0, long depth,
                          REAL *packed) {
     if (g->a_row == 1) {
@@ -75,7 +73,7 @@ static void NAME(pack_a)(const NAME(gemm_t) * g, long i, long rows, long k0, lon
     }
 }
 
-/* Columns [j, j + cols) of B at k0, as [k][PANEL]. */
+/* Pack columns [j, j + cols) of B at k0 as [k][PANEL]. */
 static void NAME(pack_b)(const NAME(gemm_t) * g, long j, long cols, long k0, long depth,
                          REAL *packed) {
     const REAL *b = g->b + k0 * g->b_k + j * g->b_col;
@@ -103,7 +101,7 @@ static void NAME(pack_b)(const NAME(gemm_t) * g, long j, long cols, long k0, lon
         for (long k = done; k < depth; k++) packed[k * PANEL + q] = b[k * g->b_k + q * g->b_col];
 }
 
-/* The bias and the ReLU of a finished tile. */
+/* Apply bias and ReLU to a finished tile. */
 static void NAME(finish)(const NAME(gemm_t) * g, REAL *tile, long row, long rows, long j,
                          long cols) {
     const REAL *bias = g->bias ? g->bias + j : NULL;
@@ -126,8 +124,8 @@ static void NAME(finish)(const NAME(gemm_t) * g, REAL *tile, long row, long rows
         }
 }
 
-/* A tile of C at (i, j): `rows` rows times `cols` columns. Its last visit adds the bias and applies
- * the ReLU. */
+/* Update the `rows` x `cols` tile of C at (i, j). The last block of k also applies bias and ReLU.
+ */
 static void NAME(gemm_block)(const NAME(gemm_t) * g, const REAL *a, long a_row, long a_k,
                              const REAL *b, long b_k, long i, long rows, long j, long cols,
                              long depth, int first, int last) {
@@ -150,7 +148,7 @@ static void NAME(gemm_block)(const NAME(gemm_t) * g, const REAL *a, long a_row, 
                 out[r * g->c_row + q * g->c_col] = scratch[r * PANEL + q];
 }
 
-/* Every row and column of a tile; the strides that are known at compile time save registers. */
+/* Update a full-size tile. Strides that are compile-time constants save registers. */
 static void NAME(gemm_full)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k,
                             REAL *tile, long row, long depth, int first) {
 #pragma GCC unroll 16
@@ -166,7 +164,7 @@ static void NAME(gemm_full)(const REAL *a, long a_row, long a_k, const REAL *b, 
 #undef CALL
 }
 
-/* Few rows: copying B would cost as much as using it. Sums are cut where `gemm` cuts them. */
+/* Path for few rows, for which packing B does not pay off. Splits sums as `gemm` does. */
 static void NAME(gemm_thin)(const NAME(gemm_t) * g) {
     for (long k0 = 0; k0 < g->k || k0 == 0; k0 += DEPTH) {
         const long depth = g->k - k0 < DEPTH ? g->k - k0 : DEPTH;
@@ -178,13 +176,13 @@ static void NAME(gemm_thin)(const NAME(gemm_t) * g) {
     }
 }
 
-/* The columns [j0, j0 + width) of a chunk of rows. The first chunk packs B for all. A factor whose
- * packed parts would be read a few times only is read where it is. */
+/* Compute columns [j0, j0 + width) of a chunk of rows. The first chunk packs B for all chunks. An
+ * operand that would be used only a few times is read unpacked. */
 static void NAME(gemm_chunk)(const NAME(gemm_t) * g, long i, long j0, long width, long k0,
                              long depth, REAL *packed_a, REAL *packed_b) {
     const long chunk = g->m - i < CHUNK ? g->m - i : CHUNK;
     const int keep_a = g->n <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1);
-    const int keep_b = 2 * g->m <= FEW * TILE_ROWS && g->b_col == 1; /* its rows lie apart */
+    const int keep_b = 2 * g->m <= FEW * TILE_ROWS && g->b_col == 1; /* its rows are strided */
     const int last = k0 + depth == g->k, first = k0 == 0 && !g->accumulate;
     const REAL *a = keep_a ? g->a + i * g->a_row + k0 * g->a_k : packed_a;
     const long a_row = keep_a ? g->a_row : 1, a_k = keep_a ? g->a_k : TILE_ROWS;
@@ -230,7 +228,7 @@ int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_
         return 0;
     }
     const long width = g.n < WIDTH ? PANELS(g.n) * PANEL : WIDTH;
-    const long part_a = CHUNK * DEPTH + LANES; /* with what pack_rows writes beyond its end */
+    const long part_a = CHUNK * DEPTH + LANES; /* plus the spill of pack_rows */
     REAL *packed = mpidl_scratch(SCRATCH_GEMM, (size_t)(part_a + width * DEPTH) * sizeof(REAL));
     if (!packed) return MPIDL_NO_MEMORY;
     for (long k0 = 0; k0 < k || k0 == 0; k0 += DEPTH)
@@ -248,7 +246,7 @@ int mpidl_gemm_bfloat16(const float *a, long a_row, long a_k, const float *b, lo
                         int relu, int accumulate);
 #endif
 
-/* The same, with factors rounded to bfloat16 where that is set. */
+/* Like gemm_exact, but rounds the operands to bfloat16 if that is enabled. */
 int NAME(gemm)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, long b_col, REAL *c,
                long c_row, long c_col, const REAL *bias, long m, long n, long k, int relu,
                int accumulate) {

@@ -1,17 +1,17 @@
-/* Products of float32 activations, quantized on the way in, with int8 weights.
-
-   Activations become bytes q + 128 with one scale for each row (of a convolution: for each image);
-   the 128 is taken back by what the sums start from, -128 times the sums of the columns. Weights
-   lie in panels of 32 columns: (panels, groups of 4 inputs, 32, 4), padded with zeros. Group g of
-   an output lies at[g] bytes behind the first one, so that a convolution needs no columns: the
-   bytes of an image, with its padding, are read where they are. Sums are exact integers: neither
-   threads nor ways change a bit of them: tiles (AMX-INT8), dot products of fours (AVX512-VNNI,
-   AVX-VNNI), or sums of products of 16 bits. */
+/* Matmul and convolution of dynamically quantized float32 activations with int8 weights.
+ *
+ * Activations become bytes q + 128, with one scale per row (per image in a convolution). The offset
+ * is canceled by starting each sum at -128 times the column's sum of weights. Weights are stored in
+ * zero-padded panels of 32 columns: (panels, groups of 4 inputs, 32, 4). Input group g of an output
+ * is at byte offset at[g], so a convolution reads the padded image directly, without im2col.
+ *
+ * Sums are exact integers. Results are thus identical for any thread count and implementation:
+ * AMX-INT8 tiles, AVX512-VNNI or AVX-VNNI dot products, or 16-bit multiply-adds. */
 #include "dots.h"
 
 enum { COLUMNS = 32, GROUP = 4, BLOCK = 96, ROWS = 14, SLACK = 64 };
 
-/* A matrix, and what becomes of its sums. */
+/* A weight matrix and its epilogue (scales, bias, ReLU). */
 typedef struct {
     const int8_t *w;
     const int32_t *base;
@@ -28,8 +28,8 @@ static long panel_width(const matrix *m, long column) {
     return m->cols - column < COLUMNS ? m->cols - column : COLUMNS;
 }
 
-/* The bias of a panel, or zeros: a sum whose addend is not chosen on the way is rounded once, by
- * all ways. */
+/* Load the bias of a panel, or zeros. Adding it unconditionally makes all implementations round the
+ * same way. */
 static void find_shift(const matrix *m, long column, float *shift) {
     memset(shift, 0, COLUMNS * sizeof(float));
     if (m->bias) memcpy(shift, m->bias + column, (size_t)panel_width(m, column) * sizeof(float));
@@ -40,7 +40,7 @@ static void find_shift(const matrix *m, long column, float *shift) {
 #endif
 
 #ifdef HAS_WIDE_DOTS
-/* Outputs of one panel, all 32 columns; `rows` is known at compile time, so that the sums live in
+/* Compute all 32 columns of one panel. `rows` is a compile-time constant, so that the sums stay in
  * registers. */
 ALWAYS_INLINE void vnni_tile(const int rows, const uint8_t *q, const long *start,
                              const float *scale, const matrix *m, long column, const float *shift,
@@ -75,7 +75,7 @@ ALWAYS_INLINE void vnni_tile(const int rows, const uint8_t *q, const long *start
             const floats16 y =
                 __builtin_convertvector(sum[r][half], floats16) * (steps * scale[r]) +
                 *(const floats16 *)(shift + 16 * half);
-            /* a NaN is not below 0 */
+            /* the comparison propagates NaN */
             *(floats16 *)(out + r * line + 16 * half) = (floats16)((ints16)y & (~(y < 0) | kept));
         }
     }
@@ -90,7 +90,7 @@ static void vnni_panel(long rows, const uint8_t *q, const long *start, const flo
     float shift[COLUMNS], edge[ROWS * COLUMNS];
     find_shift(m, column, shift);
     for (long tile = 0, r = 0; tile < tiles; tile++) {
-        const long count = (rows - r) / (tiles - tile); /* tiles of about one size */
+        const long count = (rows - r) / (tiles - tile); /* tiles of similar size */
         float *to = width < COLUMNS ? edge : out + column;
         FOR_14_ROWS(count, CALL)
         for (long i = 0; i < count && to == edge; i++)
@@ -101,7 +101,7 @@ static void vnni_panel(long rows, const uint8_t *q, const long *start, const flo
 #undef CALL
 #endif
 
-/* sum (rows, 32) += q by a panel, for at most FEW rows. */
+/* sum (rows, 32) += q times a panel, for at most FEW rows. */
 enum { FEW = 3 };
 typedef void panel_sum(long rows, int32_t (*sum)[COLUMNS], const uint8_t *q, const long *start,
                        const matrix *m, const int8_t *w);
@@ -231,8 +231,8 @@ static void vex_panel(long rows, const uint8_t *q, const long *start, const floa
 #endif
 
 #ifdef HAS_WIDE_DOTS
-/* Rows lie at even distances, and their groups side by side. What is read beyond the rows and the
- * last group does not count: its weights are 0, and its sums are not used. */
+/* Requires evenly spaced rows with contiguous groups. Reads past the last row and group are
+ * harmless: the weights there are 0, or the sums are discarded. */
 static void amx_panel(long rows, const uint8_t *q, const long *start, const float *scale,
                       const matrix *m, long column, float *out) {
     const int8_t *w = m->w + column * m->groups * GROUP;
@@ -275,7 +275,7 @@ static void amx_panel(long rows, const uint8_t *q, const long *start, const floa
 }
 #endif
 
-/* Tiles of 32 rows do as much work for a few. */
+/* Choose the implementation. An AMX tile costs as much for a few rows as for 32. */
 static panel_product *best_product(long rows) {
     (void)rows;
 #ifdef HAS_DOTS
@@ -291,7 +291,7 @@ static panel_product *best_product(long rows) {
     return plain_panel;
 }
 
-/* Whether a product takes any `start` and `at`. */
+/* Return whether an implementation supports arbitrary `start` and `at` offsets. */
 static int reads_anywhere(panel_product *product) {
 #ifdef HAS_WIDE_DOTS
     if (product == amx_panel) return 0;
@@ -299,13 +299,13 @@ static int reads_anywhere(panel_product *product) {
     return product != NULL;
 }
 
-/* The scale that undoes bytes round(x * factor) + 128: NaN where x is not finite. */
+/* Return the dequantization scale for bytes round(x * factor) + 128, or NaN if x is not finite. */
 static float scale_of(const float *x, long n, float *factor) {
     uint32_t top = 0;
     for (long i = 0; i < n; i++) {
         uint32_t bits;
         memcpy(&bits, x + i, 4);
-        bits &= 0x7fffffff; /* magnitudes are ordered as integers are */
+        bits &= 0x7fffffff; /* magnitudes compare like integers */
         top = bits > top ? bits : top;
     }
     float peak;
@@ -316,7 +316,7 @@ static float scale_of(const float *x, long n, float *factor) {
 }
 
 static void to_bytes(const float *x, uint8_t *q, long n, float factor) {
-    if (factor == 0) { /* x may hold numbers that are not finite */
+    if (factor == 0) { /* x may contain non-finite values */
         memset(q, 128, (size_t)n);
         return;
     }
@@ -329,7 +329,7 @@ int mpidl_int8_dense_f32(const float *x, const int8_t *w, const int32_t *base, c
                          long groups, int relu) {
     const long width = groups * GROUP, most = BLOCK * mpidl_threads;
     const size_t places = (size_t)(groups + most) * sizeof(long);
-    /* behind the last rows, what tiles read beyond them */
+    /* with padding for tiles that read past the last row */
     const size_t bytes = (size_t)((most + 32) * width + SLACK) + (size_t)most * sizeof(float);
     char *memory = mpidl_scratch(SCRATCH_OTHER, places + bytes);
     if (!memory) return MPIDL_NO_MEMORY;
@@ -362,7 +362,7 @@ int mpidl_int8_dense_f32(const float *x, const int8_t *w, const int32_t *base, c
     return 0;
 }
 
-/* The bytes of an image with 128, which stands for 0, around it; the edges are there already. */
+/* Quantize an image into a padded buffer whose border is already 128, which represents 0. */
 static float put_image(const float *x, uint8_t *q, const conv_geometry *g) {
     const long line = g->w * g->c, h = g->h + 2 * g->ph, w = (g->w + 2 * g->pw) * g->c;
     float factor;
@@ -374,8 +374,8 @@ static float put_image(const float *x, uint8_t *q, const conv_geometry *g) {
     return scale;
 }
 
-/* Where the groups of an output lie (`at`), and where each output begins (`start`). The inputs
- * below an output are runs of bytes: a line of the kernel, or a pixel where it is dilated. */
+/* Compute the offset of each input group (`at`) and of each output's window (`start`). A window
+ * consists of contiguous runs of bytes: kernel rows, or single pixels if dilated. */
 static void find_places(const conv_geometry *g, long *at, long *start) {
     const long h = g->h + 2 * g->ph, w = (g->w + 2 * g->pw) * g->c;
     const long parts = g->dw == 1 ? 1 : g->kw, run = g->dw == 1 ? g->kw * g->c : g->c;
@@ -390,7 +390,7 @@ static void find_places(const conv_geometry *g, long *at, long *start) {
                 *start++ = (z * g->sd * h + y * g->sh) * w + x * g->sw * g->c;
 }
 
-/* out = the maximum of each window of pool x pool pixels of y; a NaN stays. */
+/* Max-pool y over pool x pool windows into out, propagating NaN. */
 static void take_largest(const float *y, float *out, const conv_geometry *g, long pool) {
     const long cols = g->outputs;
     for (long i = 0; i < g->oh / pool; i++)
@@ -406,7 +406,7 @@ static void take_largest(const float *y, float *out, const conv_geometry *g, lon
         }
 }
 
-/* The bytes below each of `rows` outputs side by side, where a product needs them so. */
+/* Copy the windows of `rows` outputs into contiguous rows (im2col), for the AMX implementation. */
 static void line_up(long rows, const uint8_t *q, const long *start, const conv_geometry *g,
                     const matrix *m, uint8_t *to) {
     const long runs = g->kd * g->kh * (g->dw == 1 ? 1 : g->kw), run = m->groups / runs;
@@ -415,7 +415,7 @@ static void line_up(long rows, const uint8_t *q, const long *start, const conv_g
             memcpy(to, q + start[r] + m->at[i], (size_t)(run * GROUP));
 }
 
-/* Every column of y (pixels, outputs) from the bytes of an image. lined: room for `line_up`. */
+/* Compute y (pixels, outputs) from a quantized image. `lined` is scratch space for `line_up`. */
 static void multiply_image(panel_product *product, long pixels, const uint8_t *q, const long *start,
                            const float *scale, const conv_geometry *g, const matrix *m,
                            uint8_t *lined, float *y) {
@@ -429,8 +429,8 @@ static void multiply_image(panel_product *product, long pixels, const uint8_t *q
     }
 }
 
-/* out = act(x convolved with w + bias), one group of channels, one scale for each image of x. With
- * pool > 1 (of images in a plane), the maximum of each window of pool x pool pixels of that. */
+/* out = act(x convolved with w + bias), ungrouped, with one scale per image. If pool > 1 (2-D
+ * only), the result is max-pooled over pool x pool windows. */
 int mpidl_int8_conv_f32(const float *x, const int8_t *w, const int32_t *base, const float *scales,
                         const float *bias, float *out, const conv_geometry *g, long panels,
                         long groups, long pool, long outs, int relu) {

@@ -1,5 +1,5 @@
-/* What the data loader does for each window, each in one call without Python's lock: permutations
-   of many short rows, and many reads of files. Called through mpidl.data.storage.native. */
+/* Batched helpers for the data loader: shuffling many short rows and reading many file ranges, each
+ * in one call without the GIL. Called through mpidl.data.storage.native. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdint.h>
@@ -13,8 +13,8 @@ static uint64_t mix(uint64_t z) {
     return z ^ (z >> 31);
 }
 
-/* Shuffle every row x[starts[r], starts[r + 1]) by the numbers of the key of its own (Fisher and
-   Yates). Rows have fewer than 2^32 elements. */
+/* Shuffle each row x[starts[r], starts[r + 1]) with its key (Fisher-Yates). Rows must have fewer
+ * than 2^32 elements. */
 void mpidl_shuffle_rows(int64_t *x, const int64_t *starts, const uint64_t *keys, int64_t rows) {
     for (int64_t r = 0; r < rows; r++) {
         int64_t *row = x + starts[r];
@@ -28,8 +28,8 @@ void mpidl_shuffle_rows(int64_t *x, const int64_t *starts, const uint64_t *keys,
     }
 }
 
-/* Read all of [offset, offset + bytes) of a file: 0, or minus the error number, or 1 + the offset
-   where the file ends too early. */
+/* Read all of [offset, offset + bytes) from a file. Return 0, -errno, or 1 + the offset of a
+ * premature end of file. */
 static int64_t read_all(int file, uint8_t *out, int64_t bytes, int64_t offset) {
     while (bytes > 0) {
         ssize_t got = pread(file, out, (size_t)bytes, (off_t)offset);
@@ -41,13 +41,13 @@ static int64_t read_all(int file, uint8_t *out, int64_t bytes, int64_t offset) {
     return 0;
 }
 
-/* Read ranges of rows of a chunked dataset into out, one after another. Range i is the rows
-   ranges[2 i] .. ranges[2 i + 1] - 1; chunk c has chunk_rows rows, at offsets[c] of the file, and a
-   negative offset is not known. Chunks that are neighbors in the file are read together. Returns
-   what read_all returns; done: the rows that were read. The caller has checked that all fits. */
+/* Read row ranges of a chunked HDF5 dataset consecutively into out. Range i is the rows ranges[2 i]
+ * .. ranges[2 i + 1] - 1. Chunk c has chunk_rows rows and starts at file offset offsets[c], which
+ * is negative if unknown. Adjacent chunks are read together. Return the status of read_all; `done`
+ * receives the number of rows read. The caller checks all bounds. */
 int64_t mpidl_read_rows(int64_t file, const int64_t *ranges, const int64_t *offsets, uint8_t *out,
                         int64_t count, int64_t chunks, int64_t chunk_rows, int64_t row_bytes) {
-    int64_t from = 0, bytes = 0; /* what is to be read together */
+    int64_t from = 0, bytes = 0; /* the pending merged read */
     for (int64_t i = 0; i < count; i++) {
         for (int64_t row = ranges[2 * i]; row < ranges[2 * i + 1];) {
             int64_t chunk = row / chunk_rows, stop = (chunk + 1) * chunk_rows;

@@ -1,8 +1,8 @@
 /* Softmax and cross-entropy, fused, with the maximum subtracted first. */
 
-/* loss[r] = -sum of target * log softmax(logits[r]); target is 1 - smoothing at the label, and
- * smoothing / classes everywhere; dlogits = (softmax - target) * scale; hit[r] = argmax == label. A
- * row with a negative label counts nothing. */
+/* loss[r] = -sum of target * log softmax(logits[r]). The target is smoothing / classes for every
+ * class, plus 1 - smoothing at the label. dlogits = (softmax - target) * scale, and hit[r] =
+ * (argmax == label). Rows with a negative label are ignored. */
 int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL *loss,
                                 REAL *dlogits, uint8_t *hit, long rows, long classes, double scale,
                                 double smoothing) {
@@ -33,7 +33,7 @@ int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL 
             all += z[c] - top;
         }
         loss[r] = (REAL)log((double)sum) - full * (z[label] - top);
-        if (spread > 0) loss[r] -= spread * all; /* a class that is ruled out makes it infinite */
+        if (spread > 0) loss[r] -= spread * all; /* `all` is -inf if a class is masked */
         hit[r] = best == label;
         for (long c = 0; c < classes; c++) d[c] = (d[c] / sum - spread) * s;
         d[label] -= full * s;
@@ -41,8 +41,8 @@ int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL 
     return 0;
 }
 
-/* The same with a share of each class in a row's target; shares need not add up to 1, and smoothing
- * spreads their sum. hit[r]: whether the largest logit is that of the largest share. */
+/* Cross-entropy with soft targets. A row's targets need not sum to 1, and smoothing redistributes
+ * their sum. hit[r] is 1 if logits and targets have the same argmax. */
 int NAME(softmax_cross_entropy_shares)(const REAL *logits, const REAL *shares, REAL *loss,
                                        REAL *dlogits, uint8_t *hit, long rows, long classes,
                                        double scale, double smoothing) {

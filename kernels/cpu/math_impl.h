@@ -1,9 +1,9 @@
-/* exp, log, tanh, erf and sine that the compiler can vectorize: for float by polynomials (below
- * 3e-7 relative, erf 2e-7 absolute), for double by the C library; and long sums. Included by
- * *_impl.h files that need them. */
+/* Vectorizable exp, log, tanh, erf and sine, and blocked summation. float uses polynomials
+ * (relative error below 3e-7; for erf, absolute error 2e-7), and double uses the C library.
+ * Included by the *_impl.h files that need them. */
 
-/* Sums over many rows go block by block into `total`: one long sum in float loses what is added
- * late, 1 % of a million equal numbers. */
+/* Sums over many rows are accumulated in blocks. A single float accumulator drops late terms: the
+ * sum of a million equal numbers is off by 1 %. */
 #define SUM_BLOCK 256
 ALWAYS_INLINE void NAME(carry)(REAL *sums, double *total, long count) {
     for (long i = 0; i < count; i++) {
@@ -35,7 +35,7 @@ ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
     if (sizeof(REAL) == 8) return (REAL)tanh((double)x);
     const REAL a = x < 0 ? -x : x, small = x * x;
     const REAL e = NAME(fast_exp)(-2 * a), large = (1 - e) / (1 + e);
-    /* near 0 the difference would lose digits */
+    /* near 0, a series avoids cancellation */
     const REAL near = x * (1 + small * ((REAL)-0.333333333 +
                                         small * ((REAL)0.133333333 - small * (REAL)0.0539682540)));
     const REAL signed_large = x < 0 ? -large : large;

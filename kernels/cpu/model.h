@@ -1,4 +1,4 @@
-/* The instructions of dots.h in plain C, for tests: included there with -DMPIDL_MODEL. */
+/* Plain C emulation of the instructions in dots.h, for tests. Enabled by -DMPIDL_MODEL. */
 #pragma once
 #include <float.h>
 
@@ -9,7 +9,7 @@ static inline float model_flush(float x) {
     return fabsf(x) < FLT_MIN ? copysignf(0, x) : x;
 }
 
-/* c + a b, rounded once, of numbers that have 16 bits. */
+/* Return c + a b for bfloat16 a and b, rounded once. */
 static inline float model_add(float c, uint16_t a, uint16_t b) {
     const float x = model_flush(bf16_float(a)), y = model_flush(bf16_float(b));
     return model_flush(fmaf(x, y, model_flush(c)));
@@ -61,7 +61,7 @@ MODEL void model_begin(const tile_shape *shape) {
     model_configured = 1;
 }
 
-/* A tile; a processor raises an exception where none has a shape. */
+/* Return a tile register. Like the hardware, fail if tiles are not configured. */
 MODEL model_tile *model_ready(int number) {
     if (!model_configured) abort();
     return model_tiles + number;
@@ -74,7 +74,7 @@ MODEL void model_move(model_tile *tile, void *memory, long stride, int load) {
     }
 }
 
-/* Even and odd products have sums of their own, which start from 0 and are added at the end. */
+/* Even and odd products go into separate sums, which start from 0 and are added at the end. */
 MODEL void model_tile_bf16(model_tile *c, const model_tile *a, const model_tile *b) {
     for (int m = 0; m < 16; m++)
         for (int n = 0; n < 16; n++) {

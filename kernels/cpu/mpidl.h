@@ -1,10 +1,9 @@
-/* What every CPU kernel shares: the vector width of this instruction-set level, and the calling
- * convention.
+/* Definitions shared by all CPU kernels: the vector width of this instruction-set level, and the
+ * calling convention.
  *
- * Each kernel is written once in NAME_impl.h for an element type REAL and compiled twice, for float
- * and for double, by a NAME.c that includes typed.h. All arrays are C-contiguous; images are NHWC.
- * Functions return 0, or MPIDL_NO_MEMORY.
- */
+ * Each kernel is written once in NAME_impl.h for element type REAL, and kernels.c compiles it for
+ * float and double. All arrays are C-contiguous, and images are NHWC. Functions return 0 or
+ * MPIDL_NO_MEMORY. */
 #pragma once
 #include "../codes.h"
 #include "../geometry.h"
@@ -22,8 +21,8 @@
 #define THREADS 1
 #endif
 
-/* Threads divide the results among them and never a sum, so that their number does not change a
- * single bit. */
+/* Threads split the outputs, never a single sum, so results are bitwise independent of the thread
+ * count. */
 extern int mpidl_threads, mpidl_winograd;
 #define PRAGMA(text) _Pragma(#text)
 #define PARALLEL PRAGMA(omp parallel num_threads(mpidl_threads) if (mpidl_threads > 1))
@@ -34,7 +33,7 @@ extern int mpidl_threads, mpidl_winograd;
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
 
-/* How factors of float32 products are rounded to bfloat16, see bfloat16.c. */
+/* Implementations of matmul with bfloat16 operands; see bfloat16.c. */
 enum { BFLOAT16_OFF, BFLOAT16_PLAIN, BFLOAT16_AVX512, BFLOAT16_AMX };
 extern int mpidl_bfloat16;
 

@@ -1,9 +1,9 @@
-/* Normalization. Rows: layer norm (center) and RMS norm. Segments: x (segments, rows, cols) is
- * normalized for each segment and column: batch norm is one segment, group and instance norm have
- * one for each sample. */
+/* Normalization. The row kernels implement layer norm (with center) and RMS norm. The segment
+ * kernels normalize x (segments, rows, cols) per segment and column: batch norm has one segment,
+ * and group and instance norm have one per sample. */
 
-/* y = (x - mean) * rstd * gamma + beta for each row; without center mean is 0 and beta may be NULL.
- * Keeps mean and rstd (rows). */
+/* y = (x - mean) * rstd * gamma + beta for each row. Without center, mean is 0. beta may be NULL.
+ * Saves mean and rstd (rows). */
 int NAME(row_norm_forward)(const REAL *x, const REAL *gamma, const REAL *beta, REAL *y, REAL *mean,
                            REAL *rstd, long rows, long cols, double eps, int center) {
     PARALLEL_FOR(rows * cols)
@@ -124,8 +124,8 @@ int NAME(segment_affine)(const REAL *x, const REAL *scale, const REAL *shift, co
     return 0;
 }
 
-/* With y: dy = 0 where y <= 0 first, in place. Then sum_dy and sum_dyx (segments, cols): sums of dy
- * and of dy * (x - mean). */
+/* If y is given, first set dy = 0 wherever y <= 0. Then compute sum_dy and sum_dyx (segments,
+ * cols), the sums of dy and of dy * (x - mean). */
 int NAME(segment_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *mean, REAL *sum_dy,
                        REAL *sum_dyx, long segments, long rows, long cols) {
     double *scratch =

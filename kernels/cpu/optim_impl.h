@@ -88,8 +88,8 @@ int NAME(slot_scale)(REAL *x, const int64_t *starts, const int64_t *stops, const
     return 0;
 }
 
-/* p -= lr * g in blocks of 16 elements that have any gradient; the others are not even written:
- * other processes may be at them. */
+/* p -= lr * g, in blocks of 16 elements. Blocks with an all-zero gradient are not written, because
+ * other processes may be updating them. */
 int NAME(sparse_sgd)(REAL *p, const REAL *g, long n, double lr) {
     const REAL rate = (REAL)lr;
     for (long at = 0; at < n; at += 16) {

@@ -16,7 +16,7 @@ int NAME(bias_act)(REAL *y, const REAL *bias, long rows, long cols, int relu) {
     return 0;
 }
 
-/* y = max(x, 0); a NaN stays. x may be y. */
+/* y = max(x, 0), propagating NaN. x may be y. */
 int NAME(relu_forward)(const REAL *x, REAL *y, long n) {
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i++) y[i] = x[i] < 0 ? 0 : x[i];

@@ -1,7 +1,7 @@
 /* Max pooling, NHWC, windows of k x k that do not overlap (stride k); rows and columns that do not
  * fill a window are dropped. */
 
-/* Channels [0, count) of a window, whole vectors of them: a window stays in registers. */
+/* Pool channels [0, count) of one window in whole vectors, keeping the maxima in registers. */
 ALWAYS_INLINE void NAME(pool_vectors)(const REAL *window, long line, long c, long k, long count,
                                       REAL *top) {
     for (long j = 0; j < count; j += LANES) {

@@ -1,5 +1,5 @@
-/* Pooling with windows that may overlap and hang over the edge (padding counts neither as a maximum
- * nor in an average). NHWC. */
+/* NHWC pooling with windows that may overlap and extend into the padding. Padding is excluded from
+ * both maxima and averages. */
 
 ALWAYS_INLINE long NAME(low)(long o, long stride, long pad) {
     return o * stride - pad < 0 ? 0 : o * stride - pad;
@@ -8,7 +8,7 @@ ALWAYS_INLINE long NAME(high)(long o, long stride, long pad, long k, long size) 
     return o * stride - pad + k > size ? size : o * stride - pad + k;
 }
 
-/* The maxima of a window, for LANES channels from x on. */
+/* Compute the maxima of a window for the LANES channels that start at x. */
 ALWAYS_INLINE void NAME(window_maxima)(const REAL *x, const pool_geometry *g, const long rows[2],
                                        const long columns[2], REAL *top, int64_t *place) {
     VEC most = *(const VEC *)(x + (rows[0] * g->w + columns[0]) * g->c);
@@ -24,8 +24,8 @@ ALWAYS_INLINE void NAME(window_maxima)(const REAL *x, const pool_geometry *g, co
     for (long lane = 0; lane < LANES; lane++) place[lane] = at[lane];
 }
 
-/* y: maxima; place (int64): where in its image (row * w + column) each was found first. A NaN is
- * kept. */
+/* y receives the maxima, and place (int64) the pixel index (row * w + column) of each first
+ * maximum. NaN is propagated. */
 int NAME(maxpool_forward)(const REAL *x, REAL *y, int64_t *place, const pool_geometry *g) {
     PARALLEL_FOR(g->n * g->oh * g->ow * g->k * g->k * g->c)
     for (long o = 0; o < g->n * g->oh * g->ow; o++) {
@@ -54,7 +54,7 @@ int NAME(maxpool_forward)(const REAL *x, REAL *y, int64_t *place, const pool_geo
     return 0;
 }
 
-/* dx: each dy goes to the place of its maximum. */
+/* Accumulate each dy into dx at the position of its maximum. */
 int NAME(maxpool_backward)(const REAL *dy, const int64_t *place, REAL *dx, const pool_geometry *g) {
     PARALLEL_FOR(g->n > 1 ? g->n * g->h * g->w * g->c : 0)
     for (long image = 0; image < g->n; image++) {

@@ -1,4 +1,4 @@
-/* What instructions of dots.h this process may use. */
+/* Detects which instructions of dots.h this process may use. */
 #define _GNU_SOURCE
 #include "dots.h"
 #include <unistd.h>
@@ -8,7 +8,7 @@
 #include <sys/syscall.h>
 
 #ifdef HAS_WIDE_DOTS
-/* Whether the system saves tiles for this process: Linux wants to be asked for 8 KiB more. */
+/* Request AMX permission from Linux, which must reserve 8 KiB more to save the tile registers. */
 static int may_use_tiles(void) {
     enum { ARCH_REQ_XCOMP_PERM = 0x1023, XFEATURE_TILEDATA = 18, TILE_STATE = 3 << 17 };
     uint32_t low, high;
@@ -46,7 +46,7 @@ static int find_dots(void) {
 
 static int allowed = -1;
 
-/* Leave some of them aside, for tests. */
+/* Restrict the usable instructions, for tests. */
 void mpidl_allow_dots(int which) {
     allowed = which;
 }

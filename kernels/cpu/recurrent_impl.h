@@ -1,5 +1,5 @@
-/* Cells of recurrent networks, after the matrix products. Gates stand side by side: LSTM i, f, g,
- * o; GRU r, z, n. */
+/* The element-wise part of recurrent cells, after the matmuls. Gates are concatenated in the order
+ * i, f, g, o (LSTM) and r, z, n (GRU). */
 
 /* LSTM (Hochreiter and Schmidhuber, 1997): gates (rows, 4 hidden) from pre-activations to
  * activations, in place; c, h (rows, hidden). */
@@ -21,8 +21,8 @@ int NAME(lstm_forward)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long
     return 0;
 }
 
-/* gates hold activations and become gradients of the pre-activations; dc: gradient of c, becomes
- * that of c_before. */
+/* In place: gates go from activations to pre-activation gradients, and dc goes from the gradient of
+ * c to the gradient of c_before. */
 int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const REAL *dh, REAL *dc,
                         long rows, long hidden) {
     PARALLEL_FOR(rows * hidden * 32)
@@ -42,9 +42,9 @@ int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const 
     return 0;
 }
 
-/* GRU (Cho et al., 2014), with the reset after the product: x_gates, h_gates (rows, 3 hidden)
- * pre-activations from input and state; x_gates become activations. n = tanh(x_n + r * h_n); h = (1
- * - z) n + z h_before. */
+/* GRU (Cho et al., 2014), with the reset gate applied after the matmul. x_gates and h_gates (rows,
+ * 3 hidden) are the projections of input and state; x_gates is overwritten with the activations. n
+ * = tanh(x_n + r * h_n); h = (1 - z) n + z h_before. */
 int NAME(gru_forward)(REAL *x_gates, const REAL *h_gates, const REAL *h_before, REAL *h, long rows,
                       long hidden) {
     PARALLEL_FOR(rows * hidden * 32)
@@ -64,8 +64,8 @@ int NAME(gru_forward)(REAL *x_gates, const REAL *h_gates, const REAL *h_before, 
     return 0;
 }
 
-/* x_gates (activations) and h_gates become gradients of the pre-activations; dh becomes the part of
- * h_before's that skips the gates. */
+/* In place: x_gates (activations) and h_gates become the pre-activation gradients, and dh becomes
+ * the part of the gradient of h_before that bypasses the gates. */
 int NAME(gru_backward)(REAL *x_gates, REAL *h_gates, const REAL *h_before, REAL *dh, long rows,
                        long hidden) {
     PARALLEL_FOR(rows * hidden * 32)

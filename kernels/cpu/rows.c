@@ -1,8 +1,8 @@
-/* Reads rows of a file straight to where each is wanted, in one pass over the file.
-
-   Rows that follow one another in the file go to scattered places in memory by one preadv. Small
-   rows, for which a system call would spend more on its list than on the data, come through a
-   buffer that stays in the cache. Called through mpidl.data.storage.native. */
+/* Reads rows of a file directly to their shuffled destinations, in one pass over the file.
+ *
+ * Consecutive rows are scattered with one preadv. Small rows, for which the iovec list would cost
+ * more than the data, are read through a cache-sized buffer. Called through
+ * mpidl.data.storage.native. */
 #define _GNU_SOURCE
 #include "mpidl.h"
 #include <errno.h>
@@ -13,8 +13,8 @@ enum { LIST = 1024 };       /* rows of one preadv: IOV_MAX of Linux */
 enum { SMALL_ROW = 256 };   /* bytes */
 enum { BUFFER = 64 * 1024 }; /* bytes, stays in the cache */
 
-/* Exactly n bytes from `offset` on: 0, minus the error number, or 1 + the offset where the file
-   ends too early. */
+/* Read exactly n bytes at `offset`. Return 0, -errno, or 1 + the offset of a premature end of file.
+ */
 static int64_t read_all(int file, char *out, int64_t n, int64_t offset) {
     while (n > 0) {
         ssize_t got = pread(file, out, n, offset);
@@ -64,7 +64,7 @@ static int64_t read_small(int file, int64_t offset, int64_t rows, int64_t width,
     return 0;
 }
 
-/* The rows [low, high) of the concatenated ranges. */
+/* Read rows [low, high) of the concatenated ranges. */
 static int64_t read_part(int file, const int64_t *ranges, const int64_t *offsets,
                          const int64_t *place, char *out, int64_t count, int64_t chunks,
                          int64_t chunk_rows, int64_t width, int64_t low, int64_t high) {
@@ -91,8 +91,8 @@ static int64_t read_part(int file, const int64_t *ranges, const int64_t *offsets
     return 0;
 }
 
-/* Read ranges of rows of a chunked dataset as mpidl_read_rows does, row r of all to
-   out + place[r] * row_bytes. Threads divide the rows. The caller has checked that all fits. */
+/* Like mpidl_read_rows, but write the r-th row read to out + place[r] * row_bytes. Threads split
+ * the rows. The caller checks all bounds. */
 int64_t mpidl_place_rows(int64_t file, const int64_t *ranges, const int64_t *offsets,
                          const int64_t *place, uint8_t *out, int64_t count, int64_t chunks,
                          int64_t chunk_rows, int64_t row_bytes, int64_t rows, int64_t threads) {

@@ -1,7 +1,9 @@
-/* Reads rows of a sealed file straight to where each is wanted: mpidl.security.sealing.format says
-   what lies there. Segments are decrypted by OpenSSL's EVP, whose functions the caller finds in the
-   library that Python itself uses: nothing is linked, and no header of OpenSSL is needed. Called
-   through mpidl.data.storage.row_readers. */
+/* Reads and decrypts rows of an encrypted (sealed) file directly to their destinations. The file
+ * format is defined in mpidl.security.sealing.format.
+ *
+ * Segments are decrypted with OpenSSL's EVP functions. The caller looks them up in the library that
+ * Python has loaded, so this file needs no OpenSSL headers or linking. Called through
+ * mpidl.data.storage.row_readers. */
 #define _GNU_SOURCE
 #include "mpidl.h"
 #include <errno.h>
@@ -39,10 +41,11 @@ struct reader {
     uint8_t *stored, *plain;
 };
 
-/* Of each thread, so that no page of it is fresh in every call */
+/* Thread-local buffers, which avoid page faults in every call */
 static _Thread_local uint8_t stored_room[TOGETHER * (SEGMENT + TAG)], plain_room[SEGMENT];
 
-/* The prefix of the file, or the segment's own; its number; whether it is the last one. */
+/* Build a nonce from the prefix (the file's, or a rewritten segment's), the segment number and the
+ * last-segment flag. */
 static void make_nonce(const struct sealed *s, int64_t number, uint8_t nonce[NONCE]) {
     const uint8_t *prefix = s->keys + 2 * KEY;
     for (int64_t low = 0, high = s->rewritten; low < high;) {
@@ -62,7 +65,7 @@ static void make_nonce(const struct sealed *s, int64_t number, uint8_t nonce[NON
     nonce[PREFIX + 4] = number == (s->size - 1) / SEGMENT;
 }
 
-/* 1 where the segment is what was sealed; else `out` holds nothing of it. */
+/* Return 1 if the segment is authentic. Otherwise no plaintext is left in `out`. */
 static int decrypt(struct reader *r, int64_t number, uint8_t *stored, int bytes, uint8_t *out) {
     const struct evp *evp = r->sealed->evp;
     uint8_t nonce[NONCE], none[TAG];
@@ -78,7 +81,7 @@ static int decrypt(struct reader *r, int64_t number, uint8_t *stored, int bytes,
     return 0;
 }
 
-/* Plaintext from byte `at` of the rows on, to the places of these rows. */
+/* Copy plaintext that starts at byte `at` of the concatenated rows to the rows' destinations. */
 static void scatter(struct reader *r, int64_t at, const uint8_t *plain, int64_t bytes) {
     while (bytes > 0) {
         int64_t row = at / r->width, within = at % r->width, n = r->width - within;
@@ -89,7 +92,8 @@ static void scatter(struct reader *r, int64_t at, const uint8_t *plain, int64_t 
     }
 }
 
-/* A segment goes straight to its place where it lies in one row, or all rows stay in order. */
+/* A segment can be decrypted directly to its destination if it is within one row, or if rows are
+ * not reordered. */
 static uint8_t *straight(struct reader *r, int64_t at, int64_t bytes) {
     if (!r->place)
         return r->out + at;
@@ -97,7 +101,7 @@ static uint8_t *straight(struct reader *r, int64_t at, int64_t bytes) {
     return within + bytes <= r->width ? r->out + r->place[row] * r->width + within : NULL;
 }
 
-/* `bytes` at `offset` of the plaintext, which are the rows from their byte `at` on. */
+/* Read `bytes` at plaintext `offset`, which correspond to byte `at` of the concatenated rows. */
 static int64_t read_run(struct reader *r, int64_t offset, int64_t bytes, int64_t at) {
     const struct sealed *s = r->sealed;
     if (offset < 0 || offset + bytes > s->size)
@@ -132,7 +136,7 @@ static int64_t read_run(struct reader *r, int64_t offset, int64_t bytes, int64_t
     return 0;
 }
 
-/* The rows [low, high) of the concatenated ranges; chunks that are neighbors are read together. */
+/* Read rows [low, high) of the concatenated ranges. Adjacent chunks are read together. */
 static int64_t read_part(struct reader *r, const int64_t *ranges, const int64_t *offsets,
                          int64_t count, int64_t chunks, int64_t chunk_rows, int64_t low,
                          int64_t high) {
@@ -173,8 +177,8 @@ static int64_t read_alone(const struct sealed *s, const int64_t *ranges, const i
     return failed;
 }
 
-/* Read ranges of rows as mpidl_place_rows does; without places one after another. Returns what that
-   does; -NOT_AUTHENTIC - n where segment n is not what was sealed. */
+/* Like mpidl_place_rows for an encrypted file. Without places, rows are written consecutively. Also
+ * returns -NOT_AUTHENTIC - n if segment n fails authentication. */
 int64_t mpidl_unseal_rows(int64_t file, const void *evp, const uint8_t *keys,
                           const int64_t *numbers, const uint8_t *prefixes, const int64_t *ranges,
                           const int64_t *offsets, const int64_t *place, uint8_t *out,

@@ -1,25 +1,25 @@
-/* All-reduce, reduce, broadcast, reduce-scatter and all-gather among the ranks of a node, through a
-   window of memory that all of them map.
-
-   Each rank owns a line (its progress and what it is about to do) and two slots of memory. A
-   message goes in chunks; a chunk is one turn, and turns alternate between the two slots. Small
-   message: every rank copies it into its slot and, once all have arrived, reduces all slots by
-   itself. Large: every rank reduces one part of the chunk and the others fetch it. The next chunk
-   is copied in before the parts of this one are fetched. A slot is written again two turns later,
-   when every rank has passed the turn between: nobody can still be reading it. Direct, where the
-   kernel lets processes read each other's memory (process_vm_readv): no slots, every rank reduces
-   one part straight out of the others' buffers. In place, where the message lies in memory that all
-   ranks map (`common`): every rank reduces one part for all, and nothing is copied.
-
-   Whether slots or the direct way are faster depends on the caches that the cores share. The first
-   large messages of each size, within a factor of two, try both, and rank 0 chooses for all; after
-   some thousand they try again, because processes may move. The results are the same.
-
-   Sums run along one binary tree over the ranks, ((r0 + r1) + (r2 + r3)), as in
-   mpidl.collectives.algorithms; 16-bit floats are added in float32 and rounded once, a
-   mean of them after the division. Before any data is touched all ranks compare signatures: the
-   length, type and operation, and a mark that stands for the call as the user wrote it (collective,
-   operation, root, name). */
+/* Shared-memory all-reduce, reduce, broadcast, reduce-scatter and all-gather within a node.
+ *
+ * Each rank owns a status line (its progress and its current call) and two staging slots in a
+ * shared window. A message is processed in chunks, one per turn, and turns alternate between the
+ * slots. For a small message, every rank copies it into its slot and reduces all slots itself. For
+ * a large one, every rank reduces one part of the chunk and the others fetch that part; the next
+ * chunk is copied in before the fetch. A slot is reused two turns later, when every rank has passed
+ * the turn in between and so cannot still be reading it.
+ *
+ * Two paths avoid the slots. Direct: if Linux permits process_vm_readv, every rank reduces one part
+ * straight from the other ranks' buffers. In place: if the message is in memory that all ranks map
+ * (`common`), every rank reduces one part for all, without copies.
+ *
+ * Whether slots or the direct path are faster depends on which caches the cores share. The first
+ * large messages of each power-of-two size time both, and rank 0 chooses for all. This repeats
+ * after a few thousand messages, because processes may migrate. Both give identical results.
+ *
+ * Sums follow one binary tree over the ranks, ((r0 + r1) + (r2 + r3)), as in
+ * mpidl.collectives.algorithms. 16-bit floats are added in float32 and rounded once,
+ * after the division for a mean. Before touching any data, all ranks compare signatures: length,
+ * type, operation, and a mark that identifies the user's call (collective, operation, root, name).
+ */
 #define _GNU_SOURCE
 #include "half.h"
 #include <sched.h>
@@ -38,18 +38,18 @@
 #define PAUSE() ((void)0)
 #endif
 
-enum { MAX_RANKS = 1024 }; /* of a node; as in mpidl.collectives.shared */
-enum { MAX_LEVELS = 11 };  /* of the tree over so many ranks, and one more */
+enum { MAX_RANKS = 1024 }; /* per node; as in mpidl.collectives.shared */
+enum { MAX_LEVELS = 11 };  /* depth of the tree over MAX_RANKS, plus one */
 enum { BLOCK = 2048 };     /* elements that are reduced at a time */
-enum { YIELDS = 1 << 14 }; /* how often a waiting rank gives its core away before it sleeps */
-enum { POLLED = 64 };      /* of these, how often it looks into MPI: once in so many times */
+enum { YIELDS = 1 << 14 }; /* yields before a waiting rank starts to sleep */
+enum { POLLED = 64 };      /* yields between two polls of MPI */
 enum { ALL_REDUCE = 0, REDUCE = 1, BROADCAST = 2, COMPARE = 3 };
 enum { REDUCE_SCATTER = 0, ALL_GATHER = 1 }; /* of mpidl_shared_blocks */
 enum { OK = 0, MISMATCH = 1, UNREADABLE = 2, LOST = 4 };
 enum { PHASES = 4, SEGMENT = 128 << 10 };
-enum { SIZES = 16 }; /* powers of two of messages that are tried; as in shared.py */
-enum { TRIALS = 6 }; /* of each size, one way after the other */
-enum { AGAIN = 4096 }; /* messages of a size after which both ways are tried again */
+enum { SIZES = 16 }; /* power-of-two size classes that are timed; as in shared.py */
+enum { TRIALS = 6 }; /* timed messages per size, alternating between the paths */
+enum { AGAIN = 4096 }; /* messages of a size after which both paths are timed again */
 enum { SUM = 0, PRODUCT = 1, MIN = 2, MAX = 3, MEAN = 4 }; /* MEAN: of floating-point types only */
 
 typedef struct {
@@ -58,24 +58,24 @@ typedef struct {
 
 typedef struct {
     _Atomic uint64_t seen;       /* turn * PHASES + phase reached */
-    call_signature signature[2]; /* of even and odd turns */
+    call_signature signature[2]; /* for even and odd turns */
     uint64_t address;            /* of the buffer, while the others read it */
     int64_t pid;
-    int64_t is_direct_faster; /* what rank 0 has measured */
-    int64_t place[2];         /* of the message in common memory, or -1: of even and odd turns */
+    int64_t is_direct_faster; /* as measured by rank 0 */
+    int64_t place[2];         /* offset in common memory, or -1; for even and odd turns */
     char pad[48];
 } rank_line;
 
-/* A call of MPI_Iprobe: MPI goes on with messages in the background while it is called, and perhaps
- * a rank that this one waits for needs one of them first. */
+/* A call of MPI_Iprobe. Calling it lets MPI progress pending messages, which a rank that this rank
+ * waits for may need first. */
 typedef struct {
     int (*iprobe)(int source, int tag, void *comm, int *flag, void *status);
     void *comm;
     int source, tag;
 } mpi_poll;
 
-/* What is known of messages of one size: how many there were since both ways were last tried, the
- * shortest time of each way in ns (0 through slots, 1 direct), and what was chosen. */
+/* Timing state of one message size: the messages since both paths were last timed, the shortest
+ * time of each path in ns (0: slots, 1: direct), and the chosen path. */
 typedef struct {
     int64_t count, shortest[2], is_direct;
 } trial;
@@ -86,14 +86,14 @@ typedef struct {
     rank_line **lines;
     char **slots;
     char *scratch; /* SEGMENT bytes for each rank */
-    const volatile int64_t *stop; /* not 0: a rank is lost, so that nobody must wait any more */
+    const volatile int64_t *stop; /* nonzero if a rank has failed: stop waiting */
     const mpi_poll *poll;         /* NULL: MPI cannot be called */
-    trial trials[3][SIZES];       /* of all-reduce, reduce and broadcast; zero at first */
-    char **common;                /* memory of each rank that all map, for messages; or NULL */
-    int64_t common_bytes;         /* of each rank */
+    trial trials[3][SIZES];       /* for all-reduce, reduce and broadcast; initially zero */
+    char **common;                /* each rank's message memory that all ranks map, or NULL */
+    int64_t common_bytes;         /* per rank */
 } node_state;
 
-/* One collective of a rank: n elements of `width` bytes, and what all ranks must agree on. */
+/* One collective call: n elements of `width` bytes, and the values that all ranks must agree on. */
 typedef struct {
     char *data;
     int64_t n, width;
@@ -163,7 +163,7 @@ TREE(u32, uint32_t, 0)
 TREE(i64, int64_t, 0)
 TREE(u64, uint64_t, 0)
 
-/* 16-bit floats: the tree and the division of a mean run in float32, one rounding at their end. */
+/* 16-bit floats: the tree and the division of a mean run in float32, with one final rounding. */
 #define HALF(NAME)                                                                                 \
     static void tree_##NAME(char *out, char **source, int64_t count, int64_t n, int op) {          \
         static _Thread_local float stack[MAX_LEVELS][BLOCK];                                       \
@@ -198,12 +198,12 @@ static void publish(node_state *node, int phase) {
 
 static void look_into_mpi(const mpi_poll *poll) {
     int flag;
-    int64_t status[32]; /* as much as any MPI writes */
+    int64_t status[32]; /* large enough for any MPI_Status */
     if (poll) poll->iprobe(poll->source, poll->tag, poll->comm, &flag, status);
 }
 
-/* Spin, then give the core away, then sleep: a rank that waits long must not take the core from
- * those that compute. */
+/* Spin, then yield, then sleep, so that a long wait does not take the core from ranks that compute.
+ */
 static int wait_for(node_state *node, int64_t rank, uint64_t wanted) {
     _Atomic uint64_t *seen = &node->lines[rank]->seen;
     struct timespec nap = {0, 50000};
@@ -262,7 +262,7 @@ static int small(node_state *node, const request *call) {
     return OK;
 }
 
-/* Chunk [at, at + m) of the message: part r of it, cut on whole cache lines. */
+/* Compute part r of the chunk [at, at + m), aligned to cache lines. */
 static void part(const node_state *node, int64_t r, int64_t m, int64_t width, int64_t *low,
                  int64_t *high) {
     int64_t line = 64 / width, lines = (m + line - 1) / line;
@@ -343,7 +343,7 @@ static int fetch(node_state *node, int64_t rank, char *to, uint64_t from, int64_
     return OK;
 }
 
-/* Reduce this rank's part out of everybody's buffers into its own buffer. */
+/* Reduce this rank's part from all ranks' buffers into its local buffer. */
 static int gather_part(node_state *node, const request *call, int64_t low, int64_t high) {
     const int64_t width = call->width;
     char *source[MAX_RANKS];
@@ -361,15 +361,15 @@ static int gather_part(node_state *node, const request *call, int64_t low, int64
     return OK;
 }
 
-/* Whether others can read a buffer: not where the driver of a device has mapped it. */
+/* Return whether other ranks can read a buffer. They cannot if a device driver has mapped it. */
 static int is_readable(const node_state *node, char *data, int64_t bytes) {
     char copy[2];
     struct iovec local = {copy, 2}, ends[2] = {{data, 1}, {data + bytes - 1, 1}};
     return process_vm_readv((pid_t)node->lines[node->rank]->pid, &local, 1, ends, 2, 0) == 2;
 }
 
-/* A root of reduce reads the others' parts, which they reduced in place: what the others hold
- * afterwards is undefined. Where a buffer cannot be read all ranks go through slots. */
+/* The direct path. In a reduce, the root reads the parts that the other ranks reduced in place, so
+ * their buffers are undefined afterward. If any buffer is unreadable, all ranks use the slots. */
 static int direct(node_state *node, const request *call) {
     const int64_t n = call->n, width = call->width, root = call->root;
     char *data = call->data;
@@ -400,7 +400,7 @@ static int direct(node_state *node, const request *call) {
     return wait_all(node, 3) | status;
 }
 
-/* Whether all ranks have the message at the same place of their common memory. */
+/* Check whether the message is at the same offset of the common memory on all ranks. */
 static int find_place(node_state *node, const request *call, int64_t *place) {
     const int64_t parity = ++node->turn & 1, bytes = call->n * call->width;
     const uintptr_t own = (uintptr_t)node->common[node->rank], data = (uintptr_t)call->data;
@@ -413,7 +413,7 @@ static int find_place(node_state *node, const request *call, int64_t *place) {
     return status;
 }
 
-/* Reduce this rank's part for all: nobody else reads or writes it. */
+/* Reduce this rank's part for all ranks. No other rank accesses that part meanwhile. */
 static int in_place(node_state *node, const request *call, int64_t place) {
     const int64_t width = call->width;
     char *source[MAX_RANKS];
@@ -432,7 +432,7 @@ static int in_place(node_state *node, const request *call, int64_t place) {
     return wait_all(node, 3);
 }
 
-/* Block r of the elements, as mpidl.collectives.schedule.block_range cuts them. */
+/* Compute block r of the elements, as in mpidl.collectives.schedule.block_range. */
 static void block(const node_state *node, const request *call, int64_t r, int64_t *low,
                   int64_t *high) {
     *low = r * call->n / node->size;
@@ -492,8 +492,8 @@ static int blocks_direct(node_state *node, const request *call) {
     return wait_all(node, 3) | status;
 }
 
-/* Whether this rank can read the memory of every other one. Call on all ranks; lines must be zero
- * before the first call. */
+/* Return whether this rank can read the memory of all other ranks. Collective. The status lines
+ * must be zero before the first call. */
 int mpidl_shared_probe(node_state *node) {
     uint64_t word = 0x6d7069646cu, copy = 0;
     int status = OK;
@@ -515,8 +515,8 @@ static int64_t nanoseconds(void) {
     return now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-/* The faster way; while that is not known, one of the two, with the clock. All ranks try and choose
- * alike, because a message counts only after all have agreed on it. */
+/* Run the faster path, or time one of the two if that is not yet known. All ranks take the same
+ * path, because a message is counted only after all ranks have agreed on its signature. */
 static int faster(node_state *node, const request *call) {
     int size = 0;
     for (int64_t bytes = call->n * call->width / node->try_bytes; bytes > 1; bytes /= 2) size++;
@@ -544,10 +544,10 @@ static int faster(node_state *node, const request *call) {
     return status;
 }
 
-/* what: 0 all-reduce, 1 reduce to root (what the others hold afterwards is undefined), 2 broadcast
-   from root, 3 only compare. n: below 2^48. mark: any number that must be equal on all ranks.
-   Returns 1 on a mismatch of what the ranks want to do, 2 where another rank's memory could not be
-   read, 4 or more where a rank is lost. */
+/* what: 0 all-reduce, 1 reduce to root (other ranks' buffers are undefined afterward), 2 broadcast
+ * from root, 3 only compare signatures. n must be below 2^48. mark: any number, equal on all ranks.
+ * Returns 1 if the ranks' calls do not match, 2 if another rank's memory could not be read, and 4
+ * or more if a rank has failed. */
 int mpidl_shared(node_state *node, void *data, int64_t n, int width, int type, int op, int what,
                  int root, uint64_t mark) {
     const call_signature signature = {(((uint64_t)n * 16 + type) * 16 + op) * 4 + what, mark};
@@ -566,8 +566,8 @@ int mpidl_shared(node_state *node, void *data, int64_t n, int width, int type, i
     return through_slots(node, &call);
 }
 
-/* what: 0 reduce-scatter (rank r keeps block r, the rest is then undefined), 1 all-gather (of block
-   r of each rank r). The other arguments, and the result, are those of mpidl_shared. */
+/* what: 0 reduce-scatter (rank r keeps block r, the rest is undefined), 1 all-gather (rank r
+ * contributes block r). Other arguments and the result are as in mpidl_shared. */
 int mpidl_shared_blocks(node_state *node, void *data, int64_t n, int width, int type, int op,
                         int what, uint64_t mark) {
     const call_signature signature = {(((uint64_t)n * 16 + type) * 16 + op) * 4 + what, ~mark};

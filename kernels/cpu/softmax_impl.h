@@ -1,4 +1,4 @@
-/* Softmax over rows and losses between rows. */
+/* Row-wise softmax and regression losses. */
 
 /* y = softmax(x) of each row, or its logarithm. y may be x. */
 int NAME(softmax_forward)(const REAL *x, REAL *y, long rows, long cols, int logarithm) {
@@ -39,9 +39,7 @@ int NAME(softmax_backward)(const REAL *dy, const REAL *y, REAL *dx, long rows, l
     return 0;
 }
 
-/* Relative L2 error of one row, |x - t| / |t| (Li et al., 2021); |x - t| where |t| is at most
- * `least`.
- */
+/* Relative L2 error of one row, |x - t| / |t| (Li et al., 2021), or |x - t| if |t| <= `least`. */
 static double NAME(relative_error)(const REAL *x, const REAL *t, REAL *dx, long n, double scale,
                                    double least) {
     double error = 0, norm = 0;
@@ -53,14 +51,15 @@ static double NAME(relative_error)(const REAL *x, const REAL *t, REAL *dx, long 
     error = sqrt(error);
     norm = sqrt(norm);
     if (norm <= least) norm = 1;
-    /* where x equals t the norm has no derivative: 0 is in its subdifferential */
+    /* The norm is not differentiable at x == t; use the subgradient 0. */
     const REAL s = error == 0 ? 0 : (REAL)(scale / (error * norm));
     for (long i = 0; i < n; i++) dx[i] = (x[i] - t[i]) * s;
     return error / norm;
 }
 
-/* loss (rows): sums over the columns of a loss between x and target; dx = its gradient * scale.
- * delta: the threshold of Huber's (1964); relative L2 errors are absolute for norms up to it. */
+/* loss (rows) = the loss between x and target, summed over the columns; dx = its gradient * scale.
+ * delta is the Huber (1964) threshold, or the target norm up to which the relative L2 error is
+ * absolute. */
 int NAME(pair_loss)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, long rows, long cols,
                     double scale, int kind, double delta) {
     const REAL s = (REAL)scale, d = (REAL)delta;

@@ -2,13 +2,12 @@
 
 int mpidl_threads = 1, mpidl_winograd = 1;
 
-/* Whether convolutions may take Winograd's way. */
+/* Enable or disable Winograd convolutions. */
 void mpidl_set_winograd(int allowed) {
     mpidl_winograd = allowed;
 }
 
-/* How many threads the kernels of this process use: the rank's share of cores. Returns what they
- * will use. */
+/* Set the number of threads that this process's kernels use, and return the effective number. */
 int mpidl_set_threads(int count) {
 #ifdef _OPENMP
     mpidl_threads = count > 0 ? count : 1;
@@ -18,8 +17,8 @@ int mpidl_set_threads(int count) {
 }
 
 #if defined(_OPENMP) && !defined(__clang__)
-/* GCC's library wakes a team's other threads at each barrier, even if there are none: 3 % of a step
- * on one thread. setup.py links calls of GOMP_parallel to this function. */
+/* libgomp signals a team's other threads at each barrier even if there are none, which costs 3 % of
+ * a single-threaded step. setup.py redirects calls of GOMP_parallel to this function. */
 void __real_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, unsigned flags);
 void __wrap_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, unsigned flags);
 
@@ -31,9 +30,8 @@ void __wrap_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, un
 }
 #endif
 
-/* Memory that kernels use again: fresh pages in every call would cost as much as small kernels do.
- * One set for each thread that calls kernels; grows, and is never given back. NULL if there is
- * none. */
+/* Return reusable scratch memory, or NULL if out of memory. Page faults on fresh memory would cost
+ * as much as a small kernel. Each calling thread has a separate set, which only grows. */
 void *mpidl_scratch(int slot, size_t bytes) {
     static __thread struct {
         void *memory;

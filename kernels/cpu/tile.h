@@ -1,15 +1,16 @@
-/* The register tile of all matrix products: TILE_ROWS rows times one panel of columns, for an
- * element type REAL. Every element is summed over `depth` in ascending order by one accumulator,
- * which is then added to the tile. Callers cut a long sum in the same places whatever the other
- * extents are, so that no result depends on these; uncut it would lose digits. Included by each
- * *_impl.h that multiplies, which undefines LANES and PANEL at its end.
- */
+/* The register-tile microkernel of all matmuls: TILE_ROWS rows times one panel of columns, for
+ * element type REAL.
+ *
+ * Each element is summed over `depth` in ascending order in one accumulator, which is then added to
+ * the tile. Callers split long sums to limit rounding error, at fixed positions, so that results do
+ * not depend on the other dimensions. Each *_impl.h that includes this file undefines LANES and
+ * PANEL at its end. */
 #define LANES ((long)(VECTOR_BYTES / sizeof(REAL)))
 #define PANEL (TILE_VECTORS * LANES)
 #define PANELS(columns) (((columns) + PANEL - 1) / PANEL)
 
-/* A has strides; the rows of the panel B and of the tile are contiguous. first: the tile starts
- * from zero, not from what is there. */
+/* A may be strided; the rows of the panel B and of the tile are contiguous. If `first`, the tile is
+ * overwritten instead of accumulated. */
 ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const REAL *a, long a_row, long a_k,
                                    const REAL *b, long b_k, REAL *tile, long tile_row, long depth,
                                    int first) {

@@ -1,7 +1,5 @@
-/* Squares of LANES vectors of REAL, for what reads memory along one axis and writes along the
- * other.
- */
-/* f(0, s), f(1, s), ...: an argument for each element of a vector */
+/* In-register transpose of LANES x LANES blocks of REAL. */
+/* Expands to f(0, s), f(1, s), ...: one argument per vector lane */
 #if VECTOR_BYTES / REAL_BYTES == 16
 #define EACH(f, s) EACH_OF_8(f, 0, s), EACH_OF_8(f, 8, s)
 #elif VECTOR_BYTES / REAL_BYTES == 8
@@ -16,7 +14,7 @@
         f(j + 7, s)
 #define LOW(j, s) (j) & s ? LANES + (j)-s : (j)
 #define HIGH(j, s) (j) & s ? LANES + (j) : (j) + s
-/* Elements whose row and column differ in the bit s change places. */
+/* Swap the elements whose row and column indices differ in bit s. */
 #define SWAP(s)                                                        \
     if (LANES > s) PRAGMA(GCC unroll 16)                               \
     for (int i = 0; i < LANES; i++)                                    \
@@ -26,7 +24,7 @@
             x[i + s] = __builtin_shuffle(a, b, (IVEC){EACH(HIGH, s)}); \
         }
 
-/* LANES vectors as the rows of a square, transposed in place. */
+/* Transpose LANES vectors, taken as the rows of a square, in place. */
 ALWAYS_INLINE void NAME(transpose)(VEC *x) {
     SWAP(1)
     SWAP(2)

@@ -1,18 +1,17 @@
 /* 3x3 convolutions with stride 1 by Winograd's minimal filtering F(4x4, 3x3) (Lavin and Gray,
- * 2016): tiles of 4x4 outputs take 36 multiplications for each pair of channels instead of 144.
- * Inputs, weights and results are transformed; in between stand 36 matrix products, summed by the
- * tile of tile.h. NHWC; numbers of channels are whole numbers of vectors.
+ * 2016). A tile of 4x4 outputs takes 36 instead of 144 multiplications per pair of channels. Inputs
+ * and weights are transformed, multiplied in 36 matmuls (one per "point") with the microkernel of
+ * tile.h, and transformed back. NHWC; channel counts must be multiples of the vector width.
  *
- * Tiles are numbered through all images; a block of them is transformed at a time. No result
- * depends on the division into blocks or threads: a tile's outputs come from it alone, and sums
- * over tiles (gradients of weights) run in their order.
- */
+ * Tiles are numbered across all images and transformed in blocks. Results do not depend on the
+ * blocks or threads: each tile's outputs are computed independently, and sums over tiles (weight
+ * gradients) run in tile order. */
 #include "transpose.h"
 #define POINTS 36
-/* Elements from a point to the next: a line more, so that the 36 places of a tile, which lie whole
- * pages apart, do not drive each other out of the cache. */
+/* Stride in elements between points. One extra cache line keeps the 36 values of a tile, which
+ * would otherwise be whole pages apart, from evicting each other. */
 #define APART(elements) ((elements) + 64 / (long)sizeof(REAL))
-#define FEW 16 /* times fewer tiles than channels: what weights cost then counts most */
+#define FEW 16 /* with this many more channels than tiles, the weight transform dominates */
 
 typedef struct {
     long n, height, width, channels, pad; /* of the images that are read */
@@ -26,8 +25,7 @@ static NAME(frame_t) NAME(frame)(long n, long height, long width, long channels,
                            out_height, out_width, down,  across,   n * down * across};
 }
 
-/* pad and the size of the output are those of the convolution that is done: of the input's gradient
- * too. */
+/* pad and the output size refer to the convolution being computed, also for an input gradient. */
 int NAME(winograd_fits)(const conv_geometry *g, long pad, long out_height, long out_width) {
     const long down = (out_height + 3) / 4, across = (out_width + 3) / 4;
     const int shape = g->kh == 3 && g->kw == 3 && g->sh == 1 && pad <= 2;
@@ -70,7 +68,7 @@ ALWAYS_INLINE void NAME(gradient_line)(const VEC y[4], VEC m[6]) {
     m[5] = y[3];
 }
 
-/* V[point][tile][channel] for tiles [first, first + count). */
+/* Compute V[point][tile][channel] for tiles [first, first + count). */
 static void NAME(input_tile)(const NAME(frame_t) * f, const REAL *images, long tile, REAL *v,
                              long between) {
     const long image = tile / (f->down * f->across), y0 = tile / f->across % f->down * 4 - f->pad,
@@ -97,8 +95,8 @@ static void NAME(input_tile)(const NAME(frame_t) * f, const REAL *images, long t
     }
 }
 
-/* `count` channels of the results of one tile, from M[point][tile][channel], clipped at the image's
- * edge; with bias and ReLU. */
+/* Compute `count` output channels of one tile from M[point][tile][channel], clipped at the image
+ * border, with bias and ReLU. */
 static void NAME(output_tile)(const NAME(frame_t) * f, const REAL *m, long between, long tile,
                               const REAL *bias, int relu, long count, long channels, REAL *images) {
     const long image = tile / (f->down * f->across), y0 = tile / f->across % f->down * 4,
@@ -172,8 +170,8 @@ ALWAYS_INLINE void NAME(weight_line)(const VEC w[3], VEC t[6]) {
     t[5] = w[2];
 }
 
-/* LANES outputs of 3x3 weights for LANES inputs: taps[s][k] are those of input k. Turned weights
- * are flipped, and their inputs are the neighbors in memory. */
+/* Load the 3x3 weights of LANES outputs for LANES inputs; taps[s][k] belongs to input k. Turned
+ * weights are flipped, and their inputs are contiguous in memory. */
 ALWAYS_INLINE void NAME(read_taps)(const REAL *w, long ci, long co, int turned,
                                    VEC taps[9][LANES]) {
     for (int s = 0; s < 9; s++) {
@@ -184,8 +182,8 @@ ALWAYS_INLINE void NAME(read_taps)(const REAL *w, long ci, long co, int turned,
     }
 }
 
-/* Panel p of G w G^T of w (3, 3, ci, co), as [point][ci][PANEL]; turned: of the flipped weights
- * (3, 3, co, ci). between: elements from a point to the next. Channels are whole vectors. */
+/* Compute panel p of G w G^T for w (3, 3, ci, co), as [point][ci][PANEL]. If `turned`, use the
+ * flipped weights (3, 3, co, ci). `between` is the stride between points, in elements. */
 static void NAME(transform_panel)(const REAL *w, long ci, long co, int turned, long p, REAL *u,
                                   long between) {
     const long in = turned ? co : ci, out = turned ? ci : co;
@@ -211,8 +209,8 @@ static void NAME(transform_panel)(const REAL *w, long ci, long co, int turned, l
         }
 }
 
-/* Tiles in a block: few, so that it stays in the second-level cache; more where the weights would
- * be read too often. */
+/* Return the tiles per block: few enough to stay in the L2 cache, but more if the weights would be
+ * reread too often. */
 static long NAME(block_of)(const NAME(frame_t) * f, long channels) {
     const long together = f->channels + channels,
                weights = f->channels * channels * POINTS * (long)sizeof(REAL);
@@ -226,7 +224,7 @@ static long NAME(block_of)(const NAME(frame_t) * f, long channels) {
 /* M[point] = V[point] U[point] for a block of tiles. */
 ALWAYS_INLINE void NAME(point_product)(const REAL *v, const REAL *u, REAL *m, long tiles, long in,
                                        long wide) {
-    const long parts = (tiles + TILE_ROWS - 1) / TILE_ROWS; /* alike: short ones wait for sums */
+    const long parts = (tiles + TILE_ROWS - 1) / TILE_ROWS; /* equal sizes */
     for (long p = 0; p < wide / PANEL; p++)
         for (long i = 0; i < parts; i++) {
             const long t = i * tiles / parts, rows = (i + 1) * tiles / parts - t;
@@ -238,8 +236,8 @@ ALWAYS_INLINE void NAME(point_product)(const REAL *v, const REAL *u, REAL *m, lo
         }
 }
 
-/* Far fewer tiles than channels: all of them are transformed first, and then each panel of weights
- * is transformed, used and forgotten, so that it never leaves the cache. */
+/* Path for far fewer tiles than channels: transform all tiles first, then transform and use one
+ * weight panel at a time, so that the panel stays in the cache. */
 static int NAME(winograd_by_panel)(const NAME(frame_t) * f, const REAL *in, const REAL *w, long ci,
                                    long co, int turned, const REAL *bias, int relu, REAL *out) {
     const long channels = turned ? ci : co, depth = f->channels, tiles = f->tiles;
@@ -312,8 +310,8 @@ int NAME(winograd_backward_input)(const REAL *dout, const REAL *w, REAL *din,
     return NAME(winograd)(&f, dout, w, g->channels, g->outputs, 1, NULL, 0, din);
 }
 
-/* dw (3, 3, ci, co) = G^T (sum over tiles of V^T dM) G for one input and `count` outputs.
- * between: elements from a point to the next. */
+/* dw (3, 3, ci, co) = G^T (sum over tiles of V^T dM) G for one input and `count` outputs. `between`
+ * is the stride between points, in elements. */
 ALWAYS_INLINE void NAME(finish_weights)(const REAL *sums, long between, long count, REAL *dw,
                                         long tap) {
     for (long c = 0; c < count; c += LANES) {
@@ -334,8 +332,8 @@ ALWAYS_INLINE void NAME(finish_weights)(const REAL *sums, long between, long cou
     }
 }
 
-/* Far fewer tiles than channels: their sums are a small part of the work, and a block of them is
- * finished before the next one begins, so that it never leaves the cache. */
+/* Path for far fewer tiles than channels: finish one block of weight gradients before starting the
+ * next, so that the block stays in the cache. */
 static int NAME(weights_by_part)(const NAME(frame_t) * f, const REAL *in, const REAL *dout, long co,
                                  REAL *dw) {
     enum { ROWS = 16 * TILE_ROWS };

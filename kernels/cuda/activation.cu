@@ -27,7 +27,7 @@ __device__ inline ACC activate(ACC v, int kind) {
     }
 }
 
-// The slope at input v with output w.
+// Return the derivative at input v with output w.
 __device__ inline ACC slope(ACC v, ACC w, int kind) {
     if (kind == ACT_RELU) return w > ACC(0) ? ACC(1) : ACC(0);
     if (kind == ACT_GELU)
@@ -60,9 +60,9 @@ extern "C" __global__ void act_backward(const REAL *dy, const REAL *x, const REA
     map2(dy, x, dx, n, [=](idx, ACC d, ACC v) { return d * slope(v, ACC(0), kind); });
 }
 
-// Philox4x32-10 (Salmon et al., 2011): counter (i / 4, step, stream + part), key seed; element i
-// takes word i % 4. drawn: seed, step, part, in device memory, so that a captured graph draws other
-// numbers in every step.
+// Philox4x32-10 (Salmon et al., 2011) with counter (i / 4, step, stream + part) and key seed;
+// element i uses word i % 4. `drawn` (seed, step, part) is in device memory, so that a CUDA graph
+// gets new random numbers in every step.
 extern "C" __global__ void dropout(const REAL *x, REAL *y, i64 n, double keep, const i64 *drawn,
                                    i64 stream) {
     const i64 seed = drawn[0], step = drawn[1], line = stream + drawn[2];

@@ -1,22 +1,24 @@
-// Attention that never holds the score matrix (Dao et al., 2022). Layouts as in
-// kernels/cpu/attention_impl.h. A block takes 8 queries (or keys) of one head, a warp each; keys
-// and values (or queries and gradients) come through shared memory in tiles that all warps use. In
-// a tile each lane takes the score of one row, so that nothing is shuffled for a product. A head
-// has at most 256 elements, up to 8 a lane.
+// Attention that never materializes the score matrix (Dao et al., 2022). Layouts are as in
+// kernels/cpu/attention_impl.h.
+//
+// A block handles 8 queries (or keys) of one head, one per warp. Keys and values (or queries and
+// gradients) pass through shared memory in tiles that all warps use. Each lane computes the score
+// of one tile row, so dot products need no shuffles. The head dimension is at most 256, or 8
+// elements per lane.
 #define MAX_EACH 8
 #define WARPS 8
 #define TILE (16000 / (int)sizeof(ACC))
-// The elements of a head that a lane holds: its e-th is number c.
+// Loop over a lane's elements of a head: its e-th element has index c.
 #define FOR_MINE(e, c, dim) \
     for (int e = 0, c = threadIdx.x; e < MAX_EACH && c < (dim); e++, c += WARP)
 
-// Blocks that take WARPS rows each.
+// Return the number of blocks for `rows` rows, at WARPS rows per block.
 __device__ inline idx groups(idx rows) {
     return (rows + WARPS - 1) / WARPS;
 }
 
-// Rows [first, first + count) of a matrix with `stride` to a tile with an odd row length, so that
-// lanes hit different banks.
+// Copy rows [first, first + count) of a strided matrix to a tile, whose odd row length avoids bank
+// conflicts.
 __device__ inline void load_tile(ACC *tile, const REAL *from, idx first, int count, idx stride,
                                  int dim) {
     for (int i = threadIdx.y * WARP + threadIdx.x; i < count * dim; i += WARPS * WARP)
@@ -83,7 +85,7 @@ extern "C" __global__ void attention_forward(const REAL *q, const REAL *k, const
     }
 }
 
-// Gradients of the queries: one warp a query, tiles of keys and values.
+// Query gradients: one warp per query, looping over tiles of keys and values.
 extern "C" __global__ void attention_backward_q(const REAL *dout, const REAL *q, const REAL *k,
                                                 const REAL *v, const REAL *out, const ACC *lse,
                                                 REAL *dq, const attention_geometry g, ACC scale,
@@ -137,7 +139,7 @@ extern "C" __global__ void attention_backward_q(const REAL *dout, const REAL *q,
     }
 }
 
-// Gradients of keys and values: one warp a key, tiles of queries and output gradients.
+// Key and value gradients: one warp per key, looping over tiles of queries and output gradients.
 extern "C" __global__ void attention_backward_kv(const REAL *dout, const REAL *q, const REAL *k,
                                                  const REAL *v, const REAL *out, const ACC *lse,
                                                  REAL *dk, REAL *dv, const attention_geometry g,

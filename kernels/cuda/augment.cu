@@ -1,7 +1,7 @@
-// Augmentation of a batch. What is drawn for a sample is a function of (seed, epoch, number of the
-// sample) alone, by Philox4x32-10, as in kernels/cpu/augment_impl.h.
+// Batch augmentation. A sample's random numbers depend only on (seed, epoch, sample index), through
+// Philox4x32-10, as in kernels/cpu/augment_impl.h.
 enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX };
-#define DRAW_NOISE 0x80000000u // and the number of 4 elements
+#define DRAW_NOISE 0x80000000u // combined with the element index / 4
 
 __device__ inline void draw(unsigned *words, i64 seed, i64 epoch, i64 sample, unsigned stream) {
     words[0] = (unsigned)sample;
@@ -11,12 +11,12 @@ __device__ inline void draw(unsigned *words, i64 seed, i64 epoch, i64 sample, un
     philox(words, seed);
 }
 
-// A whole number below `count`.
+// Map a random word to an integer in [0, count).
 __device__ inline i64 below(unsigned word, i64 count) {
     return (i64)(((unsigned long long)word * (unsigned long long)count) >> 32);
 }
 
-// Where a sample's elements come from; see augment_impl.h.
+// The transform of one sample; see augment_impl.h.
 struct Placement {
     idx shift_d, shift_h, shift_w;
     bool swap, mirrored_h, mirrored_w;
@@ -41,7 +41,7 @@ __device__ inline Placement place(const augment_geometry &g, i64 seed, i64 epoch
     return p;
 }
 
-// The element within [0, size) that stands for `at`; -1 where there is none.
+// Map `at` into [0, size) according to the edge mode. -1 means the fill value.
 __device__ inline idx fold(idx at, idx size, int edge) {
     if (at >= 0 && at < size) return at;
     if (edge == EDGE_WRAP) return (at % size + size) % size;
@@ -49,7 +49,7 @@ __device__ inline idx fold(idx at, idx size, int edge) {
     return edge == EDGE_NEAREST ? (at < 0 ? 0 : size - 1) : -1;
 }
 
-// The place 2^-32 * word of the way through a table of `count` numbers up to 2^30.
+// Interpolate a table of `count` values up to 2^30 at the relative position word / 2^32.
 __device__ inline i64 quantile(const i64 *table, i64 count, unsigned word) {
     const unsigned long long at = (unsigned long long)word * (unsigned long long)(count - 1);
     const i64 low = table[at >> 32], step = table[(at >> 32) + 1] - low;
@@ -117,7 +117,7 @@ extern "C" __global__ void augment_cutout(REAL *x, const i64 *samples, i64 seed,
     }
 }
 
-// One block a sample.
+// One block per sample.
 extern "C" __global__ void augment_mixup(REAL *x, const REAL *other, ACC *share, const i64 *table,
                                          const i64 *samples, i64 seed, i64 epoch, i64 n, i64 size,
                                          i64 count, i64 chance) {
@@ -133,7 +133,7 @@ extern "C" __global__ void augment_mixup(REAL *x, const REAL *other, ACC *share,
     }
 }
 
-// One block a sample.
+// One block per sample.
 extern "C" __global__ void augment_cutmix(REAL *x, const REAL *other, ACC *share, const i64 *table,
                                           const i64 *samples, i64 seed, i64 epoch, i64 n, i64 h,
                                           i64 w, i64 c, i64 count, i64 chance) {
@@ -166,7 +166,7 @@ __device__ inline ACC gray_of(const REAL *pixel, int c) {
     return sum / ACC(c);
 }
 
-// See augment_impl.h. One warp an image; blocks of (32, images per block).
+// See augment_impl.h. One warp per image, in blocks of (32, images per block).
 extern "C" __global__ void augment_jitter(REAL *x, const i64 *samples, i64 seed, i64 epoch, i64 n,
                                           i64 pixels, i64 c, ACC black, ACC brightness,
                                           ACC contrast, ACC saturation) {
@@ -190,7 +190,7 @@ extern "C" __global__ void augment_jitter(REAL *x, const i64 *samples, i64 seed,
     }
 }
 
-// Normal numbers (Box and Muller, 1958), four of each call of the generator.
+// Gaussian noise (Box and Muller, 1958), four values per generator call.
 extern "C" __global__ void augment_noise(REAL *x, const i64 *samples, i64 seed, i64 epoch, i64 n,
                                          i64 size, ACC std) {
     const idx blocks = (size + 3) / 4;

@@ -1,9 +1,8 @@
-// Attention of single tokens over the keys and values of their sequences, which lie in blocks of a
-// cache. The tokens of a sequence are divided into parts of PART for thread blocks, which a second
-// kernel joins (Dao et al., 2023, flash decoding): by places in the sequence alone, so that a
-// result does not depend on what else is in the batch.
-#define PART 256 // tokens, and threads of a block
-#define TEAM 8   // threads that take one key
+// Attention of single tokens over a paged KV cache. Each thread block handles PART tokens of a
+// sequence, and a second kernel merges the partial results (flash decoding; Dao et al., 2023). The
+// split depends only on token positions, so results do not depend on the rest of the batch.
+#define PART 256 // tokens and threads per block
+#define TEAM 8   // threads per key
 
 // Elements of a cache that one thread loads at once.
 template <int RUN, class T>
@@ -15,7 +14,7 @@ __device__ inline int own_number() {
     return threadIdx.y * WARP + threadIdx.x;
 }
 
-// The largest, or the sum, of one number of each thread, on all of them.
+// Reduce one value per thread (maximum or sum) over the block. All threads get the result.
 template <class F>
 __device__ inline ACC over_block(ACC mine, ACC *held, F join) {
     for (int offset = WARP / 2; offset > 0; offset /= 2)
@@ -28,7 +27,7 @@ __device__ inline ACC over_block(ACC mine, ACC *held, F join) {
     return found;
 }
 
-// The product of a query with a key: each thread of a team takes RUN elements in turn.
+// Dot product of a query and a key. The threads of a team take RUN elements each in turn.
 template <int RUN, class T>
 __device__ inline ACC part_of_dot(const ACC *query, const T *key, int dim) {
     ACC dot = ACC(0);
@@ -39,8 +38,8 @@ __device__ inline ACC part_of_dot(const ACC *query, const T *key, int dim) {
     return dot;
 }
 
-// held (rows side by side, dim) = sums of weights times values: a thread has RUN elements of every
-// so many values. Returns how many rows it has filled.
+// Write partial sums of weights times values to held (rows, dim), with RUN elements per thread.
+// Return the number of rows filled.
 template <int RUN, class T>
 __device__ inline int part_of_sum(ACC *held, const ACC *weights, const T *values, const idx *places,
                                   int count, int dim) {
@@ -57,7 +56,7 @@ __device__ inline int part_of_sum(ACC *held, const ACC *weights, const T *values
     return rows;
 }
 
-// Numbers of a cache (steps are null), or bytes that count steps.
+// A floating-point cache (steps are null), or an int8 cache with its scales in steps.
 template <class T>
 struct Held {
     const T *keys;
@@ -66,8 +65,8 @@ struct Held {
     const float *value_steps;
 };
 
-// tops[part, token, head] = highest score, and the sum of exponentials below it; found[part, token,
-// head] = the values times these.
+// tops[part, token, head] = the maximum score and the sum of exp(score - maximum); found[part,
+// token, head] = the sum of the values weighted by these exponentials.
 template <class T>
 __device__ void attend(const REAL *q, Held<T> cache, ACC *found, ACC *tops, const i64 *table,
                        const i64 *owner, const i64 *visible, int tokens, int heads, int dim,
@@ -139,7 +138,7 @@ extern "C" __global__ void cached_parts_int8(const REAL *q, const i8 *keys, cons
            (int)columns, (int)block, scale);
 }
 
-// The parts of each token and head together, one warp each.
+// Merge the partial results, with one warp per token and head.
 extern "C" __global__ void cached_join(const ACC *found, const ACC *tops, REAL *out,
                                        const i64 *visible, i64 tokens, i64 heads, i64 dim,
                                        i64 parts) {
@@ -165,7 +164,7 @@ extern "C" __global__ void cached_join(const ACC *found, const ACC *tops, REAL *
     }
 }
 
-// Bytes of one head of a token, and the value of one step; see attention_impl.h.
+// Quantize one head of a token to int8 with one scale; see attention_impl.h.
 __device__ inline void to_bytes(const REAL *x, i8 *to, float *step, idx dim) {
     float peak = 0, wrong = 0;
     for (idx i = threadIdx.x; i < dim; i += WARP) {
@@ -196,7 +195,7 @@ extern "C" __global__ void cache_int8(const REAL *x, const i64 *at, i8 *keys, fl
     }
 }
 
-// Keys and values of tokens to their places in a cache.
+// Write the keys and values of tokens to their cache slots.
 extern "C" __global__ void cache_rows(const REAL *x, const i64 *at, REAL *keys, REAL *values,
                                       i64 tokens, i64 slots, i64 heads, i64 dim) {
     const idx wide = (idx)(heads * dim);

@@ -1,6 +1,6 @@
-// Columns for convolutions of one to three dimensions with any stride, padding, dilation and
-// groups; the channels [first, first + c) are taken. A thread has SIZE channels of a pixel, and
-// goes over the taps (counter.cuh, window.cuh, strips.cuh).
+// im2col and col2im for convolutions in one to three dimensions with any stride, padding, dilation
+// and groups, on the input channels [first, first + c). A thread handles SIZE channels of a pixel
+// and loops over the kernel positions (counter.cuh, window.cuh, strips.cuh).
 
 template <int SIZE>
 __device__ inline void to_columns(const REAL *x, REAL *columns, const conv_geometry &g) {
@@ -29,8 +29,8 @@ extern "C" __global__ void im2col(const REAL *x, REAL *columns, const conv_geome
         to_columns<1>(x, columns, g);
 }
 
-// Where an input lies under the window of an output along one axis: tap by tap, the output `at`
-// reads it if it is one and `rest` is 0. Divides once.
+// Iterates over the outputs that read one input along one axis, with a single division. For each
+// kernel position, output `at` reads the input if it is in range and `rest` is 0.
 struct Outputs {
     int at, rest, stride, down, left;
 

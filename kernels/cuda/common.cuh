@@ -1,8 +1,9 @@
-// In front of every CUDA source (see mpidl.backend.kernels.cuda_source). Each source is compiled
-// once for every element type: -DREAL=float, double, f16 or bf16. What is stored in bulk is REAL;
-// sums, statistics, parameters that are vectors and all arithmetic are ACC: float for the 16-bit
-// types, else REAL itself. Sizes come as long long and are used as idx, since a division in 64 bits
-// takes about 100 instructions; 1-D grids of any size work.
+// Prepended to every CUDA source (see mpidl.backend.kernels.cuda_source).
+//
+// Each source is compiled once per element type: -DREAL=float, double, f16 or bf16. Large arrays
+// are stored as REAL. Sums, statistics, parameter vectors and all arithmetic use ACC, which is
+// float for the 16-bit types and otherwise REAL. Sizes are passed as long long but used as idx,
+// because a 64-bit division takes about 100 instructions. Kernels work with 1-D grids of any size.
 #ifndef REAL
 #define REAL float
 #endif
@@ -13,12 +14,12 @@
 #define IDX int
 #endif
 typedef long long i64;
-typedef IDX idx; // indices and sizes in loops; i64 where an array has 2^30 elements or more
+typedef IDX idx; // type of loop indices; i64 if an array has 2^30 elements or more
 typedef unsigned char u8;
 typedef signed char i8;
 
-// 16-bit numbers are only stored: they become float when read, and are rounded to nearest even when
-// written.
+// The 16-bit types are for storage only: they convert to float on load, and round to nearest even
+// on store.
 #ifdef __CUDACC_RTC__
 __device__ inline float f16_value(unsigned short bits) {
     float v;
@@ -60,7 +61,7 @@ struct bf16 {
     for (idx i = (idx)(blockIdx.x * blockDim.x + threadIdx.x); i < (n); \
          i += (idx)(gridDim.x * blockDim.x))
 
-// One warp a row, for blocks of (32, rows per block).
+// One warp per row, for blocks of (32, rows per block).
 #define FOR_ROWS(r, rows)                                                  \
     for (idx r = (idx)(blockIdx.x * blockDim.y + threadIdx.y); r < (rows); \
          r += (idx)(gridDim.x * blockDim.y))
@@ -69,7 +70,7 @@ struct bf16 {
 #define BLOCK 256
 #define FULL 0xffffffffu
 
-// 16 bytes of elements: what one thread loads or stores at once.
+// Elements per pack: the 16 bytes that one thread loads or stores at once.
 #define PACK (int)(16 / sizeof(REAL))
 struct alignas(16) Pack {
     REAL v[PACK];
@@ -118,7 +119,7 @@ __device__ inline ACC warp_sum(ACC value) {
     return value;
 }
 
-// Sum and largest over a warp, on every lane.
+// Sum and maximum over a warp. All lanes get the result.
 __device__ inline ACC all_lanes(ACC value) {
     for (int offset = WARP / 2; offset > 0; offset /= 2)
         value += __shfl_xor_sync(FULL, value, offset);

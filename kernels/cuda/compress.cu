@@ -1,5 +1,4 @@
-// Quantizing and selecting gradients, as in kernels/cpu/compress.c: the same packets from the same
-// numbers.
+// Gradient quantization and top-k selection. Produces the same packets as kernels/cpu/compress.c.
 
 __device__ inline unsigned hashed(unsigned seed,
                                   unsigned i) { // lowbias32 of Wellons (2018) over a Weyl sequence
@@ -29,8 +28,7 @@ __device__ inline float from_bits(unsigned bits) {
     return both.value;
 }
 
-// One block of threads for each block of elements that share a scale: the largest magnitude, then
-// stochastic rounding.
+// One thread block per quantization block: find the largest magnitude, then round stochastically.
 extern "C" __global__ void int8_pack(const float *x, float *scales, u8 *q, i64 n, i64 block,
                                      i64 blocks, i64 seed) {
     __shared__ unsigned tops[BLOCK];
@@ -56,7 +54,8 @@ extern "C" __global__ void int8_pack(const float *x, float *scales, u8 *q, i64 n
         for (i64 i = start + threadIdx.x; i < stop; i += BLOCK) {
             const float u =
                 (float)(int)(hashed((unsigned)seed, (unsigned)i) >> 8) * (1.0f / 16777216.0f);
-            // each step rounded, as in C: one multiply-add would give another byte now and then
+            // Round each operation as in C: a fused multiply-add would occasionally give another
+            // byte.
             const float sum = __fadd_rn(__fadd_rn(__fmul_rn(float(x[i]), inverse), u), 256.0f);
             const int t = finite ? (int)sum - 256 : 1;
             q[i] = (u8)(signed char)(t > 127 ? 127 : t);
@@ -74,8 +73,8 @@ extern "C" __global__ void int8_unpack(const float *scales, const u8 *q, float *
     }
 }
 
-// One bit each (1: not negative), lowest bit first; scale = mean |x| of each block. A warp a block,
-// a byte a lane at a time.
+// One bit per element (1: not negative), lowest bit first; scale = mean |x| of each block. One warp
+// per block, one byte per lane at a time.
 extern "C" __global__ void sign_pack(const float *x, float *scales, u8 *bits, i64 n, i64 block,
                                      i64 blocks, i64 bytes) {
     for (i64 b = (i64)blockIdx.x * blockDim.y + threadIdx.y; b < blocks;
@@ -112,12 +111,12 @@ extern "C" __global__ void add_and_keep(float *values, float *residual, i64 n) {
     }
 }
 
-// How many elements have each of the 65536 upper halves of their magnitudes.
+// Histogram of the upper 16 bits of the magnitudes.
 extern "C" __global__ void topk_count(const float *x, i64 *counts, i64 n, i64 bins) {
     FOR_EACH(i, n) atomicAdd((unsigned long long *)counts + (magnitude(float(x[i])) >> 15), 1ull);
 }
 
-// The indices of all elements of class `least` and above, in any order; found counts them.
+// Collect the indices of all elements in bin `least` or above, unordered. `found` counts them.
 extern "C" __global__ void topk_select(const float *x, i64 *index, i64 *found, i64 n, i64 room,
                                        i64 least) {
     FOR_EACH(i, n)

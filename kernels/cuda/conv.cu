@@ -1,6 +1,6 @@
-// Convolutions of one to three dimensions as products on tensor cores (mma.cuh, tiles.cuh,
-// conv.cuh) without columns in memory: the left factor is loaded from the windows (counter.cuh,
-// window.cuh) of its pixels.
+// Implicit-GEMM convolutions in one to three dimensions on tensor cores (mma.cuh, tiles.cuh,
+// conv.cuh). The left operand is loaded directly from each pixel's window (counter.cuh,
+// window.cuh), without an im2col buffer.
 
 // out (pixels, outputs) = windows of x (pixels, taps * c) times w (taps * c, outputs).
 extern "C" __global__ void __launch_bounds__(THREADS, 2)

@@ -1,12 +1,11 @@
-// What convolutions on tensor cores share: how a product is cut into blocks, its factors and where
-// its results go.
+// Shared code of the tensor-core convolutions: work partitioning, operand loads and result stores.
 //
-// A product is cut into tiles of 128 rows by COLS columns, groups, `splits` parts of its depth, and
-// phases (see gradient_axis). Sums of several parts go to `parts`, (splits, elements of the
-// result), and conv_sum adds them in their order.
+// A matmul is partitioned by tiles of 128 rows x COLS columns, by groups, by `splits` parts of the
+// reduction dimension (split-K), and by stride phases (see gradient_axis). Split-K sums go to
+// `parts` (splits, elements of the result), which conv_sum adds in order.
 
-// WHOLE: all channels of a group fill packs of 16 bytes, and all arrays are aligned to them; else
-// it is found out here, and what does not fit is copied element by element.
+// WHOLE promises that each group's channels fill 16-byte packs and that all arrays are aligned.
+// Otherwise this is checked at run time, and the rest is copied element by element.
 #ifndef WHOLE
 #define WHOLE 0
 #endif
@@ -15,7 +14,7 @@ __device__ inline bool in_packs(i64 channels, const void *a, const void *b = nul
     return WHOLE || (channels % PACK == 0 && packable(a, b, c));
 }
 
-// What a block computes.
+// The work of one block.
 struct Work {
     int row, col, group, split, phase;
 };
@@ -34,7 +33,7 @@ __device__ inline Work work_of(i64 block, idx rows, int cols, i64 groups, i64 sp
     return w;
 }
 
-// Stages of depth [first, last) of one part.
+// The pipeline stages [first, last) of one split-K part.
 struct Stages {
     int first, last;
 };
@@ -47,19 +46,19 @@ struct alignas(16) Quad {
     float v[4];
 };
 
-// Where results go: to `out` with bias and ReLU, or as sums to `parts`.
+// The destination of results: `out` with bias and ReLU, or `parts` for partial sums.
 struct Target {
     REAL *out;
     float *parts;
     const float *bias;
-    bool whole; // packs of out, parts and bias are aligned and lie within a row
+    bool whole; // packs of out, parts and bias are aligned and do not cross rows
     int relu;
 
     __device__ float result(float sum, float more) const {
         sum += more;
         return relu && sum < 0 ? 0.0f : sum;
     }
-    // PACK sums from column `col` on, of which `count` lie in the row.
+    // Store PACK sums starting at column `col`, of which `count` are within the row.
     __device__ void put(idx at, int col, int count, const float *v) const {
         if (!whole) {
             for (int k = 0; k < PACK && k < count; k++)
@@ -80,11 +79,11 @@ struct Target {
     }
 };
 
-// A dense matrix as a wide factor: this thread's packs of it.
+// This thread's packs of a dense matrix that is loaded as a "wide" operand.
 struct Lines {
     const REAL *from; // the first pack's column
     idx line, lines, stride;
-    int count; // columns from there on
+    int count; // remaining columns
     bool whole;
 
     __device__ void load(Pack *to) {
@@ -115,7 +114,7 @@ __device__ inline Lines lines_of(const REAL *matrix, idx first, idx lines, idx s
             whole};
 }
 
-// Pixels as a narrow factor: a line holds what an output reads, tap by tap.
+// Pixels loaded as a "narrow" operand: each line is the window of one output, tap by tap.
 struct Pixels {
     const REAL *from;
     const Window &w;

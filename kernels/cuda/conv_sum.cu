@@ -1,5 +1,5 @@
-// The last pass of convolutions whose depth was cut into parts (conv.cu): their sums are added in
-// order, with bias and ReLU.
+// The final pass of split-K convolutions (conv.cu): add the partial sums in order, then apply bias
+// and ReLU.
 extern "C" __global__ void conv_sum(const ACC *parts, const ACC *bias, REAL *out, i64 n, i64 cols,
                                     i64 splits, int relu) {
     const idx size = n, width = cols;

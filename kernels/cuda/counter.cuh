@@ -1,5 +1,5 @@
-// A number written with digits (x, y, z and a last one of any size, or channel, x, y, z), so that
-// adding costs no division.
+// A mixed-radix counter, with digits (x, y, z, unbounded) or (channel, x, y, z), that advances
+// without divisions.
 struct Counter {
     int at[4];
 
@@ -12,7 +12,7 @@ struct Counter {
         }
         at[3] = (int)number;
     }
-    // += by, which has digits of the same sizes.
+    // Add `by`, a counter with the same radices.
     __device__ void add(const Counter &by, int a, int b, int c) {
         const int size[3] = {a, b, c};
         int carry = 0;
@@ -34,8 +34,8 @@ struct Counter {
     }
 };
 
-// Calls f(at, i) for each SIZE channels of an array (n, h, w, c), which lie at its element i; at:
-// (channel / SIZE, column, row, image). A thread divides once, however many it takes.
+// Call f(at, i) for every SIZE channels of an (n, h, w, c) array. i is the element offset, and `at`
+// is (channel / SIZE, column, row, image). Each thread divides only once.
 template <int SIZE, class F>
 __device__ inline void each_pixel(i64 n, i64 h, i64 w, i64 c, F f) {
     const int across = (int)(c / SIZE);

@@ -1,10 +1,10 @@
-// The next tokens of texts, drawn from their logits as mpidl.generation.sampling does it, without
-// sorting: what a token must reach of a sum over the more probable ones is found bit by bit. Sums
-// are of whole numbers, so that no order of threads changes them.
+// Samples the next token from logits, like mpidl.generation.sampling but without sorting.
+// Thresholds on the cumulative probability are found by a bitwise search. Sums use integers, so
+// they do not depend on the order of threads.
 typedef unsigned long long u64;
 #define KEY_BITS (sizeof(REAL) == 2 ? 16 : 32)
 
-// Numbers in the order of the logits, and back.
+// Convert logits to integer keys with the same ordering, and back.
 __device__ inline unsigned key_of(REAL x) {
     unsigned bits = 0;
     if constexpr (sizeof(REAL) == 2) {
@@ -40,8 +40,8 @@ __device__ inline u64 block_sum(u64 mine, u64 *held) {
     return sum;
 }
 
-// The logits of one text. A logit weighs 2^40 times its probability over that of the most probable
-// one; `slope` 0: all weigh one.
+// The logits of one sequence. A logit's weight is 2^40 times its probability relative to the most
+// probable token. If `slope` is 0, all weights are 1.
 struct Row {
     const REAL *x;
     int cols;
@@ -51,22 +51,22 @@ struct Row {
     __device__ u64 weight(float value, float slope) const {
         return slope == 0 ? 1 : (u64)(exp2f((value - top) * slope) * 1099511627776.0f);
     }
-    // Of all logits whose keys are at least `key`.
+    // Return the total weight of the logits whose keys are at least `key`.
     __device__ u64 above(unsigned key, float slope) const {
         u64 sum = 0;
         for (int i = threadIdx.x; i < cols; i += BLOCK)
             if (key_of(x[i]) >= key) sum += weight(float(x[i]), slope);
         return block_sum(sum, held);
     }
-    // The first logit, from the most probable one on, with which the sum of weights exceeds a
-    // limit.
+    // Return the key of the first logit, in descending order, at which the cumulative weight
+    // exceeds `limit`.
     __device__ unsigned reach(u64 limit, float slope) const {
         unsigned key = 0;
         for (int bit = KEY_BITS - 1; bit >= 0; bit--)
             if (above(key | 1u << bit, slope) > limit) key |= 1u << bit;
         return key;
     }
-    // How many logits of the same value come before it, and the sum of weights up to it.
+    // Return how many equal logits precede that logit, and compute the cumulative weight up to it.
     __device__ u64 ties(unsigned key, u64 limit, float slope, u64 &sum) const {
         const u64 before = above(key + 1, slope), each = weight(value_of(key), slope),
                   count = each ? (limit - before) / each : 0;
@@ -92,8 +92,8 @@ __device__ inline double drawn(u64 seed, u64 number) {
     return (double)(c[0] >> 11) * (1.0 / 9007199254740992.0);
 }
 
-// Writes the number of the logit that has `key` and `ties` equal ones before it: each thread looks
-// through a run of neighbors.
+// Write the index of the logit with `key` that has `ties` equal logits before it. Each thread scans
+// a contiguous range.
 __device__ inline void find(const Row &row, unsigned key, u64 ties, i64 *out) {
     __shared__ int counts[BLOCK];
     const int run = (row.cols + BLOCK - 1) / BLOCK, first = threadIdx.x * run,
@@ -108,9 +108,9 @@ __device__ inline void find(const Row &row, unsigned key, u64 ties, i64 *out) {
         if (key_of(row.x[i]) == key && left-- == 0) *out = i;
 }
 
-// how (rows, 5): seed, number of the token in its text, temperature, top_k, top_p; temperature and
-// top_p as the bits of a double. top_p 0: nothing is wanted. The token is -1 if a logit is NaN or
-// +infinity.
+// how (rows, 5): seed, position of the token in its sequence, temperature, top_k, top_p.
+// temperature and top_p are the bits of a double. top_p == 0 skips the row. The token is -1 if a
+// logit is NaN or +infinity.
 extern "C" __global__ void draw_tokens(const REAL *logits, const i64 *how, i64 *out, i64 rows,
                                        i64 cols) {
     __shared__ u64 held[BLOCK / WARP];

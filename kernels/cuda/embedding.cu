@@ -1,4 +1,4 @@
-// Rows of a table, by number.
+// Embedding lookup and its gradient.
 
 extern "C" __global__ void embedding_forward(const REAL *table, const i64 *ids, REAL *y, i64 count,
                                              i64 width) {
@@ -12,8 +12,8 @@ extern "C" __global__ void embedding_forward(const REAL *table, const i64 *ids, 
     FOR_EACH(i, count * width) y[i] = table[(idx)ids[i / wide] * wide + i % wide];
 }
 
-// dtable[ids] += dy, each row in the order of ids: a block has 256 columns of the rows of one
-// bucket, looks for them among all ids, and adds up those that follow one another before it writes.
+// dtable[ids] += dy, in the order of ids. A block owns 256 columns of the rows in one bucket. It
+// scans all ids for these rows, and sums consecutive matches before writing.
 extern "C" __global__ void embedding_sums(const REAL *dy, const i64 *ids, ACC *dtable, i64 count,
                                           i64 width, i64 buckets) {
     enum { LOADS = 4 };

@@ -1,9 +1,9 @@
-// Attention on tensor cores that never holds the score matrix (Dao et al., 2022; Dao, 2023). Uses
-// mma.cuh, fragments.cuh and flash.cuh. Layouts as in kernels/cpu/attention_impl.h.
+// Flash attention on tensor cores (Dao et al., 2022; Dao, 2023). Uses mma.cuh, fragments.cuh and
+// flash.cuh. Layouts are as in kernels/cpu/attention_impl.h.
 
-// Takes scores of a tile of keys into the sums of a warp: each row keeps its highest score so far,
-// which is `shift` as a power of two, and the sum of exponentials below it. Tiles of which a row
-// sees nothing do not change a bit of it. `factor` turns scores into powers of two.
+// Online softmax update for one tile of keys. Each row tracks its running maximum (`shift`, as a
+// base-2 exponent) and its sum of exponentials. A fully masked tile leaves a row bitwise unchanged.
+// `factor` converts scores to base-2 exponents.
 __device__ inline void soften(float (&scores)[CHUNK / 8][4], float (&sums)[HEAD / 8][4],
                               float (&top)[2], float (&shift)[2], float (&total)[2], float factor) {
 #pragma unroll
@@ -29,8 +29,7 @@ __device__ inline void soften(float (&scores)[CHUNK / 8][4], float (&sums)[HEAD 
     }
 }
 
-// Takes away what a row does not see: the first one sees `least` columns, under a causal mask each
-// further row one more.
+// Mask the scores. The first row sees `least` columns; if causal, each later row sees one more.
 __device__ inline void hide(float (&scores)[CHUNK / 8][4], int least, int causal) {
     const int lane = threadIdx.x;
 #pragma unroll

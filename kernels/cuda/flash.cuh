@@ -1,29 +1,28 @@
-// What the passes of flash attention share (flash.cu, flash_back.cu): a block has 128 rows of one
-// head, a warp 16 of them; rows of the other side stream through shared memory in tiles, of which
-// the next one arrives while one is worked on. Compiled for heads of HEAD elements, a multiple of
-// 16.
+// Shared code of flash attention (flash.cu, flash_back.cu). A block owns 128 rows (queries or keys)
+// of one head, 16 per warp. The other operand streams through shared memory in double-buffered
+// tiles. Compiled for head dimension HEAD, a multiple of 16.
 #ifndef HEAD
 #define HEAD 64
 #endif
 #define TILE_ROWS (HEAD * (int)sizeof(REAL) <= 128 ? 64 : HEAD * (int)sizeof(REAL) <= 256 ? 32 : 16)
 #define CHUNK (TILE_ROWS < 32 ? TILE_ROWS : 32) // rows of a tile that are worked on at once
-#define LENGTH (HEAD + PACK) // of a row in a tile: eight of them lie in different banks
+#define LENGTH (HEAD + PACK) // row stride of a tile, padded to avoid bank conflicts
 #define STEPS (HEAD / STEP)
 #define OWN 16 // rows of a warp
 #define WARPS 8
 #define RESIDENT (HEAD * (int)sizeof(REAL) <= 128 ? 2 : 1) // blocks that share a multiprocessor
 #define LOG2E 1.4426950408889634f
-#define NOTHING -1e30f // the score of what is not seen
+#define NOTHING -1e30f // score of masked positions
 
 typedef REAL Tile[TILE_ROWS * LENGTH];
 
 // The rows of a thread block.
 struct Rows {
-    int pair;  // of a sample and a head
+    int pair;  // index of (sample, head)
     int first; // row of the block
 };
 
-// Later blocks first where they have more to do.
+// Schedule later blocks first if they have more work.
 __device__ inline Rows block_rows(const attention_geometry &g, idx rows, bool later_first) {
     const int pairs = (int)(g.n * g.heads), block = blockIdx.x / pairs,
               last = (int)((rows + WARPS * OWN - 1) / (WARPS * OWN)) - 1;
@@ -36,9 +35,9 @@ __device__ inline idx head_start(const attention_geometry &g, int pair, idx toke
     return pair / heads * tokens * stride + pair % heads * HEAD;
 }
 
-// Begins to copy `count` rows to a tile, with zeros below them.
+// Start an asynchronous copy of `count` rows to a tile, zero-filling the rest.
 __device__ inline void load_tile(REAL *tile, const REAL *from, int stride, int count) {
-#pragma unroll 1 // what each turn needs would take registers for good
+#pragma unroll 1 // unrolling would use too many registers
     for (int i = 0; i < TILE_ROWS * (HEAD / PACK); i += WARPS * WARP) {
         const int mine = i + threadIdx.y * WARP + threadIdx.x, row = mine / (HEAD / PACK),
                   at = mine % (HEAD / PACK) * PACK;
@@ -48,7 +47,7 @@ __device__ inline void load_tile(REAL *tile, const REAL *from, int stride, int c
     }
 }
 
-// The 16 rows of a warp as left factors.
+// Load the 16 rows of a warp as left operands.
 __device__ inline void load_rows(unsigned (&a)[STEPS][4], const REAL *from, idx stride, int count) {
 #pragma unroll
     for (int step = 0; step < STEPS; step++) load_factor(a[step], from, stride, count, step);

@@ -1,9 +1,9 @@
-// Gradients of attention on tensor cores (Dao et al., 2022). Uses mma.cuh, fragments.cuh and
-// flash.cuh. Two passes, each of which owns what it writes, so that results repeat to the bit: by
-// queries, which also leaves `along`, the products of each row of out with its gradient; then by
+// Backward pass of flash attention (Dao et al., 2022). Uses mma.cuh, fragments.cuh and flash.cuh.
+// Two kernels without atomics keep results bitwise reproducible. The first runs over queries and
+// also writes `along`, the dot product of each row of out with its gradient. The second runs over
 // keys.
 
-// Products of 16 rows of a warp with 16 rows of a tile.
+// Dot products of the 16 rows of a warp with 16 rows of a tile.
 __device__ inline void products(float (&found)[2][4], const unsigned (&own)[STEPS][4],
                                 const REAL *rows) {
 #pragma unroll
@@ -22,7 +22,7 @@ __device__ inline void gather(float (&sums)[HEAD / 8][4], const float (&factors)
         times_columns(sums[c], sums[c + 1], w, rows + c * 8, LENGTH);
 }
 
-// Sum of products of 16 rows of two arrays: rows lane / 4 and lane / 4 + 8, on the lanes of each.
+// Row-wise dot products of two arrays. Each lane gets rows lane / 4 and lane / 4 + 8.
 __device__ inline void row_products(float (&found)[2], const REAL *a, const REAL *b, idx stride,
                                     int count) {
     const int lane = threadIdx.x;

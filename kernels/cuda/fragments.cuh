@@ -1,6 +1,6 @@
-// Products of tiles in shared memory on tensor cores (mma.cuh), for 16-bit numbers and floats
-// alike. A warp has 16 rows; an instruction sums 32 bytes of a row. Sums of 16 x 16 results are two
-// fragments of 16 x 8.
+// Tensor-core matmuls of shared-memory tiles (mma.cuh), for 16-bit types and float. A warp owns 16
+// rows, and one instruction reduces over 32 bytes of a row. A 16 x 16 result is two 16 x 8
+// fragments.
 #define STEP (int)(32 / sizeof(REAL))
 #define PARTS (int)(sizeof(REAL) / 2) // instructions that sum over 16 rows of a tile
 
@@ -14,7 +14,7 @@ __device__ inline unsigned word(Pair pair) {
     return bits;
 }
 
-// What an instruction reads: floats are rounded for it, 16-bit numbers are taken as they are.
+// Convert a register to instruction input: floats are rounded to TF32, 16-bit values are unchanged.
 __device__ inline unsigned readable(unsigned bits) {
     if constexpr (sizeof(REAL) == 2) return bits;
     float value;
@@ -22,8 +22,8 @@ __device__ inline unsigned readable(unsigned bits) {
     return tf32(value);
 }
 
-// Elements `step` STEP and on of 16 rows in global memory, the left factor of a product; zeros
-// below `count` rows.
+// Load 16 rows of a left operand from global memory, starting at element `step` * STEP. Rows from
+// `count` on are zero.
 __device__ inline void load_factor(unsigned (&a)[4], const REAL *rows, idx stride, int count,
                                    int step) {
     const int lane = threadIdx.x;
@@ -47,7 +47,7 @@ __device__ inline void times_rows(float (&low)[4], float (&high)[4], const unsig
     mma(high, a, right, REAL());
 }
 
-// 16 x 16 sums as the left factor of a product.
+// A 16 x 16 result, converted to the left operand of another matmul.
 struct Weights {
     unsigned a[PARTS][4];
 };

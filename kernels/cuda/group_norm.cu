@@ -1,5 +1,5 @@
-// Vectors of group norm, from sums over strips of the positions of samples (strips, samples, cols),
-// as segments.cu makes them. One warp a group of channels of a sample: `count` of them.
+// Computes the per-channel vectors of group norm from the partial sums (strips, samples, cols) of
+// segments.cu. There are `count` warps, one per sample and channel group.
 
 // The channels of a group of one sample.
 struct Group {
@@ -52,7 +52,7 @@ extern "C" __global__ void group_norm_vectors(const REAL *means, const REAL *squ
     }
 }
 
-// Gradients of weight and bias of 32 channels from `first` on, by a block of (32, 8).
+// Compute the weight and bias gradients of the 32 channels from `first` on, with a (32, 8) block.
 __device__ inline void channel_gradients(const REAL *sum_dy, const REAL *sum_dyx, const REAL *rstd,
                                          REAL *dweight, REAL *dbias, idx first, idx samples,
                                          idx cols, idx strips) {
@@ -77,8 +77,8 @@ __device__ inline void channel_gradients(const REAL *sum_dy, const REAL *sum_dyx
     dweight[c] = ACC(along);
 }
 
-// With dweight: gradients of weight and bias. With b: the gradient of x as scale * dy + b * x + c.
-// Some blocks do the one, the others the other.
+// If dweight is given, compute the weight and bias gradients. If b is given, compute b and c for dx
+// = scale * dy + b * x + c. The two tasks run in different blocks.
 extern "C" __global__ void group_norm_slopes(const REAL *sum_dy, const REAL *sum_dyx,
                                              const REAL *weight, const REAL *center,
                                              const REAL *rstd, REAL *dweight, REAL *dbias, REAL *b,

@@ -17,7 +17,7 @@ extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *
             all += at.x - top.value;
         });
         sum = row_sum(sum);
-        // a class that is ruled out makes `all` infinite
+        // `all` is -inf if a class is masked
         const ACC spreads = spread > ACC(0) ? spread * row_sum(all) : ACC(0);
         const ACC counted = label < 0 ? ACC(0) : scale, share = ACC(1) / sum;
         own.write(d, [&](idx c, const Place &at) {
@@ -32,7 +32,7 @@ extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *
     }
 }
 
-// The same with a share of each class in a row's target.
+// Cross-entropy with soft targets.
 extern "C" __global__ void softmax_cross_entropy_shares(const REAL *logits, const ACC *shares,
                                                         ACC *loss, REAL *dlogits, u8 *hit, i64 rows,
                                                         i64 classes, ACC scale, ACC smoothing) {

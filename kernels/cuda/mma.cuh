@@ -24,7 +24,7 @@ __device__ inline unsigned shared_address(const void *p) {
     }
 MMA(mma_f16, "m16n8k16", "f16")
 MMA(mma_bf16, "m16n8k16", "bf16")
-MMA(mma_tf32, "m16n8k8", "tf32") // d += a b; of each float the first 19 bits count: see tf32
+MMA(mma_tf32, "m16n8k8", "tf32") // d += a b; uses the upper 19 bits of each float
 #undef MMA
 
 // A float rounded to the 10 bits of fraction that mma_tf32 reads.
@@ -44,7 +44,7 @@ __device__ inline void load_matrix(unsigned (&r)[4], const void *row) {
                  : "memory");
 }
 
-// The same of the transposed matrices (16 bits only): r[i] is column lane / 4.
+// Like load_matrix, but transposed (16-bit only): r[i] is column lane / 4.
 __device__ inline void load_matrix_transposed(unsigned (&r)[4], const void *row) {
     asm volatile("ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16 {%0, %1, %2, %3}, [%4];"
                  : "=r"(r[0]), "=r"(r[1]), "=r"(r[2]), "=r"(r[3])
@@ -52,8 +52,9 @@ __device__ inline void load_matrix_transposed(unsigned (&r)[4], const void *row)
                  : "memory");
 }
 
-// 16 bytes from global to shared memory, both aligned to 16; zeros where not valid (`global` is
-// then not read). They are there for this thread after copy_wait, for others after a barrier too.
+// Copy 16 aligned bytes from global to shared memory. If not valid, write zeros without reading
+// `global`. The data is visible to this thread after copy_wait, and to others after a further
+// barrier.
 __device__ inline void copy_async(void *shared, const void *global, bool valid) {
     asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" ::"r"(shared_address(shared)),
                  "l"(__cvta_generic_to_global(global)), "r"(valid ? 16 : 0)
@@ -65,7 +66,7 @@ __device__ inline void copy_commit() {
     asm volatile("cp.async.commit_group;" ::: "memory");
 }
 
-// Waits for the copies of this thread but those of its latest N groups.
+// Wait for all copies of this thread except its latest N groups.
 template <int N>
 __device__ inline void copy_wait() {
     asm volatile("cp.async.wait_group %0;" ::"n"(N) : "memory");

@@ -41,8 +41,8 @@ extern "C" __global__ void row_norm_backward(const REAL *dy, const REAL *x, cons
     }
 }
 
-// Gradients of gamma and beta over strips of rows, which the last block adds up; parts (2, strips,
-// cols) where there are several, see comes_last.
+// Gradients of gamma and beta, summed per strip of rows. With several strips, the last block adds
+// up parts (2, strips, cols); see comes_last.
 template <int SIZE>
 __device__ inline void parameters(const REAL *dy, const REAL *x, const ACC *mean, const ACC *rstd,
                                   ACC *parts, ACC *dgamma, ACC *dbeta, unsigned *tickets, idx rows,

@@ -26,17 +26,17 @@ __device__ inline void update(i64 n, F f, ACC *p, const ACC *g, ACC *a, ACC *b =
     }
 }
 
-// What the update of a step reads: the host cannot know it yet when it queues the kernels. One
-// thread. sums: the scalars of the step over all ranks (mpidl.sync.StepScalars); squares: of the
-// gradients; given: learning rate and largest norm (0: none); interval: steps without an overflow
-// after which the loss scale doubles (0: it does not change).
+// Compute the control array of a step on one thread, since the host enqueues the update before
+// these values are known. sums: the step's scalars over all ranks (mpidl.sync.StepScalars).
+// squares: squared gradient norm. given: learning rate and maximum norm (0: no clipping). interval:
+// steps without overflow after which the loss scale doubles (0: fixed scale).
 extern "C" __global__ void step_control(const REAL *sums, const double *squares,
                                         const double *given, double *held, double *control,
                                         double beta1, double beta2, i64 interval) {
     if (blockIdx.x || threadIdx.x) return;
     const ACC loss = sums[0], failed = sums[2];
     if (failed != ACC(0) || loss - loss != ACC(0)) held[HELD_HALTED] = 1;
-    // Gradients were divided by all samples: those without a target do not count (0: not known)
+    // Gradients were divided by the total sample count; rescale to samples with a target (0: all).
     const double missing = sums[7] > ACC(0) ? double(sums[4]) / double(sums[7]) : 1;
     const double scale = held[HELD_SCALE], norm = sqrt(squares[0]) / scale * missing;
     const bool whole = held[HELD_HALTED] == 0, finite = norm - norm == 0;
@@ -104,13 +104,13 @@ extern "C" __global__ void controlled_direction(const ACC *p, const ACC *g, ACC 
     }
 }
 
-// p -= u, in a step that changes something.
+// p -= u, unless the control array skips the update.
 extern "C" __global__ void controlled_descent(ACC *p, const ACC *u, const double *control, i64 n) {
     if (control[CONTROL_APPLY] == 0) return;
     FOR_EACH(i, n) p[i] -= u[i];
 }
 
-// One block a slot: sums of squares of x[starts[s], stops[s]).
+// One block per slot: sums of squares of x[starts[s], stops[s]).
 extern "C" __global__ void slot_squares(const ACC *x, const i64 *starts, const i64 *stops,
                                         double *squares, i64 slots) {
     __shared__ double part[BLOCK];
@@ -129,7 +129,7 @@ extern "C" __global__ void slot_squares(const ACC *x, const i64 *starts, const i
     }
 }
 
-// One warp a slot: out[s] = sum of parts[first[s], first[s + 1]).
+// One warp per slot: out[s] = sum of parts[first[s], first[s + 1]).
 extern "C" __global__ void slot_join(const double *parts, const i64 *first, double *out,
                                      i64 slots) {
     FOR_ROWS(s, slots) {
@@ -141,14 +141,14 @@ extern "C" __global__ void slot_join(const double *parts, const i64 *first, doub
     }
 }
 
-// One block a slot: x[starts[s], stops[s]) *= factors[s].
+// One block per slot: x[starts[s], stops[s]) *= factors[s].
 extern "C" __global__ void slot_scale(ACC *x, const i64 *starts, const i64 *stops,
                                       const double *factors, i64 slots) {
     for (i64 s = blockIdx.x; s < slots; s += gridDim.x)
         for (i64 i = starts[s] + threadIdx.x; i < stops[s]; i += BLOCK) x[i] *= ACC(factors[s]);
 }
 
-// p -= lr * g where there is a gradient; elements without one are not written.
+// p -= lr * g. Elements with a zero gradient are not written.
 extern "C" __global__ void sparse_sgd(ACC *p, const ACC *g, i64 n, ACC lr) {
     FOR_EACH(i, n)
         if (g[i] != ACC(0)) p[i] -= lr * g[i];

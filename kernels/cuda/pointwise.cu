@@ -46,7 +46,7 @@ extern "C" __global__ void scale_u8(const u8 *x, REAL *y, i64 n, ACC scale, ACC 
     FOR_EACH(i, n - packs * PACK) y[packs * PACK + i] = ACC(x[packs * PACK + i]) * scale + shift;
 }
 
-// Sums over strips of rows, which the last block adds up where there are several; see comes_last.
+// Sum each strip of rows. With several strips, the last block adds them up; see comes_last.
 template <int SIZE>
 __device__ inline void sums(const REAL *x, ACC *parts, ACC *out, unsigned *tickets, idx rows,
                             idx cols, idx strips) {
@@ -74,7 +74,7 @@ extern "C" __global__ void strip_sums(const REAL *x, ACC *parts, ACC *out, unsig
         sums<1>(x, parts, out, tickets, rows, cols, strips);
 }
 
-// Sums over strips that other kernels have written, of one or two arrays.
+// Add up the per-strip sums that other kernels have written, for one or two arrays.
 extern "C" __global__ void add_strips(const REAL *first, const REAL *second, REAL *out,
                                       REAL *second_out, i64 cols, i64 strips) {
     each_part<1>(1, strips, cols, 1, [=](const Part &own) {
@@ -124,7 +124,7 @@ extern "C" __global__ void sum_whole(const double *parts, REAL *out, i64 count, 
     if (threadIdx.x == 0) *out = ACC(sum * scale);
 }
 
-// Master weights to the 16-bit copy that the kernels multiply with.
+// Round master weights to the 16-bit copy that the kernels use.
 extern "C" __global__ void round_copy(const ACC *x, REAL *y, i64 n) {
     const idx packs = packable(x, y) ? n / PACK : 0;
     struct alignas(16) Wide {

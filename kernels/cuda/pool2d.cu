@@ -35,7 +35,7 @@ __device__ inline void backward(const REAL *dy, const REAL *x, const REAL *y, RE
     each_pixel<SIZE>(g.n, (h + k - 1) / k, (w + k - 1) / k, c, [=](const Counter &at, idx) {
         const int channel = at.at[0] * SIZE, ox = at.at[1], oy = at.at[2];
         const idx o = ((at.at[3] * g.oh + oy) * g.ow + ox) * c + channel;
-        Run<REAL, SIZE> top = {}, left = {}; // of dy: what has not found its maximum
+        Run<REAL, SIZE> top = {}, left = {}; // left: the part of dy not yet routed to a maximum
         if (oy < g.oh && ox < g.ow) {
             top = run<SIZE>(y + o);
             left = run<SIZE>(dy + o);

@@ -1,5 +1,5 @@
-// Pooling with windows that may overlap and hang over the edge (padding counts neither as a maximum
-// nor in an average). NHWC; a thread has SIZE channels (counter.cuh, strips.cuh).
+// NHWC pooling with windows that may overlap and extend into the padding. Padding is excluded from
+// both maxima and averages. A thread handles SIZE channels (counter.cuh, strips.cuh).
 
 // Positions [first, last) along an axis.
 struct Span {
@@ -152,7 +152,7 @@ __device__ inline void whole_means(const REAL *x, REAL *y, i64 n, int pixels, in
 }
 
 extern "C" __global__ void pixel_mean(const REAL *x, REAL *y, i64 n, i64 pixels, i64 c) {
-    const bool many = n * c / PACK >= 1 << 15; // else threads are worth more than wide loads
+    const bool many = n * c / PACK >= 1 << 15; // otherwise prefer more threads to wide loads
     if (many && c % PACK == 0 && packable(x, y))
         whole_means<PACK>(x, y, n, (int)pixels, (int)c);
     else

@@ -1,5 +1,5 @@
-// Cells of recurrent networks, after the matrix products. Gates stand side by side: LSTM i, f, g,
-// o; GRU r, z, n.
+// The element-wise part of recurrent cells, after the matmuls. Gates are concatenated in the order
+// i, f, g, o (LSTM) and r, z, n (GRU).
 __device__ inline ACC sigmoid(ACC x) {
     return ACC(1) / (ACC(1) + exp(-x));
 }

@@ -1,15 +1,15 @@
-// Rows that are worked on as a whole: blockDim.x threads have one, a warp or a block; behind
-// strips.cuh. A thread keeps what it has read of the row in registers, up to HELD times 16 bytes;
-// only what is beyond that is read again.
+// Helpers for kernels that process a whole row with blockDim.x threads (a warp or a block). Must
+// follow strips.cuh. Each thread caches up to HELD 16-byte packs of the row in registers and
+// rereads only the rest.
 
-// What stands in one place of a row: of the one or two arrays that have the row, and of two vectors
-// that are the same for all rows.
+// The values at one column: from the one or two row arrays, and from two vectors that all rows
+// share.
 struct Place {
     ACC x, y, slope, level;
 };
 
-// One or two (N) rows of the same length. Elements are visited by packs of 16 bytes, and those at
-// both ends one by one: a row can begin anywhere.
+// One or two (N) rows of the same length. Elements are visited in 16-byte packs, and singly at both
+// ends, so a row may start at any address.
 template <int N>
 struct Row {
     static const int HELD = 8 / N;
@@ -18,7 +18,7 @@ struct Row {
     idx cols, lead, packs;
     Run<REAL, PACK> held[HELD][N];
 
-    // With `packed` the arrays lie alike within 16 bytes.
+    // `packed` means that all arrays have the same address modulo 16.
     __device__ Row(idx cols, bool packed, const REAL *x, const REAL *y = nullptr,
                    const ACC *slope = nullptr, const ACC *level = nullptr)
         : x(x), y(y), slope(slope), level(level), cols(cols) {
@@ -36,7 +36,7 @@ struct Row {
         if (N == 2) to[N - 1] = run<SIZE>(y + c);
     }
 
-    // f(c + k, place) for the elements of a load; the results go to `out`, if there is one.
+    // Apply f(c + k, place) to the elements of one load, and store the results if `out` is given.
     template <int SIZE, class F>
     __device__ void visit(const Run<REAL, SIZE> (&in)[N], idx c, REAL *out, F &f) const {
         Run<REAL, SIZE> result;
@@ -74,13 +74,13 @@ struct Row {
     }
 };
 
-// Whether addresses lie alike within 16 bytes.
+// Return whether the addresses are equal modulo 16.
 __device__ inline bool alike(const void *a, const void *b, const void *c) {
     const unsigned long long first = (unsigned long long)a;
     return (((first ^ (unsigned long long)b) | (first ^ (unsigned long long)c)) & 15) == 0;
 }
 
-// f over the threads of a row, first of each warp and then of its warps, on every thread.
+// Reduce with f over the threads of a row, within and then across warps. All get the result.
 template <class T, class F>
 __device__ inline T over_row(T value, F f) {
     for (int offset = WARP / 2; offset > 0; offset /= 2)
@@ -98,7 +98,7 @@ __device__ inline ACC row_sum(ACC value) {
     return over_row(value, [](ACC a, ACC b) { return a + b; });
 }
 
-// The largest element and its first place.
+// The maximum and its first index.
 struct Top {
     ACC value;
     int place;

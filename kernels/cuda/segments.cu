@@ -27,11 +27,11 @@ extern "C" __global__ void strip_dots(REAL *dy, const REAL *x, const REAL *y, co
         dots<1>(dy, x, y, nullptr, nullptr, mean, sum_dy, sum_dyx, segments, rows, cols, strips);
 }
 
-// Batch norm as y = x * scale + shift. Three sources of statistics: strips of this rank's batch;
-// `sums` of several ranks (their number of rows; the sums of x and of x * x, for each channel);
-// without either the running statistics. With strips and `sums` these are written for the ranks to
-// add up, and nothing else is. kept (4, cols) is for the gradient: mean, 1 / deviation, scale,
-// 1 / count.
+// Express batch norm as y = x * scale + shift. The statistics come from the strips of this rank's
+// batch, or from all-reduced `sums` (row count, then per-channel sums of x and x * x), or, without
+// either, from the running statistics. If both strips and `sums` are given, only `sums` is written,
+// for the all-reduce. kept (4, cols) saves mean, 1 / std, scale and 1 / count for the backward
+// pass.
 extern "C" __global__ void batch_norm_scale(const REAL *weight, const REAL *bias,
                                             REAL *running_mean, REAL *running_var,
                                             const REAL *means, const REAL *squares, double *sums,
@@ -79,7 +79,7 @@ extern "C" __global__ void batch_norm_scale(const REAL *weight, const REAL *bias
     });
 }
 
-// With scale and shift: of x * scale + shift behind a ReLU.
+// If scale and shift are given, dy is first masked by the ReLU of x * scale + shift.
 extern "C" __global__ void batch_norm_dots(REAL *dy, const REAL *x, const ACC *scale,
                                            const ACC *shift, const ACC *center, ACC *sum_dy,
                                            ACC *sum_dyx, i64 rows, i64 cols, i64 strips) {
@@ -89,9 +89,9 @@ extern "C" __global__ void batch_norm_dots(REAL *dy, const REAL *x, const ACC *s
         dots<1>(dy, x, nullptr, scale, shift, center, sum_dy, sum_dyx, 1, rows, cols, strips);
 }
 
-// The gradient of the input as a * dy + b * x + c, from strips of this rank or from `sums` (2,
-// cols) of several. With strips also the gradients of weight and bias, and `sums` for the ranks to
-// add up. Without a: only these.
+// Compute a, b and c for dx = a * dy + b * x + c, from this rank's strips or from all-reduced
+// `sums` (2, cols). With strips, also write the weight and bias gradients, and `sums` for the
+// all-reduce. If a is null, write only those.
 extern "C" __global__ void batch_norm_slopes(REAL *dweight, REAL *dbias, const REAL *strip_dy,
                                              const REAL *strip_dyx, double *sums,
                                              const double *kept, REAL *a, REAL *b, REAL *c,
@@ -124,7 +124,7 @@ extern "C" __global__ void batch_norm_slopes(REAL *dweight, REAL *dbias, const R
     });
 }
 
-// out = a * dy + b * x + c, where dy is 0 behind a ReLU of x * scale + shift. out may be dy.
+// out = a * dy + b * x + c, with dy masked by the ReLU of x * scale + shift. out may be dy.
 template <int SIZE>
 __device__ inline void input_gradient(const REAL *dy, const REAL *x, const ACC *scale,
                                       const ACC *shift, const ACC *a, const ACC *b, const ACC *c,

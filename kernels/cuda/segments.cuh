@@ -1,11 +1,11 @@
-// Sums over the rows of segments; see strips.cuh. They take two passes: strips of rows over the
-// whole device, then the few strips, in a fixed order.
+// Sums over the rows of segments; see strips.cuh. The first pass sums strips of rows across the
+// whole device, and the second adds the strips in a fixed order.
 
 template <int SIZE>
 __device__ inline void moments(const REAL *x, ACC *mean, ACC *m2, idx segments, idx rows, idx cols,
                                idx strips) {
     each_part<SIZE>(segments, rows, cols, strips, [=](const Part &own) {
-        // deviations from the first row of the thread lose no digits where the mean is large
+        // Subtracting the thread's first row avoids cancellation if the mean is large.
         ACC first[SIZE], middle[SIZE], square[SIZE], total[SIZE];
         const REAL *in = x + own.segment * rows * cols + own.col;
         const bool any = own.col < cols && own.row < own.last;
@@ -68,8 +68,8 @@ __device__ inline Moments merge(const REAL *means, const REAL *squares, idx rows
     return Moments{mean, square[0]};
 }
 
-// Sums of dy and of dy * (x - mean) over a strip. dy is 0 where the ReLU behind gave 0: where y is
-// not positive, and then it is written back; or where x * scale + shift is not.
+// Sums of dy and of dy * (x - mean) over a strip. dy is masked by the following ReLU, using either
+// y (the masked dy is then written back) or x * scale + shift.
 template <int SIZE>
 __device__ inline void dots(REAL *dy, const REAL *x, const REAL *y, const ACC *scale,
                             const ACC *shift, const ACC *mean, ACC *sum_dy, ACC *sum_dyx,

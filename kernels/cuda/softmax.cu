@@ -1,4 +1,4 @@
-// Softmax over rows, and losses between rows; see rows.cuh and strips.cuh.
+// Row-wise softmax and regression losses; see rows.cuh and strips.cuh.
 
 extern "C" __global__ void softmax_forward(const REAL *x, REAL *y, i64 rows, i64 cols,
                                            int logarithm) {
@@ -33,7 +33,7 @@ extern "C" __global__ void softmax_backward(const REAL *dy, const REAL *y, REAL 
     }
 }
 
-// Rows cut into slices, a block for each: calls f(row, place among the sums, first, last element).
+// Split rows into slices, one per block, and call f(row, index of the partial sum, first, last).
 template <class F>
 __device__ inline void each_slice(idx rows, idx cols, idx slices, F f) {
     const idx length = (cols + slices - 1) / slices;
@@ -44,7 +44,7 @@ __device__ inline void each_slice(idx rows, idx cols, idx slices, F f) {
     }
 }
 
-// The loss of an element and its slope, for x against t.
+// The loss of element x against target t, and its derivative.
 struct Loss {
     ACC value, slope;
 };
@@ -59,7 +59,8 @@ __device__ inline Loss element_loss(ACC x, ACC t, int kind, ACC delta) {
     return {(x > ACC(0) ? x : ACC(0)) - x * t + log1p(exp(far)), ACC(1) / (ACC(1) + exp(-x)) - t};
 }
 
-// Sums of slices. Relative L2 errors: of the squares of x - t and of t, and no gradient yet.
+// Sum the loss of each slice. For relative L2, sum the squares of x - t and of t instead, and leave
+// the gradient to relative_loss.
 extern "C" __global__ void pair_loss_slices(const REAL *x, const ACC *target, ACC *loss, ACC *norm,
                                             REAL *dx, i64 rows, i64 cols, i64 slices, ACC scale,
                                             int kind, ACC delta) {
@@ -84,7 +85,7 @@ extern "C" __global__ void pair_loss_slices(const REAL *x, const ACC *target, AC
     });
 }
 
-// |x - t| / |t| for each row, |x - t| where |t| is at most `least`, and its gradient.
+// |x - t| / |t| for each row, or |x - t| if |t| <= `least`, and its gradient.
 extern "C" __global__ void relative_loss(const REAL *x, const ACC *target, const ACC *errors,
                                          const ACC *norms, ACC *loss, REAL *dx, i64 rows, i64 cols,
                                          i64 slices, ACC scale, ACC least) {
@@ -97,7 +98,7 @@ extern "C" __global__ void relative_loss(const REAL *x, const ACC *target, const
         error = sqrt(error);
         norm = sqrt(norm);
         if (norm <= least) norm = ACC(1);
-        // where x equals t the norm has no derivative: 0 is in its subdifferential
+        // The norm is not differentiable at x == t; use the subgradient 0.
         const ACC s = error == ACC(0) ? ACC(0) : scale / (error * norm);
         for (idx i = from + threadIdx.x; i < to; i += blockDim.x) dx[i] = (x[i] - target[i]) * s;
         if (at == row && threadIdx.x == 0) loss[row] = error / norm;

@@ -1,8 +1,9 @@
-// Matrices with many rows, cut into strips of rows that blocks work on side by side. In front of
-// every source that names it. x is (segments, rows, cols): `segments` matrices one after another.
-#define TALL 512 // threads of a block, at most
+// Helpers that split a tall matrix into strips of rows, which blocks process in parallel. Prepended
+// to every source that mentions this file. x is (segments, rows, cols): `segments` consecutive
+// matrices.
+#define TALL 512 // maximum threads per block
 
-// SIZE numbers side by side: one load where they are aligned, as those of 16 bytes are.
+// SIZE consecutive elements, read with a single load if aligned.
 template <class T, int SIZE>
 struct alignas(SIZE * sizeof(T) < 16 ? SIZE * sizeof(T) : 16) Run {
     T v[SIZE];
@@ -12,15 +13,15 @@ __device__ inline const Run<T, SIZE> &run(const T *x) {
     return *(const Run<T, SIZE> *)x;
 }
 
-// The part of a thread: SIZE columns from `col` on, and every `step`-th row from `row` to `last`.
-// `width` threads stand side by side; the first of them have the results of sums over rows.
+// The work of one thread: SIZE columns starting at `col`, in every `step`-th row from `row` to
+// `last`. `width` threads cover adjacent columns; the first `width` threads get the sums over rows.
 struct Part {
     idx segment, strip, col, row, last, step, width;
     __device__ bool is_first() const { return threadIdx.x < width; }
 };
 
-// Calls f(part) on all threads of the blocks, as often as there are strips and groups of columns
-// for them. strips = 0: as many as there are blocks for.
+// Call f(part) on all threads, looping over strips and column groups. If strips is 0, the number of
+// strips follows from the grid size.
 template <int SIZE, class F>
 __device__ inline void each_part(idx segments, idx rows, idx cols, idx strips, F f) {
     idx width = 1;
@@ -39,7 +40,7 @@ __device__ inline void each_part(idx segments, idx rows, idx cols, idx strips, F
     }
 }
 
-// Sums over the threads of a block that have the same columns, in a fixed order; all get them.
+// Sum over the threads of a block that share columns, in a fixed order. All get the result.
 template <class T, int SIZE>
 __device__ inline void column_totals(T (&value)[SIZE], idx width) {
     __shared__ Run<T, SIZE> held[TALL];
@@ -55,8 +56,8 @@ __device__ inline void column_totals(T (&value)[SIZE], idx width) {
     for (int k = 0; k < SIZE; k++) value[k] = held[t % width].v[k];
 }
 
-// Whether all other blocks with strips of the same columns have been here before; then this one
-// sees what they have written. tickets: a counter for each group of columns, 0 between kernels.
+// Return whether this block is the last to finish its columns, in which case the other blocks'
+// writes are visible to it. tickets: one counter per column group, 0 between kernels.
 template <int SIZE>
 __device__ inline bool comes_last(unsigned *tickets, idx strips, const Part &own) {
     __shared__ bool last;
@@ -83,7 +84,7 @@ __device__ inline void add_parts(const ACC *parts, ACC *out, idx strips, idx col
         const Run<ACC, SIZE> in = run<SIZE>(parts + s * cols + own.col);
         for (int k = 0; k < SIZE; k++) total[k] += in.v[k];
     }
-    for (int k = 0; k < SIZE; k++) { // one after another: they share little memory
+    for (int k = 0; k < SIZE; k++) { // sequential, to use little shared memory
         double sum[1] = {total[k]};
         column_totals(sum, own.width);
         if (own.is_first() && own.col < cols) out[own.col + k] = ACC(sum[0]);

@@ -1,11 +1,10 @@
-// Products of matrices by tiles, with mma.cuh: a block of 128 threads makes 128 x COLS sums, each
-// of its four warps a quarter of them. Factors go through shared memory in stages of 64 bytes of
-// depth, which are copied while earlier ones are multiplied.
+// Tiled matmul with mma.cuh. A block of 128 threads computes 128 x COLS outputs, a quarter per
+// warp. Operands pass through shared memory in pipeline stages of 64 bytes along K, which are
+// copied while earlier stages are multiplied.
 //
-// A factor lies there as packs of 16 bytes: "narrow", a line for each row (or column) of the
-// result, with the depth along it; or "wide", a line for each step in depth, with the rows (or
-// columns) along it. Packs change places within a line, so that threads that read or write together
-// meet no bank of the memory twice.
+// An operand is stored in 16-byte packs, in one of two layouts. "Narrow" has one line per result
+// row (or column), running along K. "Wide" has one line per step of K, running along the rows (or
+// columns). Packs are swizzled within a line to avoid bank conflicts.
 #ifndef COLS
 #define COLS 128 // or 64
 #endif
@@ -26,8 +25,8 @@ __device__ inline int wide_at(int line, int pack) {
     return line * (WIDTH / PACK) + (pack ^ (sizeof(REAL) == 2 ? line % 8 : line % 4 * 2));
 }
 
-// Fragments of two neighboring squares: of the left factor 16 rows, of the right one twice 8
-// columns, from `first` on, at half `part` of the stage.
+// Load the fragments of two adjacent squares, starting at `first` in half `part` of the stage: 16
+// rows of the left operand, or 2 x 8 columns of the right operand.
 template <bool WIDE, int WIDTH>
 __device__ inline void fragments(unsigned (&r)[4], const Pack *tile, int first, int part,
                                  bool left) {
@@ -47,8 +46,8 @@ __device__ inline void fragments(unsigned (&r)[4], const Pack *tile, int first, 
     }
 }
 
-// A fragment as the tensor cores take it. They round floats to TF32; with EXACT the rest is another
-// fragment, and sums of three products are those of floats.
+// A fragment in tensor-core format, with floats rounded to TF32. With EXACT, the rounding error is
+// a second fragment, and three products give float32 accuracy (3xTF32).
 struct Factor {
     unsigned main[4], rest[4];
 
@@ -67,7 +66,7 @@ struct Sums {
     float v[ROWS / 32][COLS / 16][4];
 };
 
-// sums += one stage of the left factor times one of the right.
+// sums += one stage of the left operand times one stage of the right operand.
 template <bool LEFT_WIDE, bool RIGHT_WIDE>
 __device__ inline void multiply_stage(Sums &sums, const Pack *left, const Pack *right) {
     const int warp = threadIdx.x / WARP;
@@ -99,7 +98,7 @@ __device__ inline void multiply_stage(Sums &sums, const Pack *left, const Pack *
     }
 }
 
-// sums = left times right over `steps` stages. load(left, right) writes the next stage there.
+// sums = left times right over `steps` stages. load(left, right) fills the next stage.
 template <bool LEFT_WIDE, bool RIGHT_WIDE, class Load>
 __device__ inline void multiply(Pack *shared, Sums &sums, int steps, Load &load) {
     const int left = ROWS * 4, stage = left + COLS * 4;
@@ -110,7 +109,7 @@ __device__ inline void multiply(Pack *shared, Sums &sums, int steps, Load &load)
     }
     for (int s = 0, now = 0, next = STAGES - 1; s < steps; s++) {
         copy_wait<STAGES - 2>();
-        __syncthreads(); // the stage is there, and all threads have left the one before it
+        __syncthreads(); // this stage has arrived, and all threads are done with the previous one
         if (s + STAGES - 1 < steps) load(shared + next * stage, shared + next * stage + left);
         copy_commit();
         multiply_stage<LEFT_WIDE, RIGHT_WIDE>(sums, shared + now * stage,
@@ -121,8 +120,8 @@ __device__ inline void multiply(Pack *shared, Sums &sums, int steps, Load &load)
     __syncthreads();
 }
 
-// Calls store(row, column, values) for each PACK neighbors in a row of the tile. They go through
-// shared memory, so that the threads of a warp store whole lines of 32 bytes.
+// Call store(row, column, values) for every PACK consecutive outputs of the tile. They pass through
+// shared memory, so that a warp's stores are coalesced into whole 32-byte sectors.
 template <class Store>
 __device__ inline void each_run(Pack *shared, const Sums &sums, Store store) {
     const int WIDTH = COLS / 2, LINE = WIDTH + 8, RUNS = WIDTH / PACK;

@@ -1,6 +1,7 @@
-// Which inputs the outputs of a convolution read, without a division in loops (counter.cuh).
+// Maps convolution outputs to the inputs that they read, without divisions in loops (counter.cuh).
+// A tap is one position of the convolution kernel.
 
-// Along one axis output i reads through tap j the input i * stride + first + j * step.
+// Along one axis, tap j of output i reads input i * stride + first + j * step.
 struct Axis {
     int inputs, outputs, taps, stride, first, step;
 };
@@ -9,7 +10,7 @@ struct Window {
     int channels; // of a pixel of the input
 };
 
-// A pixel of the input, maybe beyond its edge, and its first channel.
+// An input pixel, possibly out of bounds, and its first channel.
 struct Place {
     int x, y, z;
     idx at;
@@ -23,19 +24,19 @@ struct Place {
     }
 };
 
-// Where the pixel (x, y, z) of an image lies.
+// Return the location of pixel (x, y, z) of an image.
 __device__ inline Place place(const Window &w, int x, int y, int z, int image) {
     const idx line = (idx)(image * w.z.inputs + z) * w.y.inputs + y;
     return {x, y, z, (line * w.x.inputs + x) * w.channels};
 }
-// What output `pixel` (x, y, z, image) reads through the first tap; beyond the edge if not valid.
+// Return the input of the first tap of output `pixel` (x, y, z, image); out of bounds if not valid.
 __device__ inline Place window(const Window &w, const Counter &pixel, bool valid) {
     Place p = place(w, pixel.at[0] * w.x.stride + w.x.first, pixel.at[1] * w.y.stride + w.y.first,
                     pixel.at[2] * w.z.stride + w.z.first, pixel.at[3]);
     if (!valid) p.z = -(1 << 30);
     return p;
 }
-// How far from there `tap` (channel, x, y, z) is.
+// Return the offset of `tap` (channel, x, y, z) from the first tap.
 __device__ inline Place offset(const Window &w, const Counter &tap) {
     Place p = place(w, tap.at[1] * w.x.step, tap.at[2] * w.y.step, tap.at[3] * w.z.step, 0);
     p.at += tap.at[0];
@@ -54,9 +55,9 @@ __device__ inline Window forward_window(const conv_geometry &g) {
             forward_axis(g.d, g.od, g.kd, g.sd, g.pd, g.dd), (int)g.channels};
 }
 
-// The gradient of the inputs phase, phase + stride, ... along one axis: only every `every`-th tap
-// from `tap` on reaches them, and these are the taps of a convolution of the gradient of the
-// outputs without a stride.
+// One stride phase of the input gradient along one axis: the inputs phase, phase + stride, ... Only
+// every `every`-th tap from `tap` on reaches them, so their gradient is a stride-1 convolution of
+// the output gradient with these taps.
 struct Phase {
     Axis axis;
     int tap, every;

@@ -1,11 +1,11 @@
-/* Checks the arguments of a kernel and takes the addresses of its arrays, for mpidl.backend.signature:
-   in Python that takes longer than small kernels run.
-
-   A program begins with the position of the record of sizes (255: there is none). Then it has, for
-   each argument: the number of the dtype in NumPy (PLAIN: not an array, passed on as it is; RECORD:
-   the record of sizes), flags, the number of factors of the size, and the factors: below FIELD the
-   position of an argument, from FIELD on a field of the record, from NUMBER on a number. The one
-   factor of a record is its number of fields. */
+/* Checks a kernel's arguments and extracts the addresses of its arrays, for
+ * mpidl.backend.signature. In Python this takes longer than a small kernel.
+ *
+ * The signature is encoded as a byte program. The first byte is the position of the geometry struct
+ * (255: none). Each argument then has a NumPy type number (PLAIN: not an array, passed through;
+ * RECORD: the struct), flags, a factor count, and the factors of its size. A factor below FIELD is
+ * an argument position, from FIELD on a struct field, and from NUMBER on a constant. The only
+ * factor of a struct is its number of fields. */
 #define PY_SSIZE_T_CLEAN
 #define NPY_NO_DEPRECATED_API NPY_1_19_API_VERSION
 #include <Python.h>
@@ -16,11 +16,11 @@ enum { OPTIONAL = 1, SIZED = 2, STRIDED = 4, FIELD = 64, NUMBER = 128, RECORD = 
 typedef struct {
     PyObject *args;
     Py_ssize_t length;
-    const long long *fields; /* of the record of sizes, or NULL */
+    const long long *fields; /* of the geometry struct, or NULL */
     int field_count;
 } call_info;
 
-/* The number of elements that the factors say; -1 if a factor is no integer. */
+/* Return the product of the factors, or -1 if a factor is not an integer. */
 static npy_intp size_of(const unsigned char *factors, int count, const call_info *call) {
     npy_intp size = 1;
     for (int i = 0; i < count; i++) {
@@ -43,7 +43,7 @@ static npy_intp size_of(const unsigned char *factors, int count, const call_info
     return size;
 }
 
-/* Whether an argument is a record of `fields` numbers of 64 bits. */
+/* Return whether an argument is a record of `fields` 64-bit integers. */
 static int is_record(PyObject *arg, int fields) {
     if (!PyArray_Check(arg)) return 0;
     PyArrayObject *array = (PyArrayObject *)arg;
@@ -63,7 +63,7 @@ static int fits(PyObject *arg, const unsigned char *entry, const call_info *call
     return !(entry[1] & SIZED) || PyArray_SIZE(array) == size_of(entry + 3, entry[2], call);
 }
 
-/* pointers(program, args): args with addresses for arrays; None if something does not fit. */
+/* pointers(program, args): args with arrays replaced by addresses, or None on a mismatch. */
 static PyObject *pointers(PyObject *self, PyObject *const *given, Py_ssize_t count) {
     if (count != 2 || !PyBytes_Check(given[0]) || !PyTuple_Check(given[1])) {
         PyErr_SetString(PyExc_TypeError, "pointers(program, args)");

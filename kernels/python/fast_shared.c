@@ -1,8 +1,7 @@
-/* A direct way from Python to mpidl_shared (kernels/cpu/shared.c): a small all-reduce takes about a
-   microsecond, and ctypes takes five. The kernel's address comes from the library that
-   mpidl.backend.kernels has loaded, so that its level fits the processor.
-
-   Where the flight recorder runs, each of them is an entry in its journal. */
+/* A fast Python binding of mpidl_shared (kernels/cpu/shared.c): a small all-reduce takes about 1
+ * us, and a ctypes call takes 5 us. The kernel's address comes from the library that
+ * mpidl.backend.kernels has loaded, so it matches the processor. If the flight recorder is running,
+ * each call is added to its journal. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
@@ -12,7 +11,7 @@
 typedef int shared_kernel(void *node, void *data, int64_t n, int width, int type, int op, int what,
                           int root, uint64_t mark);
 
-/* The memory of mpidl.comm.monitoring.journal, which describes it */
+/* The memory layout defined in mpidl.comm.monitoring.journal */
 enum { CALLS = 63, SIGNATURE = 48 };
 typedef struct {
     int64_t peer, awaited, round, begun, ended, nbytes, step, phase;
@@ -23,7 +22,7 @@ typedef struct {
     char pad[sizeof(entry) - 3 * sizeof(int64_t)];
     entry entries[CALLS];
 } journal;
-static PyObject *recorded; /* a memoryview of a journal; NULL: nobody records */
+static PyObject *recorded; /* a memoryview of the journal, or NULL if not recording */
 
 static int64_t now(void) {
     struct timespec time;
@@ -69,7 +68,7 @@ static PyObject *all_reduce(PyObject *self, PyObject *const *args, Py_ssize_t co
     Py_buffer view;
     if (PyObject_GetBuffer(args[2], &view, PyBUF_C_CONTIGUOUS | PyBUF_WRITABLE) < 0) return NULL;
     int status, width = (int)view.itemsize;
-    PyObject *held = recorded; /* its memory stays as long as this call */
+    PyObject *held = recorded; /* keeps the memory alive during this call */
     Py_XINCREF(held);
     entry *made = held ? begin(PyMemoryView_GET_BUFFER(held)->buf, view.len, signature) : NULL;
     int64_t begun = made ? made->begun : 0;
@@ -81,7 +80,7 @@ static PyObject *all_reduce(PyObject *self, PyObject *const *args, Py_ssize_t co
     return PyLong_FromLong(status);
 }
 
-/* The places of mpidl.fault.flight */
+/* Offsets in the record of mpidl.fault.flight */
 enum { AT_COUNT = 128, AT_TOTALS = 1288, AT_RING = 2048, AT_JOURNAL = 4096, KEPT = 128 };
 typedef struct {
     double time;
@@ -89,8 +88,8 @@ typedef struct {
     uint16_t code, pad;
 } phase;
 
-/* enter(memoryview of a flight record, {phase: code}, phase, step): begins a phase. Python took
-   0.6 us for that, six times in a step, and more where the caches hold the model. */
+/* enter(memoryview of a flight record, {phase: code}, phase, step): record the start of a phase. In
+ * Python this took at least 0.6 us, six times per step. */
 static PyObject *enter(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != 4 || !PyMemoryView_Check(args[0]) || !PyDict_Check(args[1])) {
         PyErr_SetString(PyExc_TypeError, "enter(memory, codes, phase, step)");
@@ -117,7 +116,7 @@ static PyObject *enter(PyObject *self, PyObject *const *args, Py_ssize_t count) 
         ((double *)(memory + AT_TOTALS))[last->code] += time - last->time;
     }
     ring[*entered % KEPT] = (phase){time, (uint32_t)step, (uint16_t)code, 0};
-    ++*entered; /* last: it is complete */
+    ++*entered; /* incremented last, to mark the entry as complete */
     journal *to = (journal *)(memory + AT_JOURNAL);
     to->step = step;
     to->phase = code;

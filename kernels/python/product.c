@@ -1,6 +1,6 @@
-/* A direct way from Python to the matrix product (kernels/cpu/gemm_impl.h): ctypes and the strides
-   take 4 us, as long as the product of a small layer. The kernel's address comes from the library
-   that mpidl.backend.kernels has loaded, so that its level fits the processor. */
+/* A fast Python binding of the matmul kernel (kernels/cpu/gemm_impl.h): ctypes and computing the
+ * strides take 4 us, as long as the matmul of a small layer. The kernel's address comes from the
+ * library that mpidl.backend.kernels has loaded, so it matches the processor. */
 #define PY_SSIZE_T_CLEAN
 #define NPY_NO_DEPRECATED_API NPY_1_19_API_VERSION
 #include <Python.h>
@@ -15,7 +15,7 @@ typedef struct {
     long rows, cols, row, col; /* sizes, and strides in elements */
 } matrix;
 
-/* Whether `arg` is an array of `type` and `ndim` axes whose elements lie at whole places. */
+/* Return whether `arg` is an aligned array of `type` with `ndim` axes and whole-element strides. */
 static int is_array(PyObject *arg, int type, int ndim) {
     if (!PyArray_Check(arg)) return 0;
     PyArrayObject *array = (PyArrayObject *)arg;
@@ -34,8 +34,8 @@ static int read_matrix(PyObject *arg, int type, matrix *to) {
     return 1;
 }
 
-/* multiply(kernel, a, b, out, bias, relu, accumulate): the kernel's status; None, without a call,
-   if an argument does not fit. */
+/* multiply(kernel, a, b, out, bias, relu, accumulate): the kernel's status, or None without calling
+ * it if an argument is unsupported. */
 static PyObject *multiply(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != 7) {
         PyErr_SetString(PyExc_TypeError, "multiply(kernel, a, b, out, bias, relu, accumulate)");

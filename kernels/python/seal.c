@@ -1,6 +1,6 @@
-/* Authenticated encryption of messages by OpenSSL's EVP, outside of Python's lock, for
-   mpidl.security.channel.aead. A key holds one context that OpenSSL has prepared; a lock of
-   its own lets several threads use it. */
+/* Authenticated encryption of messages with OpenSSL's EVP, without holding the GIL, for
+ * mpidl.security.channel.aead. A key holds one initialized OpenSSL context, guarded by a lock so
+ * that several threads can use it. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <limits.h>
@@ -49,7 +49,7 @@ static PyObject *key_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     return (PyObject *)key;
 }
 
-/* Whether all went well; what came out of a forgery is wiped. */
+/* Return whether the operation succeeded. If authentication fails, the output is wiped. */
 static int run(key_object *key, const Py_buffer *nonce, const Py_buffer *aad, const Py_buffer *in,
                Py_buffer *out) {
     EVP_CIPHER_CTX *context = key->context;

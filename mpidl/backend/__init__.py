@@ -1,4 +1,4 @@
-"""Where the arithmetic happens: one contract (ops), one implementation for CPUs, one for GPUs."""
+"""Compute backends: one interface (`Ops`) with a CPU and a GPU implementation."""
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator

@@ -1,4 +1,4 @@
-"""The type of arrays that lie in host or device memory."""
+"""The array type shared by the CPU and GPU backends."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import numpy as np
 
 
 class Array(Protocol):
-    """What NumPy and CuPy arrays have in common: the arrays of a backend, in host or device memory.
+    """A NumPy or CuPy array, in host or device memory.
 
-    Code that takes an `Array` works on both; code that needs host memory takes an `NDArray`.
+    Code that accepts an `Array` works with both backends. Code that needs host memory accepts an
+    `NDArray`.
     """
 
     @property

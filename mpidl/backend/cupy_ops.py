@@ -1,4 +1,4 @@
-"""The contract on a GPU: the CUDA kernels of kernels/cuda, and cuBLASLt for matrix products."""
+"""The GPU backend: the CUDA kernels in kernels/cuda, with cuBLASLt for matmuls."""
 
 from __future__ import annotations
 
@@ -31,14 +31,16 @@ from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops
 from mpidl.errors import BackendError
 
-_DIVIDED = strips.DIVIDED | sequence.DIVIDED  # kernels that take more than one pass
+_MULTI_PASS = strips.DIVIDED | sequence.DIVIDED  # operations made of several kernels
 
 
 def half_types(capability: tuple[int, int]) -> tuple[np.dtype[Any], ...]:
-    """The 16-bit types that a GPU of this compute capability, CuPy and NumPy have."""
-    half, brain = np.dtype(np.float16), np.dtype(ml_dtypes.bfloat16)
-    known = int(cp.__version__.split(".")[0]) >= 14 and NumpyVersion(np.__version__) >= "2.1.2"
-    return (half, brain) if capability >= (8, 0) and known else (half,)
+    """Return the 16-bit dtypes that this compute capability, CuPy and NumPy all support."""
+    half, bfloat16 = np.dtype(np.float16), np.dtype(ml_dtypes.bfloat16)
+    has_bfloat16 = (
+        int(cp.__version__.split(".")[0]) >= 14 and NumpyVersion(np.__version__) >= "2.1.2"
+    )
+    return (half, bfloat16) if capability >= (8, 0) and has_bfloat16 else (half,)
 
 
 class CupyOps(
@@ -55,9 +57,8 @@ class CupyOps(
     """GPU backend on one device.
 
     Args:
-        local_rank: Picks the device, modulo the number of devices.
-        tf32: Multiply float32 numbers by tensor cores, which round factors to 10 bits behind the
-            point.
+        local_rank: Index of the device, modulo the number of devices.
+        tf32: Run float32 matmuls on tensor cores, which round operands to a 10-bit mantissa.
     """
 
     name = "cupy"
@@ -86,19 +87,20 @@ class CupyOps(
         self._column_memory = self.workspace()
 
     def with_tf32(self) -> CupyOps:
-        """The same backend, which rounds factors."""
+        """Return a copy of this backend that uses TF32 for float32 matmuls."""
         other = copy(self)
         other.tf32, other._products = True, make_products(tf32=True)
         return other
 
     def launch(self, name: str, *args: Any) -> None:
-        divided = _DIVIDED.get(name)
-        if divided is None:
+        launch_passes = _MULTI_PASS.get(name)
+        if launch_passes is None:
             self._launcher(name, *args)
             return
         try:
-            divided(self._launcher, *args)
-        except (AttributeError, TypeError, BackendError):  # the line of the whole knows better
+            launch_passes(self._launcher, *args)
+        except (AttributeError, TypeError, BackendError):
+            # Prefer an error that names the arguments of the operation, not those of one pass.
             self._launcher.check(name, args)
             raise
 

@@ -1,4 +1,4 @@
-"""Operations of backends as earlier releases called them (see `mpidl.former`)."""
+"""Adapters for backend operations whose signatures have changed since an earlier release."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ def _slots(ops: Any, starts: Array, stops: Array) -> Slots:
 def slot_squares(
     new: Callable[..., None], ops: Any, x: Array, starts: Array, stops: Array, out: Array
 ) -> None:
-    """Ranges were given as two arrays."""
+    """Accept the ranges as two arrays, `starts` and `stops`, instead of `Slots`."""
     new(ops, x, _slots(ops, starts, stops), out)
 
 
 def slot_scale(
     new: Callable[..., None], ops: Any, x: Array, starts: Array, stops: Array, factors: Array
 ) -> None:
-    """Ranges were given as two arrays."""
+    """Accept the ranges as two arrays, `starts` and `stops`, instead of `Slots`."""
     new(ops, x, _slots(ops, starts, stops), factors)
 
 
 def adam_direction(new: Callable[..., None], ops: Any, *arrays: Array, **numbers: Any) -> None:
-    """There was always an update."""
+    """Accept calls without `lr`, which always apply the update."""
     new(ops, *arrays, lr=1.0, **numbers)

@@ -1,4 +1,8 @@
-"""Finds the kernel sources and the compiled C library that fits this processor."""
+"""Locate the kernel sources and load the compiled C library for this processor.
+
+Also parses the constants in kernels/codes.h and the structs in kernels/geometry.h, so that C, CUDA
+and Python share one definition.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,9 @@ _FIELDS = re.compile(r"long long ([\w, ]+);")
 
 
 def kernel_folder() -> Path:
-    """The folder that holds cuda/, cpu/, the shared headers and the built libraries.
+    """Return the directory that contains cuda/, cpu/, the shared headers and the built libraries.
 
-    In a copy of the sources that is not installed it lies beside the package.
+    In a source checkout that is not installed, the directory is next to the package.
     """
     try:
         installed = importlib.import_module("mpidl._kernels")
@@ -32,14 +36,14 @@ def kernel_folder() -> Path:
 
 
 def shared_headers() -> str:
-    """The text of both headers."""
+    """Return the text of codes.h and geometry.h."""
     folder = kernel_folder()
     return (folder / "codes.h").read_text() + (folder / "geometry.h").read_text()
 
 
 @cache
 def codes(prefix: str) -> dict[str, int]:
-    """The numbers of an enumeration: `codes("ACT")` is {"relu": 0, "gelu": 1, ...}."""
+    """Return an enum of codes.h as a dict: `codes("ACT")` is {"relu": 0, "gelu": 1, ...}."""
     text = (kernel_folder() / "codes.h").read_text()
     return {
         name.removeprefix(f"{prefix}_").lower(): int(number)
@@ -50,17 +54,16 @@ def codes(prefix: str) -> dict[str, int]:
 
 @cache
 def structs() -> dict[str, np.dtype[np.void]]:
-    """The structs as dtypes of NumPy records, by name; all their fields are int64."""
+    """Return the structs of geometry.h as NumPy record dtypes, by name. All fields are int64."""
     text = (kernel_folder() / "geometry.h").read_text()
-    found = {}
+    dtypes = {}
     for body, name in _STRUCT.findall(text):
         fields = [f.strip() for line in _FIELDS.findall(body) for f in line.split(",")]
-        found[name] = np.dtype([(field, np.int64) for field in fields])
-    return found
+        dtypes[name] = np.dtype([(field, np.int64) for field in fields])
+    return dtypes
 
 
-# Best first; the flags (as the Linux kernel names them) that tell each level of the x86-64 psABI
-# from the one below it.
+# The x86-64 psABI levels, best first, each with the /proc/cpuinfo flags that it requires
 LEVELS: dict[str, frozenset[str]] = {
     "v4": frozenset(
         {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "avx2", "fma", "bmi2"}
@@ -71,7 +74,7 @@ LEVELS: dict[str, frozenset[str]] = {
 }
 
 TENSOR_HEADER = "mma.cuh"  # needs compute capability 8.0
-# For sources that name them, in the order in which they need each other
+# Optional CUDA headers, in dependency order
 HEADERS = (
     TENSOR_HEADER,
     "counter.cuh",
@@ -87,7 +90,7 @@ HEADERS = (
 
 
 def cpu_flags() -> frozenset[str]:
-    """The instruction-set flags of this processor; empty where the system does not say."""
+    """Return the instruction-set flags of this processor, or an empty set if unknown."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
@@ -97,9 +100,9 @@ def cpu_flags() -> frozenset[str]:
 
 
 def supported_levels() -> list[str]:
-    """Built levels that this processor can run, best first.
+    """Return the built instruction-set levels that this processor can run, best first.
 
-    MPIDL_CPU_LEVEL limits them to one, or to none.
+    MPIDL_CPU_LEVEL restricts the result to one level, or to none.
     """
     wanted = environment.CPU_LEVEL.value
     flags = cpu_flags()
@@ -115,16 +118,19 @@ def supported_levels() -> list[str]:
 
 
 def library_path(level: str) -> Path:
-    """Where the library of `level` lies once it has been built."""
+    """Return the path of the C library built for instruction-set level `level`."""
     return kernel_folder() / f"libmpidl_cpu_{level}.so"
 
 
 @cache
 def load_library() -> tuple[ctypes.CDLL, str] | None:
-    """The best C library for this processor and its level; None where none was built or can run.
+    """Load the best C library for this processor.
 
-    OpenMP is told to sleep where its threads wait, unless the user says otherwise: on a node shared
-    with other ranks spinning takes the cores that they need.
+    Unless the user has set OMP_WAIT_POLICY, idle OpenMP threads sleep: spinning would take cores
+    from the other ranks on the node.
+
+    Returns:
+        The library and its instruction-set level, or None if no library can be loaded.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
     for level in supported_levels():
@@ -136,15 +142,15 @@ def load_library() -> tuple[ctypes.CDLL, str] | None:
 
 
 def cuda_source(family: str) -> str:
-    """The CUDA C++ text of one family of kernels, with the headers that it needs."""
+    """Return the CUDA source of one kernel family, including the headers that it needs."""
     return with_headers((kernel_folder() / "cuda" / f"{family}.cu").read_text())
 
 
 def with_headers(text: str) -> str:
-    """CUDA C++ with the headers in front that it needs.
+    """Prepend the required headers to CUDA source text.
 
-    In front and not by #include, since CuPy's cache does not notice that an included header has
-    changed.
+    A header in `HEADERS` is required if the text mentions its file name, usually in a comment.
+    `#include` is not used because CuPy's cache does not detect changes to included files.
     """
     headers = ["common.cuh", *(name for name in HEADERS if name in text)]
     folder = kernel_folder() / "cuda"
@@ -152,11 +158,11 @@ def with_headers(text: str) -> str:
 
 
 def element_types(family: str) -> tuple[str, ...]:
-    """What REAL may be in a family; tensor cores take no double precision."""
+    """Return the C types that REAL may be in a family. Tensor-core kernels omit double."""
     short = ("float", "f16", "bf16")
     return short if TENSOR_HEADER in cuda_source(family) else (*short, "double")
 
 
 def cuda_families() -> list[str]:
-    """The names of all CUDA sources."""
+    """Return the names of all CUDA source files, without suffix."""
     return sorted(path.stem for path in (kernel_folder() / "cuda").glob("*.cu"))

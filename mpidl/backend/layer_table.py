@@ -1,4 +1,4 @@
-"""The lines of `mpidl.backend.table` for embeddings, attention and recurrent cells."""
+"""Kernel table entries for convolution, pooling, normalization and sequence layers."""
 
 from __future__ import annotations
 

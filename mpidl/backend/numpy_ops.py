@@ -1,7 +1,7 @@
-"""The contract on the CPU: the C kernels of kernels/cpu.
+"""The CPU backend, which calls the C kernels in kernels/cpu.
 
-Where the C kernels could not be built, or for a dtype they do not know, plain NumPy
-(`mpidl.backend.plain`) does the same, slower.
+If the C kernels could not be built or do not support a dtype, it falls back to the slower NumPy
+implementations in `mpidl.backend.plain`.
 """
 
 from __future__ import annotations
@@ -23,26 +23,25 @@ from mpidl.backend import kernels
 from mpidl.backend.array import Array
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.ops import Ops
-from mpidl.backend.plain import PLAIN
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from mpidl.messages import MessageText, SettingName
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
-FEW_CHANNELS = 32  # below that columns of a convolution cost more than its products
+FEW_CHANNELS = 32  # with fewer channels, im2col costs more than the matmul
 
 
 @dataclass(frozen=True)
 class ProductWay:
-    """One way.
+    """An implementation of bfloat16 matmul in kernels/cpu/bfloat16.c.
 
     Attributes:
-        name: Its name in MPIDL_BFLOAT16.
-        code: Its number in kernels/cpu/mpidl.h.
-        text: For the first line of a run.
-        by_columns: Whether convolutions go by columns and a product, too. Otherwise their own
-            kernels for float32 are faster.
+        name: Value of MPIDL_BFLOAT16 that selects it.
+        code: Its enum value in kernels/cpu/mpidl.h.
+        text: Description shown in the first log line of a run.
+        by_columns: Whether convolutions should use im2col and this matmul. If False, the direct
+            float32 convolution kernels are faster.
     """
 
     name: str
@@ -51,7 +50,7 @@ class ProductWay:
     by_columns: bool = False
 
 
-EMULATED = ProductWay("plain", 1, "without instructions for them: slower than float32")
+EMULATED = ProductWay("plain", 1, "emulated (slower than float32)")
 WAYS = (
     ProductWay("amx", 3, "by AMX", by_columns=True),
     ProductWay("avx512", 2, "by AVX512-BF16"),
@@ -60,43 +59,47 @@ WAYS = (
 
 
 def find_way(library: ctypes.CDLL | None) -> ProductWay:
-    """The fastest way of this processor, or the one that MPIDL_BFLOAT16 names.
+    """Return the fastest bfloat16 matmul of this processor, or the one that MPIDL_BFLOAT16 selects.
 
     Args:
-        library: The C kernels; None: there are none.
+        library: The C kernel library, or None if it is not available.
 
     Raises:
-        BackendError: The processor does not have the one that is named.
+        BackendError: The processor does not support the selected implementation.
     """
     wanted = environment.BFLOAT16.value
     for way in WAYS:
-        if wanted in ("", way.name) and _has(library, way):
+        if wanted in ("", way.name) and _is_supported(library, way):
             return way
     raise BackendError(
-        f"this processor has no instructions for {wanted!r}",
+        f"this processor does not support the bfloat16 instructions {wanted!r}",
         where=environment.BFLOAT16.name,
-        remedy="unset it: the fastest way that there is will be taken",
+        remedy="unset it to use the fastest supported instructions",
     )
 
 
-def _has(library: ctypes.CDLL | None, way: ProductWay) -> bool:
+def _is_supported(library: ctypes.CDLL | None, way: ProductWay) -> bool:
     return way is EMULATED if library is None else library.mpidl_find_bfloat16(way.code) == way.code
 
 
 def round_factor(x: Array) -> Array:
-    """A float32 array with values of bfloat16, without C kernels."""
-    found: Array = x.astype(BFLOAT16).astype(np.float32)
-    return found
+    """Round a float32 array to bfloat16 precision in NumPy, and return it as float32."""
+    rounded: Array = x.astype(BFLOAT16).astype(np.float32)
+    return rounded
 
 
 Work = Callable[[], None]
 
 
 class CallRecorder:
-    """Keeps the calls that a thread makes while it records.
+    """Records the kernel calls of one thread for replay, like a CUDA graph for the CPU.
+
+    A step of a small model calls about twenty kernels of a few microseconds each. The Python code
+    that prepares their arguments takes longer than that, and the arguments are the same in every
+    step.
 
     Args:
-        fail: Raises the error of a kernel that has returned a code.
+        fail: Called to raise an error when a replayed kernel returns a nonzero status.
     """
 
     def __init__(self, fail: Work) -> None:
@@ -107,18 +110,18 @@ class CallRecorder:
     def add(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], arrays: object = None
     ) -> None:
-        """A call that has been made.
+        """Append a call that was just made, if this thread is recording.
 
         Args:
-            function: Returns something true where it has failed.
-            arguments: May be addresses.
-            arrays: What lies there, and must stay.
+            function: The callable. A true return value means failure.
+            arguments: Its arguments, which may be raw addresses.
+            arrays: The arrays at these addresses, referenced to keep them alive.
         """
         if self._calls is not None and self._thread == get_ident():
             self._calls.append((partial(function, *arguments), arrays))
 
     def record(self, work: Work) -> Work:
-        """Do `work`, and return what makes its calls again."""
+        """Run `work` and return a function that replays its kernel calls."""
         calls: list[tuple[Callable[[], Any], object]] = []
         self._calls, self._thread = calls, get_ident()
         try:
@@ -148,7 +151,7 @@ _C_NUMBERS = {
     "double": ctypes.c_double,
     "code": ctypes.c_int,
 }
-# Threads, Winograd and the way of bfloat16, as the C library has them now
+# Current global state of the C library: thread count, Winograd on or off, bfloat16 implementation
 _settings: tuple[int, bool, int] = 0, True, 0
 
 
@@ -156,9 +159,9 @@ class NumpyOps(Ops):
     """CPU backend.
 
     Args:
-        threads: For the C kernels. None: leave the number alone, for kernels that use no threads
-            and run beside others.
-        use_c: False: plain NumPy only, for tests and for comparison.
+        threads: Number of threads of the C kernels. None leaves the current number unchanged, for
+            single-threaded kernels that run concurrently with other kernels.
+        use_c: If False, use only the NumPy implementations (for tests and comparisons).
     """
 
     name = "numpy"
@@ -171,7 +174,7 @@ class NumpyOps(Ops):
         self.level = loaded[1] if loaded else "none"
         self._library = loaded[0] if loaded else None
         self._column_memory = self.workspace()
-        self._rounds: ProductWay | None = None
+        self._bfloat16: ProductWay | None = None
         self._settings: tuple[int, bool, int] | None = None
         if threads is not None:
             self._settings = threads, environment.WINOGRAD.value != "off", 0
@@ -181,14 +184,14 @@ class NumpyOps(Ops):
 
     def rounding(self, dtype: DTypeLike) -> Self:
         way = find_way(self._library)
-        found = copy(self)
-        found._rounds, found._column_memory = way, found.workspace()
+        ops = copy(self)
+        ops._bfloat16, ops._column_memory = way, ops.workspace()
         if self._settings is not None:
-            found._settings = *self._settings[:2], way.code
-        return found
+            ops._settings = *self._settings[:2], way.code
+        return ops
 
     def _product_addresses(self) -> dict[np.dtype[Any], int | None]:
-        """Where the C kernels of matrix products begin, by dtype."""
+        """Return the address of the C matmul kernel for each dtype."""
         if self._library is None:
             return {}
         return {
@@ -197,7 +200,7 @@ class NumpyOps(Ops):
         }
 
     def _bind(self, name: str, dtype: np.dtype[Any]) -> tuple[Binder, Any]:
-        """The checks of a kernel for a dtype, and its C function, or None."""
+        """Return the argument checker of a kernel for `dtype`, and its C function or None."""
         kernel = KERNELS[name]
         function = None
         if self._library is not None and C in kernel.backends and dtype in _SUFFIX:
@@ -211,10 +214,12 @@ class NumpyOps(Ops):
         position = KERNELS[name].real_position
         dtype = _FLOAT32 if position is None else getattr(args[position], "dtype", _FLOAT32)
         if not self._run(name, dtype, args):
+            from mpidl.backend.plain import PLAIN  # runs with C kernels rarely need it
+
             self.include(PLAIN[name], *args)
 
     def _run(self, name: str, dtype: np.dtype[Any], args: tuple[Any, ...]) -> bool:
-        """Check the arguments and call the C kernel; False where there is none for this dtype."""
+        """Check the arguments and call the C kernel. Return False if none exists for `dtype`."""
         binder, function = self._bound.get((name, dtype)) or self._bind(name, dtype)
         bound = binder.pointers(args)
         if function is None:
@@ -239,7 +244,7 @@ class NumpyOps(Ops):
         return repeat
 
     def _configure(self) -> None:
-        """The C library has one number of threads: that of whoever calls it."""
+        """Apply this instance's settings to the C library, whose state is process-wide."""
         global _settings
         if self._library is None or self._settings is None or _settings == self._settings:
             return
@@ -257,14 +262,14 @@ class NumpyOps(Ops):
         return np.asarray(array)
 
     def synchronize(self) -> None:
-        """Nothing to wait for on a CPU."""
+        """Do nothing: CPU kernels are synchronous."""
 
     def describe(self) -> str:
         kind = f"C kernels, level {self.level}"
         if self._library is None:
             kind = "pure NumPy (no C kernels: slower)"
-        if self._rounds is not None:
-            kind += f", bfloat16 products {self._rounds.text}"
+        if self._bfloat16 is not None:
+            kind += f", bfloat16 products {self._bfloat16.text}"
         return f"CPU, NumPy {np.__version__}, {kind}"
 
     def matmul(
@@ -277,7 +282,7 @@ class NumpyOps(Ops):
         *,
         accumulate: bool = False,
     ) -> None:
-        """By a kernel of our own: unlike a BLAS its sums do not depend on the rows or threads."""
+        """Multiply with mpidl's kernel, whose results do not depend on row or thread count."""
         kernel = self._products.get(out.dtype)
         if kernel is not None:
             self._configure()
@@ -293,7 +298,7 @@ class NumpyOps(Ops):
     def _multiply_checked(
         self, a: Array, b: Array, out: Array, bias: Array | None, *, relu: bool, accumulate: bool
     ) -> None:
-        """The same without the direct way to C, or what does not fit: says why."""
+        """Run the slower matmul path, which validates and reports bad arguments."""
         (m, k), n = a.shape, b.shape[1]
         if b.shape[0] != k or out.shape != (m, n):
             raise BackendError(
@@ -306,14 +311,14 @@ class NumpyOps(Ops):
         args = (a, a0, a1, b, b0, b1, out, c0, c1, bias, m, n, k, relu, accumulate)
         if self._run("gemm", out.dtype, args):
             return
-        if self._rounds is not None and out.dtype == _FLOAT32:
+        if self._bfloat16 is not None and out.dtype == _FLOAT32:
             self.include(_multiply_rounded, a, b, out, bias, relu, accumulate)
         else:
             self.include(_multiply_plainly, a, b, out, bias, relu, accumulate)
 
     def _is_direct(self, g: ConvGeometry) -> bool:
-        """Whether a convolution has its own kernels, and no faster way by columns."""
-        columns = self._rounds is not None and self._rounds.by_columns
+        """Return whether to use the direct convolution kernels instead of im2col."""
+        columns = self._bfloat16 is not None and self._bfloat16.by_columns
         return g.is_direct and not (columns and min(g.in_channels, g.out_channels) >= FEW_CHANNELS)
 
     def conv_forward(
@@ -334,7 +339,7 @@ class NumpyOps(Ops):
             super().conv_forward(x, w, b, out, g, relu=relu)
 
     def conv_backward_input(self, dy: Array, w: Array, out: Array, g: ConvGeometry) -> None:
-        # With a stride zeros stand between the pixels of dy: columns do not multiply them
+        # With a stride, the direct kernel would multiply zeros between the pixels of dy.
         dense = g.stride[2] == 1 and g.pad[2] < min(g.kernel[1:])
         if g.is_product:
             self.matmul(_flat(dy), _flat(w).T, _flat(out))
@@ -358,10 +363,10 @@ class NumpyOps(Ops):
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
         if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(table):
             raise BackendError(
-                f"ids from {int(ids.min())} to {int(ids.max())}, "
-                f"but the table has {len(table)} rows",
+                f"ids must be in the range of the table's {len(table)} rows; "
+                f"got ids from {int(ids.min())} to {int(ids.max())}",
                 where="embedding",
-                remedy="give the layer as many rows as there are tokens",
+                remedy="set the number of rows of the embedding to the vocabulary size",
             )
         super().embedding_forward(table, ids, out)
 
@@ -391,7 +396,7 @@ def _check_labels(labels: Array, classes: int) -> None:
         raise BackendError(
             f"label {largest} does not exist: there are {classes} classes",
             where="softmax_cross_entropy",
-            remedy="number the classes from 0, and give the model as many outputs",
+            remedy="number the classes from 0, and give the model one output per class",
         )
 
 
@@ -414,10 +419,10 @@ def _multiply_rounded(a: Array, b: Array, *rest: Any) -> None:
 
 
 def _c_type(argument: Argument) -> Any:
-    """How C sees an argument; every kernel returns 0 or an error code."""
+    """Return the ctypes type of a kernel argument."""
     return _C_NUMBERS.get(argument.kind, ctypes.c_void_p)
 
 
 def _flat(x: Array) -> Array:
-    """(rows, channels)."""
+    """Reshape to (rows, channels)."""
     return x.reshape(-1, x.shape[-1])

@@ -1,10 +1,11 @@
-"""The contract of a compute backend: every operation with its shapes, dtypes and layout.
+"""The interface of a compute backend: every operation with its shapes, dtypes and layout.
 
-Layout is NHWC for images and (rows, columns) for the rest; arrays are C-contiguous and of one
-floating dtype, float32 or float64. On a GPU activations and weight matrices may have 16 bits; then
-vectors of parameters, statistics and all gradients of parameters are float32 (`accumulator`).
-Operations write into `out` arrays that the caller owns, so that a steady training step allocates
-nothing. What NumPy and CuPy spell alike is written once, with `self.xp`.
+Images are NHWC and other arrays are (rows, columns). Arrays are C-contiguous and share one dtype,
+float32 or float64. On a GPU, activations and weight matrices may be 16-bit; parameter vectors,
+statistics and all parameter gradients are then float32 (see `accumulator`).
+
+Operations write into `out` arrays that the caller owns, so that a steady-state training step
+allocates nothing. Code that is the same for NumPy and CuPy is written once, using `self.xp`.
 """
 
 from __future__ import annotations
@@ -31,34 +32,35 @@ from mpidl.backend.contract.sequence import SequenceOps
 
 @dataclass
 class Workspace:
-    """Arrays that a layer reuses in every step, grown when a larger batch comes.
+    """Named scratch arrays that a layer reuses in every step. They grow with the batch size.
 
     Attributes:
-        ops: Where the arrays are.
+        ops: Backend on which the arrays are allocated.
     """
 
     ops: Ops
-    _held: dict[str, Array] = field(default_factory=dict)
+    _buffers: dict[str, Array] = field(default_factory=dict)
     _views: dict[str, tuple[tuple[int, ...], DTypeLike, Array]] = field(default_factory=dict)
 
     def get(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
-        """An array with arbitrary contents, valid until the next `get` of that name."""
+        """Return an uninitialized array that is valid until the next `get` of this name."""
         last = self._views.get(name)
         if last is not None and last[0] == shape and last[1] == dtype:
             return last[2]  # every step but the first and the last of an epoch
         count = math.prod(shape)
-        held = self._held.get(name)
-        if held is None or held.size < count or held.dtype != np.dtype(dtype):
+        buffer = self._buffers.get(name)
+        if buffer is None or buffer.size < count or buffer.dtype != np.dtype(dtype):
             self.ops.allocations += 1
-            held = self._held[name] = self.ops.xp.empty(count, dtype)
-        view = held[:count].reshape(shape)
+            buffer = self._buffers[name] = self.ops.xp.empty(count, dtype)
+        view = buffer[:count].reshape(shape)
         self._views[name] = shape, dtype, view
         return view
 
     def passing(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
-        """As `get`, for what nobody needs once the next layer has used it, such as a gradient.
+        """Return an uninitialized array for a short-lived value, such as an activation gradient.
 
-        Where memory is pooled it belongs to whoever holds the array, and serves again after that.
+        On a backend with a memory pool, the memory returns to the pool when the last reference to
+        the array is dropped. On other backends this is the same as `get`.
         """
         return self.ops.xp.empty(shape, dtype) if self.ops.pools else self.get(name, shape, dtype)
 
@@ -74,21 +76,23 @@ class Ops(
     CompressOps,
     AugmentOps,
 ):
-    """The operations that layers, losses, optimizers and compressors know.
+    """The device-independent operations used by layers, losses, optimizers and compressors.
 
-    Everything else about a device stays behind them. Here stands memory; the operations are in
-    `mpidl.backend.contract`, by family.
+    This class defines memory management. The arithmetic is inherited from the classes in
+    `mpidl.backend.contract`.
 
     Attributes:
         name: "numpy" or "cupy".
-        xp: The module numpy or cupy.
-        allocations: By workspaces so far: as long as it stays, they stay where they are.
-        memory: Bytes of device memory; 0 on a CPU.
-        captures: Whether `capture` makes work cheaper to launch.
-        records: Whether `record` makes it cheaper to call.
-        pools: Whether memory that nobody holds any more serves again at once, in stream order.
-        pass_samples: Samples of a pass without a way back, at most.
-        pass_bytes: Size in bytes of its inputs, activations and outputs, at most.
+        xp: The numpy or cupy module.
+        allocations: Number of workspace allocations so far. Workspace arrays keep their addresses
+            while this number is unchanged.
+        memory: Device memory in bytes; 0 on a CPU.
+        captures: Whether `capture` creates a CUDA graph.
+        records: Whether `record` records calls for a faster replay.
+        pools: Whether freed memory is reused immediately, in stream order.
+        pass_samples: Maximum batch size of an inference-only forward pass.
+        pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
+            inference-only forward pass.
     """
 
     name: str
@@ -106,63 +110,63 @@ class Ops(
         return self._column_memory.get("columns", (count,), dtype)
 
     def workspace(self) -> Workspace:
-        """A new, empty set of reused arrays."""
+        """Return a new, empty `Workspace`."""
         return Workspace(self)
 
     @abstractmethod
     def to_device(self, host: NDArray[Any]) -> Array:
-        """A host array as an array of this backend (no copy where that is possible)."""
+        """Convert a host array to an array of this backend, without a copy if possible."""
 
     def stage(self, host: NDArray[Any], slot: str) -> Array:
-        """As `to_device`, for inputs of a step: on a GPU the copy overlaps with earlier work.
+        """Copy an input of a step to the device. On a GPU the copy overlaps with earlier kernels.
 
-        Work that reads it must be launched before the next call with the same slot; the second next
-        one writes to its memory.
+        Each slot is double-buffered. Kernels that read the result must be launched before the next
+        call with the same slot, and the call after that overwrites the result.
         """
         return self.to_device(host)
 
     def capture(self, work: Callable[[], None]) -> Callable[[], None]:
-        """Run `work` once, and return what does the same on the same memory again.
+        """Run `work` once and return a function that repeats it on the same memory.
 
-        On a GPU that is one graph, launched on the stream that is current then; what is not
-        launched does not happen. Where it cannot be captured, `work` itself is returned.
+        On a GPU the returned function launches a CUDA graph on the current stream, so host code in
+        `work` is not repeated. If capture is not possible, `work` itself is returned.
 
         Args:
-            work: Launches kernels only, with the same arguments each time, and asks for no result.
-                On a GPU it is called a second time, to be written down. It may use other streams
-                that wait for events of the current one, and are waited for.
+            work: Function that only launches kernels, always with the same arguments, and reads no
+                result on the host. On a GPU it is called a second time for the capture. It may use
+                other streams if they fork from and join the current stream through events.
         """
         work()
         return work
 
     def record(self, work: Callable[[], None]) -> Callable[[], None]:
-        """As `capture`, for a host that computes itself: its calls are kept in a list.
+        """Run `work` once and return a function that replays its kernel calls on the CPU.
 
         Args:
-            work: Does nothing but what operations of this class do, with the same arguments each
-                time; `include` is for the rest.
+            work: Function that only calls operations of this class, always with the same arguments.
+                Any other computation must go through `include`.
         """
         work()
         return work
 
     @abstractmethod
     def to_host(self, array: Array) -> NDArray[Any]:
-        """An array of this backend as a NumPy array (no copy where that is possible)."""
+        """Convert an array of this backend to a NumPy array, without a copy if possible."""
 
     def read_later(self, array: Array) -> Callable[[], NDArray[Any]]:
-        """Start to copy an array to the host.
+        """Start an asynchronous copy of an array to the host.
 
         Returns:
-            Waits for the copy, and returns it; what is asked of the device meanwhile changes
-            nothing in it.
+            A function that waits for the copy and returns it. Kernels launched after `read_later`
+            do not affect the copy.
         """
         copy = np.array(self.to_host(array))
         return lambda: copy
 
     @abstractmethod
     def synchronize(self) -> None:
-        """Wait until everything asked of the device is done."""
+        """Wait until all work queued on the device has finished."""
 
     @abstractmethod
     def describe(self) -> str:
-        """One line for people: the device and the kernels in use."""
+        """Return a one-line description of the device and the kernels in use."""

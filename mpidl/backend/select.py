@@ -1,4 +1,4 @@
-"""Chooses the backend: a GPU where CuPy finds one that works, otherwise the CPU."""
+"""Select the backend: a GPU if CuPy finds a working one, otherwise the CPU. Explains GPU problems."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ def has_gpus() -> bool:
     return any(os.access(path, os.R_OK | os.W_OK) for path in DEVICES.glob("nvidia[0-9]*"))
 
 
-# Status of the CUDA runtime -> what it means here, and what to do
+# CUDA runtime status -> (explanation, remedy)
 _RUNTIME = {
     2: (
-        "its memory is full",
+        "the GPU's memory is full",
         "end other programs on that GPU (nvidia-smi lists them), or start fewer ranks on it",
     ),
     3: ("the driver cannot be initialized", "look at nvidia-smi and dmesg of the node"),
     46: (
-        "another process has it, and it is in exclusive mode or closed to programs",
+        "the GPU is in exclusive mode and used by another process, or in prohibited mode",
         "start as many ranks on a node as it has GPUs, "
         "or ask for the default mode (nvidia-smi -c 0)",
     ),
@@ -59,15 +59,15 @@ _RUNTIME = {
         "CUDA finds no GPU",
         "ask the batch system for one (--gpus); CUDA_VISIBLE_DEVICES may hide those of the node",
     ),
-    101: ("CUDA_VISIBLE_DEVICES names a GPU that is not there", "correct or unset it"),
+    101: ("CUDA_VISIBLE_DEVICES names a GPU that does not exist", "correct or unset it"),
     209: (
-        "CuPy was not built for a GPU of its generation",
-        "install CuPy for a newer CUDA: {newer}",
+        "CuPy was not built for this GPU generation",
+        "install CuPy for a newer CUDA version",
     ),
-    214: ("its memory has an error", "reset it, or use another node; tell the administrators"),
+    214: ("the GPU has a memory error", "reset it or use another node; notify the administrators"),
     802: ("the GPUs of this node are not ready", "nvidia-fabricmanager must run on this node"),
     803: (
-        "library and kernel module of the driver have different versions",
+        "the driver's library and kernel module have different versions",
         "the node must be restarted after the update of its driver",
     ),
     804: ("the driver is too old for this CUDA", "unload the module cuda-compat, or update it"),
@@ -80,10 +80,10 @@ class CupyMissingError(BackendError):
 
 
 def explain(error: Exception) -> tuple[str, str]:
-    """What an error of CuPy means, and what to do about it.
+    """Return an explanation and a remedy for a CuPy exception.
 
     Args:
-        error: CUDARuntimeError, CUDADriverError, OutOfMemoryError or any other.
+        error: CUDARuntimeError, CUDADriverError, OutOfMemoryError or any other exception.
     """
     status = getattr(error, "status", None)
     if isinstance(error, MemoryError):
@@ -98,7 +98,7 @@ def explain(error: Exception) -> tuple[str, str]:
 
 
 def _old_driver() -> tuple[str, str]:
-    """CUDA says the same where there is none."""
+    """Explain cudaErrorInsufficientDriver, which CUDA also returns if there is no driver."""
     from cupy.cuda import runtime
 
     has, needs = runtime.driverGetVersion(), runtime.runtimeGetVersion()
@@ -107,7 +107,7 @@ def _old_driver() -> tuple[str, str]:
     older = f"{pip_install('cuda12')}, or " if needs >= 13000 and has >= 12000 else ""
     least = GPU_EXTRAS["cuda13" if needs >= 13000 else "cuda12"]
     return (
-        f"its driver runs CUDA {_version(has)}, and CuPy was built for {_version(needs)}",
+        f"the driver supports CUDA {_version(has)}, but CuPy was built for {_version(needs)}",
         f"{older}ask for a driver of at least version {least}",
     )
 
@@ -117,9 +117,10 @@ def _version(number: int) -> str:
 
 
 def find_problem() -> BackendError | None:
-    """Why no GPU can be used here; None if CuPy, its libraries and a GPU are there.
+    """Return the reason why no GPU can be used, or None if CuPy, its libraries and a GPU are
+    available.
 
-    It takes no memory of a GPU.
+    The check allocates no GPU memory.
     """
     try:
         import cupy
@@ -159,16 +160,14 @@ def _missing_library(cupy: Any) -> BackendError | None:
         extra = "cuda13" if cupy.cuda.runtime.runtimeGetVersion() >= 13000 else "cuda12"
         return BackendError(
             f"CuPy has no {'cuBLAS' if 'blas' in str(error).lower() else 'CUDA libraries'} "
-            f"({_first(error)})",
+            f"({_first_line(error)})",
             remedy=f"{pip_install(extra)}, or module load cuda",
         )
     return None
 
 
 def _fitting_extra() -> str:
-    """The extra for the driver of this node."""
-    from pathlib import Path
-
+    """Return the pip extra that matches the NVIDIA driver of this node."""
     try:
         words = Path("/proc/driver/nvidia/version").read_text().split()
     except OSError:
@@ -179,7 +178,7 @@ def _fitting_extra() -> str:
     )
 
 
-def _first(error: Exception) -> str:
+def _first_line(error: Exception) -> str:
     return next(iter(str(error).strip().splitlines()), type(error).__name__)
 
 
@@ -189,15 +188,15 @@ CPU_SELECTED = f"backend.name or {environment.BACKEND.name} selects 'numpy'"
 
 @dataclass(frozen=True)
 class ChosenBackend:
-    """What a rank, or a whole job, computes with.
+    """The backend selected for one rank or for a whole job.
 
     Attributes:
         backend: "numpy" or "cupy".
-        problem: Why no GPU is used; empty where one is, or where nobody expects one.
-        remedy: What to do about it.
-        unused: Ways that its GPU leaves aside, and why.
+        problem: Why no GPU is used. Empty if a GPU is used or none was requested.
+        remedy: How the user can fix the problem.
+        unused: GPU fast paths that are disabled, each with the reason.
         wastes_gpus: Whether the job has GPUs that stay idle because of the problem.
-        is_expected: Whether the problem needs no message: there is neither CuPy nor a GPU.
+        is_expected: Whether the problem needs no message because there is neither CuPy nor a GPU.
     """
 
     backend: str
@@ -209,12 +208,12 @@ class ChosenBackend:
 
 
 def backend_name(name: str) -> str:
-    """The backend that is asked for: "auto" leaves it to the environment."""
+    """Return the requested backend name, resolving "auto" through MPIDL_BACKEND."""
     return environment.BACKEND.value if name == "auto" else name
 
 
 def count_gpus() -> int:
-    """How many GPUs this process sees; 0 where none can be used."""
+    """Return the number of GPUs visible to this process, or 0 if none is usable."""
     if find_problem() is not None:
         return 0
     from cupy.cuda import runtime
@@ -223,11 +222,12 @@ def count_gpus() -> int:
 
 
 def choose(name: str, local_rank: int = 0) -> ChosenBackend:
-    """Find out what this rank can compute with; says nothing and raises only for a wrong name.
+    """Determine the backend that this rank can use. Logs nothing, and raises only for an unknown
+    name.
 
     Args:
-        name: As for `create_ops`.
-        local_rank: As for `create_ops`.
+        name: "auto", "numpy" or "cupy".
+        local_rank: Index of the GPU, modulo the number of GPUs.
     """
     name = backend_name(name)
     if name not in BACKENDS:
@@ -256,7 +256,7 @@ def choose(name: str, local_rank: int = 0) -> ChosenBackend:
 
 
 def _try_gpu(local_rank: int) -> ChosenBackend:
-    """What trials say of the GPU of a rank, which are made now if they never were."""
+    """Select a backend from the GPU's self-test results, running the self-test if needed."""
     from cupy.cuda import runtime
 
     from mpidl.backend.cuda.checks.ways import take_ways
@@ -268,7 +268,7 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
     device = local_rank % int(runtime.getDeviceCount())
     verdict = prove(device)
     if verdict.problem:
-        remedy = "see 'mpidl doctor --gpu'; MPIDL_GPU_TRIALS=off uses it all the same"
+        remedy = "run 'mpidl doctor --gpu', or set MPIDL_GPU_TRIALS=off to use the GPU anyway"
         problem = f"GPU {device} cannot be used: {verdict.problem}"
         return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
     take_ways(device, verdict.unused)
@@ -276,14 +276,14 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
 
 
 def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
-    """What the ranks of a job compute with, in one: for messages, and the ways of all GPUs.
+    """Combine the backend choices of all ranks into one choice for the job.
 
     Args:
-        choices: Choices of all ranks, in their order.
+        choices: The choice of each rank, in rank order.
 
     Returns:
-        "cupy" where any rank has a GPU; with a problem where another has none; and with the ways
-        that are unused on any GPU.
+        "cupy" if any rank has a GPU, with `problem` set if another rank has none. A fast path that
+        is disabled on any GPU is listed in `unused`.
     """
     without = [rank for rank, choice in enumerate(choices) if choice.backend == "numpy"]
     if len(without) == len(choices):
@@ -301,21 +301,21 @@ def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
 
 
 def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
-    """Act on a choice.
+    """Check a choice against the requested backend, and report fallbacks to the user.
 
     Args:
-        name: As for `create_ops`.
-        choice: What was found.
-        speaks: Whether this rank tells the user.
+        name: Requested backend: "auto", "numpy" or "cupy".
+        choice: Result of `choose` or `join`.
+        speaks: Whether this rank logs the messages.
 
     Returns:
         "numpy" or "cupy".
 
     Raises:
-        BackendError: "cupy" was asked for and cannot run.
+        BackendError: "cupy" was requested but cannot run.
     """
     if backend_name(name) == "cupy" and choice.problem:
-        what = "the cupy backend was asked for"
+        what = "the cupy backend was requested"
         if name == "auto":
             what = f"this job must use its GPUs ({environment.BACKEND.name}=cupy)"
         raise BackendError(
@@ -347,16 +347,26 @@ def _report_cpu(choice: ChosenBackend) -> None:
 def create_ops(
     name: str = "auto", local_rank: int = 0, threads: int = 1, *, tf32: bool = False
 ) -> Ops:
-    """Create a backend for this process alone.
+    """Create a compute backend for this process. Not collective.
 
     Args:
-        name: "auto", "numpy" or "cupy"; MPIDL_BACKEND, where set, stands in for "auto".
-        local_rank: Picks the GPU, modulo the number of GPUs.
-        threads: For the kernels on a CPU.
-        tf32: See `mpidl.backend.cupy_ops.CupyOps`; nothing on a CPU.
+        name: "auto", "numpy" or "cupy". "auto" uses MPIDL_BACKEND if it is set, otherwise a GPU if
+            one works, otherwise the CPU.
+        local_rank: Index of the GPU, modulo the number of GPUs.
+        threads: Number of threads of the CPU kernels.
+        tf32: Run float32 matmuls in TF32 on tensor cores. Ignored on a CPU.
 
     Raises:
-        BackendError: "cupy" was asked for and cannot run.
+        BackendError: "cupy" was requested but cannot run.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl import create_ops
+        >>> ops = create_ops("numpy")
+        >>> x = ops.to_device(np.array([-1.0, 2.0], np.float32))
+        >>> ops.relu_forward(x, x)
+        >>> ops.to_host(x).tolist()
+        [0.0, 2.0]
     """
     # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
     speaks = local_rank == 0 and name != "numpy"
@@ -365,7 +375,7 @@ def create_ops(
 
 
 def build_ops(backend: str, local_rank: int, threads: int, *, tf32: bool = False) -> Ops:
-    """The backend "numpy" or "cupy", without a look at what it needs."""
+    """Construct the "numpy" or "cupy" backend without checking that it can run."""
     if backend == "cupy":
         from mpidl.backend.cupy_ops import CupyOps
 
@@ -376,10 +386,11 @@ def build_ops(backend: str, local_rank: int, threads: int, *, tf32: bool = False
 
 
 def ops_for(array: Any) -> Ops:
-    """The backend of an array that comes without one: a bucket of gradients.
+    """Return the backend that matches an array, such as a gradient bucket.
 
-    It leaves the number of threads of the CPU kernels alone, since the communication thread asks
-    for it while another computes. The device of the array becomes that of this thread.
+    The thread count of the CPU kernels is left unchanged, because the communication thread calls
+    this function while another thread computes. For a GPU array, its device becomes the current
+    device of the calling thread.
     """
     if not hasattr(array, "__cuda_array_interface__"):
         return _host_ops()
@@ -399,9 +410,3 @@ def _device_ops(device: int) -> Ops:
     from mpidl.backend.cupy_ops import CupyOps
 
     return CupyOps(device)
-
-
-def gpu_problem() -> str | None:
-    """Why no GPU can be used here, or None."""
-    error = find_problem()
-    return None if error is None else error.what

@@ -1,10 +1,23 @@
-"""Checks the arguments of a kernel by its line of the table, and takes the pointers that C needs.
+"""Kernel signatures: the syntax of the entries in `mpidl.backend.table`, and argument checking.
 
-A kernel gets addresses and trusts them: an array of another dtype, a view with gaps or one that is
-too short would be wrong numbers or a crash. So every call is checked: by `kernels/python/bind.c`,
-in
-about 20 ns an array, or where that could not be built by the Python code here, which also says what
-is wrong.
+An argument is written `name:kind`, or `name:kind(size)` for an array of known size. A question mark
+after the kind marks an optional array, passed as a null pointer if None. The size is the number of
+elements, written as a product (with *) of integers and size arguments. The kinds are:
+
+- real: array of REAL, the dtype that the kernel is compiled for
+- acc: array of the accumulation dtype: float32 if REAL is 16-bit, otherwise REAL
+- view: array of REAL whose strides are given by other arguments
+- int64, uint8, float64, ...: array of that dtype
+- conv_geometry, pool_geometry, ...: a struct of `kernels/geometry.h`, passed by pointer in C and by
+  value in CUDA. Its fields can be used as sizes: `argument.field`
+- size: integer
+- number: scalar of the accumulation dtype (a double in C)
+- double: double-precision scalar
+- code: flag or enum value of `kernels/codes.h`
+
+Kernels receive raw addresses, so a wrong dtype, a non-contiguous view or a short array would cause
+wrong results or a crash. Every call is therefore checked by `kernels/python/bind.c` (about 20 ns
+per array). `Binder.check` produces the error messages, and replaces bind.c if that is not built.
 """
 
 from __future__ import annotations
@@ -33,11 +46,11 @@ class Argument:
     """An argument of a kernel.
 
     Attributes:
-        name: The same in all backends.
-        kind: See the module.
+        name: Name of the argument, the same in all backends.
+        kind: One of the kinds listed in the module docstring.
         optional: Whether it may be None.
-        factors: Names of sizes, and numbers, whose product is the number of elements; None
-            where it is not checked.
+        factors: Size names and integers whose product is the number of elements, or None if the
+            size is not checked.
     """
 
     name: str
@@ -47,29 +60,25 @@ class Argument:
 
     @property
     def is_struct(self) -> bool:
-        """Whether it is a record of sizes."""
+        """Whether the argument is a geometry struct."""
         return self.kind in structs()
 
     @property
     def is_array(self) -> bool:
-        """Whether memory is passed, and not a number."""
+        """Whether the argument is an array, as opposed to a scalar or struct."""
         return self.kind not in SCALARS and not self.is_struct
 
 
 @dataclass(frozen=True)
 class Cover:
-    """How a grid of CUDA threads covers the work.
+    """The launch configuration of a CUDA kernel: how its grid is derived from the arguments.
 
     Attributes:
-        shape: "each": a grid-stride loop over all elements; "warps": one warp an item; "groups":
-            one block for some of the items of the last size; "blocks": one block an item; "packs":
-            a loop over elements, 16 bytes at a time, several for each thread; "strips": one block
-            for 512 bytes of columns in each strip of rows of each segment; "columns": one block for
-            32 columns; "rows": a warp a row, or a block where a row is long.
-        sizes: Names of the arguments whose product is the number of elements or items; of
-            "strips": the columns, the strips and then the segments.
-        items: For "groups": how many items a block has; for "rows": how many times 16
-            bytes a thread keeps of a row.
+        shape: Name of the scheme; see the function of the same name below.
+        sizes: Names of the arguments whose product is the number of elements or items. For
+            "strips": the columns, the strips and the segments.
+        items: For "groups", the items per block. For "rows", the 16-byte vectors of a row that each
+            thread keeps in registers.
     """
 
     shape: str
@@ -78,60 +87,61 @@ class Cover:
 
 
 def each(*sizes: str) -> Cover:
-    """A grid-stride loop over the product of `sizes`."""
+    """Launch a grid-stride loop over the product of `sizes`."""
     return Cover("each", sizes)
 
 
 def warps(*sizes: str) -> Cover:
-    """One warp an item."""
+    """Launch one warp per item."""
     return Cover("warps", sizes)
 
 
 def groups(*sizes: str, items: int = 8) -> Cover:
-    """One block for `items` items of the last size."""
+    """Launch one block per `items` items of the last size."""
     return Cover("groups", sizes, items)
 
 
 def blocks(*sizes: str) -> Cover:
-    """One block an item."""
+    """Launch one block per item."""
     return Cover("blocks", sizes)
 
 
 def packs(*sizes: str) -> Cover:
-    """A loop over the product of `sizes`, several times 16 bytes for each thread."""
+    """Launch a loop over the product of `sizes`, with several 16-byte vectors per thread."""
     return Cover("packs", sizes)
 
 
 def strips(*sizes: str) -> Cover:
-    """Blocks for sums over rows: groups of columns, times strips of rows, times segments."""
+    """Launch one block per 512 bytes of columns, per strip of rows, per segment."""
     return Cover("strips", sizes)
 
 
 def columns(cols: str) -> Cover:
-    """Blocks of 32 columns, for sums over few rows."""
+    """Launch one block per 32 columns, for sums over a few rows."""
     return Cover("columns", (cols,))
 
 
 def rows(count: str, cols: str, *, held: int = 8) -> Cover:
-    """As many threads for a row as can keep it in registers, `held` times 16 bytes each."""
+    """Launch enough threads per row to keep it in registers, at `held` 16-byte vectors each."""
     return Cover("rows", (count, cols), held)
 
 
 def tiles(blocks: str) -> Cover:
-    """Blocks of 128 threads, as many as the argument says."""
+    """Launch as many 128-thread blocks as the argument named `blocks` specifies."""
     return Cover("tiles", (blocks,))
 
 
 @dataclass(frozen=True)
 class Kernel:
-    """A line of the table.
+    """An entry of the kernel table.
 
     Attributes:
-        family: Name of the file in `kernels/cpu`, `kernels/cuda` and of the plain module.
-        signature: See the module.
-        cover: How a GPU covers the work; None where there is no CUDA kernel.
-        passes: Kernels that together do the same on a GPU, with arguments of the same names.
-        constants: Sizes that a CUDA kernel is compiled for, by the names of its macros.
+        family: Name of the source file in `kernels/cpu` and `kernels/cuda`.
+        signature: The arguments, in the syntax described in the module docstring.
+        cover: CUDA launch configuration, or None if there is no CUDA kernel.
+        backends: The implementations that exist: "plain" (NumPy), "c" and "cuda".
+        passes: CUDA kernels that together implement this kernel, using the same argument names.
+        constants: Pairs of a macro name and the size argument that defines it at compile time.
     """
 
     family: str
@@ -143,42 +153,47 @@ class Kernel:
 
     @cached_property
     def arguments(self) -> tuple[Argument, ...]:
-        """The signature, parsed."""
-        found = []
+        """The parsed signature."""
+        parsed = []
         for text in self.signature.split():
             match = _ARGUMENT.fullmatch(text)
             if match is None:
                 raise ValueError(f"cannot parse {text!r} of {self.signature!r}")
             name, kind, optional, size = match.groups()
             factors = None if size is None else tuple(_factor(text) for text in size.split("*"))
-            found.append(Argument(name, kind, bool(optional), factors))
-        return tuple(found)
+            parsed.append(Argument(name, kind, bool(optional), factors))
+        return tuple(parsed)
 
     @cached_property
     def position(self) -> dict[str, int]:
-        """Where each argument stands."""
+        """The index of each argument, by name."""
         return {argument.name: index for index, argument in enumerate(self.arguments)}
 
     @cached_property
     def struct_position(self) -> int | None:
-        """Where the record of sizes stands; a kernel has one at most."""
+        """The index of the geometry struct argument, if there is one."""
         return next((i for i, a in enumerate(self.arguments) if a.is_struct), None)
 
     def size(self, name: str, args: tuple[Any, ...]) -> int:
-        """The size `name`, which may be a field `argument.field`, among the arguments of a call."""
+        """Return the value of size argument `name` (or `argument.field`) in a call."""
         argument, _, field = name.partition(".")
         value = args[self.position[argument]]
         return int(value[field] if field else value)
 
     def defines(self, args: tuple[Any, ...]) -> tuple[str, ...]:
-        """Options of the compiler for the constants of a call."""
+        """Return the compiler options that define `constants` for a call."""
         return tuple(f"-D{macro}={self.size(size, args)}" for macro, size in self.constants)
 
     @cached_property
     def real_position(self) -> int | None:
-        """Where the array stands whose dtype selects the compiled kernel; None: always float32."""
+        """The index of the array whose dtype selects the kernel, or None for float32."""
         reals = (i for i, a in enumerate(self.arguments) if a.kind in ("real", "view"))
         return next(reals, None)
+
+    def dtype_of(self, args: tuple[Any, ...]) -> np.dtype[Any]:
+        """Return the dtype that the kernel must be compiled for to accept `args`."""
+        position = self.real_position
+        return _FLOAT32 if position is None else getattr(args[position], "dtype", _FLOAT32)
 
 
 def _factor(text: str) -> str | int:
@@ -193,16 +208,17 @@ except ImportError:  # built without Python.h
 # Flags and codes of bind.c
 _OPTIONAL, _SIZED, _STRIDED = 1, 2, 4
 _FIELD, _NUMBER, _RECORD, _OTHER, _PLAIN = 64, 128, 253, 254, 255
+_FLOAT32 = np.dtype(np.float32)
 _COPY = "copy it with array.copy()"
 
 
 class Binder:
-    """Checks and binds the arguments of one kernel for one dtype.
+    """Checks the arguments of one kernel for one dtype, and converts arrays to addresses.
 
     Args:
-        name: The kernel.
-        kernel: Its line of the table.
-        real: The dtype that it is compiled for.
+        name: Name of the kernel.
+        kernel: Its entry in the kernel table.
+        real: The dtype that the kernel is compiled for.
     """
 
     def __init__(self, name: str, kernel: Kernel, real: np.dtype[Any]) -> None:
@@ -218,7 +234,7 @@ class Binder:
         self._program = bytes([record, *entries])
 
     def _encode(self, argument: Argument, dtype: np.dtype[Any] | None) -> list[int]:
-        """An entry of a program of bind.c."""
+        """Encode one argument in the byte format that bind.c interprets."""
         if argument.is_struct:
             return [_RECORD, 0, 1, len(structs()[argument.kind].names or ())]
         if dtype is None:
@@ -227,7 +243,7 @@ class Binder:
         flags |= _SIZED * (argument.factors is not None)
         flags |= _STRIDED * (argument.kind == "view")
         factors = [self._encode_factor(factor) for factor in argument.factors or ()]
-        # bfloat16 has a number beyond a byte: left to `check`
+        # The type number of bfloat16 does not fit a byte, so bind.c defers to `check`.
         return [min(dtype.num, _OTHER), flags, len(factors), *factors]
 
     def _encode_factor(self, factor: str | int) -> int:
@@ -241,10 +257,10 @@ class Binder:
         return _FIELD + names.index(field)
 
     def pointers(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """`args` with the address of its memory for each array.
+        """Check `args` and return them with each array replaced by its address.
 
         Raises:
-            BackendError: An argument does not fit the table.
+            BackendError: An argument does not match the signature.
         """
         if _pointers is not None:
             bound: tuple[Any, ...] | None = _pointers(self._program, args)
@@ -254,7 +270,7 @@ class Binder:
         return tuple(arg.ctypes.data if isinstance(arg, np.ndarray) else arg for arg in args)
 
     def check(self, args: tuple[Any, ...]) -> None:
-        """Raise BackendError naming the first argument that does not fit; for either backend."""
+        """Raise BackendError for the first argument that does not match the signature."""
         if len(args) != len(self.types):
             raise self._error(f"takes {len(self.types)} arguments, got {len(args)}", "")
         record = self.kernel.struct_position
@@ -282,9 +298,7 @@ class Binder:
             remedy = "all arrays of a model have its dtype: convert with array.astype(...)"
             raise self._error(f"takes {dtype} as {name!r}, got {arg.dtype}", remedy)
         if not getattr(arg.flags, "aligned", True):  # CuPy's always are
-            raise self._error(
-                f"takes an aligned array as {name!r}, got a field of records or odd bytes", _COPY
-            )
+            raise self._error(f"takes an aligned array as {name!r}, got a misaligned view", _COPY)
         if argument.kind != "view" and not arg.flags.c_contiguous:
             raise self._error(
                 f"takes a C-contiguous array as {name!r}, got one of shape {arg.shape}, "
@@ -304,7 +318,7 @@ class Binder:
             raise self._error(
                 f"takes {count} elements ({names}) as {argument.name!r}, "
                 f"got {arg.size} of shape {arg.shape}",
-                "check the shapes that go into the operation",
+                "check the shapes of the operation's inputs",
             )
 
     def _error(self, what: str, remedy: str) -> BackendError:
@@ -312,7 +326,7 @@ class Binder:
 
 
 def _dtype(argument: Argument, real: np.dtype[Any]) -> np.dtype[Any] | None:
-    """The dtype that an argument must have; None for numbers and records."""
+    """Return the dtype that an argument must have, or None for scalars and structs."""
     if not argument.is_array:
         return None
     if argument.kind in ("real", "view"):

@@ -1,7 +1,7 @@
-"""The table of kernels: one line each, with the same arguments in C, in CUDA and in plain NumPy.
+"""The kernel table: one entry per kernel, with the same arguments in C, CUDA and NumPy.
 
-`mpidl.backend.signature` says how a line is written. `mpidl.backend.signature` checks every call by
-it; the backends, their tests and kernels/README.md are made from it.
+`mpidl.backend.signature` defines the syntax and checks every call against it. The backends, their
+tests and kernels/README.md are all derived from this table.
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ OPTIM: dict[str, Kernel] = {
 }
 
 
-# Counters for groups of columns, which tell blocks that the others are done: a matrix that is cut
-# into strips has so many groups at most.
+# Number of atomic counters, one per group of columns, with which the last block of a strip
+# reduction detects that the other blocks have finished.
 TICKETS = 16 * 16 * 8
 _ROWS = "real(rows*cols)"
 _SEGMENTS = "real(parts*rows*cols)"

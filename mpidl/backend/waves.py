@@ -1,8 +1,8 @@
-"""Fourier transforms of which few modes are kept, as products with matrices.
+"""Truncated Fourier transforms, computed as matmuls with DFT matrices.
 
-A fast transform computes all modes, axis by axis, with copies between. Where few are kept, products
-read a field once; and a CUDA graph can hold them, while cuFFT needs a plan for the stream that is
-captured.
+An FFT computes all modes, one axis at a time, with copies in between. If few modes are kept,
+matmuls read the field only once. They can also be captured in a CUDA graph, whereas cuFFT needs a
+plan for the captured stream.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from mpidl.backend.ops import Ops
 
 
 def _parts(modes: NDArray[np.int64], size: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Real and imaginary part of exp(-2 pi i mode point / size), (modes, size) each."""
+    """Return the real and imaginary parts of exp(-2 pi i mode point / size), each (modes, size)."""
     angle = np.outer(modes, np.arange(size)) % size * (2 * math.pi / size)
     return np.cos(angle), -np.sin(angle)
 
 
 class Waves:
-    """The lowest modes of real fields of one size, and the fields that they make.
+    """Transforms real fields of a fixed size to and from their lowest Fourier modes.
 
-    Modes are laid out as (n, 2, kept, c): real parts, then imaginary parts. Of one axis modes 0 to
-    modes - 1 are kept, of the first of two axes also -modes to -1. Gradients are those of real and
-    imaginary parts, so they are products with the transposed matrices.
+    Modes have shape (n, 2, kept, c), with the real parts before the imaginary parts. The last axis
+    keeps modes 0 to modes - 1. The first of two axes also keeps -modes to -1. Gradients are taken
+    with respect to the real and imaginary parts, so they are matmuls with the transposed matrices.
 
     Args:
-        size: Size of a field: one or two axes, each of at least 2 * modes points.
-        modes: How many are kept of the last axis.
+        size: Spatial shape of a field: one or two axes, each of at least 2 * modes points.
+        modes: Number of modes kept along the last axis.
         dtype: float32 or float64.
     """
 
@@ -40,7 +40,7 @@ class Waves:
         self._ops = ops
         self._size = size
         last = np.concatenate(_parts(np.arange(modes), size[-1]))
-        # each mode of the last axis but 0 stands for its conjugate too
+        # Every mode of the last axis except 0 also represents its complex conjugate.
         weights = np.where(np.arange(2 * modes) % modes == 0, 1, 2) / math.prod(size)
         self._last = self._move(last, dtype)
         self._inverse = self._move(last * weights[:, None], dtype)
@@ -56,13 +56,13 @@ class Waves:
         return moved
 
     def analyze(self, field: Array, modes: Array, space: Any, *, inverse: bool = False) -> None:
-        """Compute the modes of fields.
+        """Compute the lowest Fourier modes of a batch of fields.
 
         Args:
             field: (n, *size, c), contiguous.
             modes: (n, 2, kept, c), overwritten.
-            space: Workspace for what lies between two axes.
-            inverse: Compute the gradient of modes from that of the fields that `compose` made.
+            space: Workspace for the intermediate result of a 2-D transform.
+            inverse: If True, compute the backward pass of `compose` instead.
         """
         last, c = self._inverse if inverse else self._last, field.shape[-1]
         if self._first is None:
@@ -73,13 +73,13 @@ class Waves:
         self._ops.matmul_each(self._first, rows, kept)
 
     def compose(self, modes: Array, field: Array, space: Any, *, inverse: bool = True) -> None:
-        """Compute the fields that have these modes, and no others.
+        """Compute the inverse transform, with all higher modes set to zero.
 
         Args:
             modes: (n, 2, kept, c), contiguous.
             field: (n, *size, c), overwritten.
-            space: Workspace for what lies between two axes.
-            inverse: False: compute the gradient of fields from that of their modes.
+            space: Workspace for the intermediate result of a 2-D transform.
+            inverse: If False, compute the backward pass of `analyze` instead.
         """
         last, c = self._inverse if inverse else self._last, field.shape[-1]
         if self._first is None:
@@ -90,12 +90,16 @@ class Waves:
         self._ops.matmul_each(last.T, between, field.reshape(-1, self._size[-1], c))
 
     def _between(self, first: Array, modes: Array, space: Any) -> tuple[Array, Array, Array]:
-        """Modes of the last axis for each row of each field, (n * rows, 2 * modes, c); the same,
-        and `modes`, as a matrix for each field with a column for each mode of the last axis.
+        """Return the operands of a 2-D transform's step along the first axis.
+
+        Returns:
+            The intermediate buffer (n * rows, 2 * modes, c); that buffer as one matrix per field;
+            and `modes` as one matrix per field. The matrices have a column for each channel and
+            mode of the last axis.
         """
         n, channels = len(modes), modes.shape[-1]
         shape = n * self._size[0], len(self._last), channels
-        held: Array = space.get("between", shape, self._last.dtype)
+        buffer: Array = space.get("between", shape, self._last.dtype)
         columns = len(self._last) // 2 * channels
         rows, kept = ((n, length, columns) for length in reversed(first.shape))
-        return held, held.reshape(rows), modes.reshape(kept)
+        return buffer, buffer.reshape(rows), modes.reshape(kept)

@@ -1,1 +1,1 @@
-"""Checks a machine for what would keep jobs from running on it; one module for each subject."""
+"""The checks of `mpidl doctor`, which find problems that would keep jobs from running."""

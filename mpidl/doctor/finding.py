@@ -1,4 +1,4 @@
-"""One line of the report."""
+"""The result type of the doctor's checks."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ State = Literal["ok", "note", "problem"]
 
 @dataclass(frozen=True)
 class Finding:
-    """What a check found.
+    """The result of one check, shown as one line of the report.
 
     Attributes:
         name: Subject of the check, such as "HDF5".
-        state: "note": something is lost; "problem": jobs cannot run.
+        state: "ok"; "note" if a feature or speed is lost; "problem" if jobs cannot run.
         advice: What the user can do about it; empty if there is nothing to do.
     """
 

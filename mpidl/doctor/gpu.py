@@ -1,4 +1,4 @@
-"""`mpidl doctor --gpu`: tries every kernel and way on each GPU of this machine, anew."""
+"""`mpidl doctor --gpu`: rerun the self-test on each GPU of this machine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mpidl.errors import BackendError
 
 
 def examine_gpus() -> list[Finding]:
-    """Try all GPUs, one after the other."""
+    """Run the self-test on each GPU in turn."""
     problem = find_problem()
     if problem is not None:
         return [Finding("GPU", problem.what, "problem", problem.remedy)]
@@ -31,7 +31,7 @@ def _examine(device: int) -> list[Finding]:
 
 
 def describe(verdict: GpuVerdict) -> list[Finding]:
-    """A verdict as lines of the report: kernels in one, but for those that fail."""
+    """Convert self-test results to report lines. Passing kernels share one line."""
     kernels = [trial for trial in verdict.findings if trial.name.startswith("kernel ")]
     sound = [trial for trial in kernels if not trial.reason]
     agree = f"{len(sound)} of {len(kernels)} agree with plain NumPy"
@@ -53,7 +53,7 @@ def describe(verdict: GpuVerdict) -> list[Finding]:
 def _describe_way(name: str, trial: TrialResult) -> Finding:
     way = WAYS[name]
     if trial.reason:
-        return Finding(name, trial.reason, "note", f"done instead: {way.instead}")
+        return Finding(name, trial.reason, "note", f"fallback: {way.instead}")
     if not trial.seconds:
         return Finding(name, f"{way.meaning}: agree with plain NumPy")
     times = f"{trial.seconds * 1e3:.3g} ms; {way.instead}: {trial.without * 1e3:.3g} ms"

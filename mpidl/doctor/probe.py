@@ -1,6 +1,6 @@
-"""`python -m mpidl.doctor.probe`: initializes MPI, imports h5py, and prints what they are as JSON.
+"""`python -m mpidl.doctor.probe`: initialize MPI, import h5py, and print their properties as JSON.
 
-A process of its own: an MPI that crashes or hangs must not take the doctor with it.
+The probe is a separate process, so that `mpidl doctor` survives an MPI that crashes or hangs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def run_probe() -> dict[str, Any]:
     """Run this module in a child process.
 
     Returns:
-        What `examine_process` found there; or {"error": why it failed}.
+        The child's result of `examine_process`, or {"error": reason} if it failed.
     """
     try:
         done = subprocess.run(
@@ -42,18 +42,23 @@ def run_probe() -> dict[str, Any]:
     if line is None:
         last = (done.stderr.strip() or f"exit status {done.returncode}").splitlines()
         return {"error": next((text for text in reversed(last) if text.strip()), "no output")}
-    found: dict[str, Any] = json.loads(line.removeprefix(MARK))
-    return found
+    report: dict[str, Any] = json.loads(line.removeprefix(MARK))
+    return report
 
 
 def examine_process() -> dict[str, Any]:
     """Initialize MPI, import h5py, and describe both.
 
     Returns:
-        name, numbers, version: the MPI library, its version, and its own words; standard: the
-        version of MPI that it implements; thread: the granted level; ft: whether a job can go on
-        without lost ranks; gpu: whether it reads device memory; h5py: versions, and whether it is
-        parallel, or h5py_error; libmpi: the MPI libraries in this process.
+        A dict with these keys:
+
+        - name, numbers, version: vendor, version numbers and version string of the MPI library
+        - standard: the version of the MPI standard that it implements
+        - thread: the provided thread support level
+        - ft: whether a job can survive rank failures (ULFM)
+        - gpu: whether MPI is GPU-aware
+        - h5py: h5py version, HDF5 version and whether it is parallel; or h5py_error
+        - libmpi: paths of the MPI libraries loaded in this process
     """
     MPI = mpi.initialize()
     levels = {
@@ -63,27 +68,27 @@ def examine_process() -> dict[str, Any]:
         MPI.THREAD_MULTIPLE: "multiple",
     }
     name, version = MPI.get_vendor()
-    found: dict[str, Any] = {
+    report: dict[str, Any] = {
         "name": name,
         "numbers": version,
         "version": " ".join(MPI.Get_library_version().split("\n")[0].strip("\0 ,").split()),
         "standard": MPI.Get_version(),
         "thread": levels[MPI.Query_thread()],
         "ft": MpiVersion(name, version).survives and _has_ulfm(MPI),
-        "gpu": gpu_aware.claimed(),  # as training asks
+        "gpu": gpu_aware.claimed(),  # the same query as in training
     }
     try:
         import h5py
 
         parallel = bool(h5py.get_config().mpi)
-        found["h5py"] = [h5py.version.version, h5py.version.hdf5_version, parallel]
+        report["h5py"] = [h5py.version.version, h5py.version.hdf5_version, parallel]
     except ImportError as error:
-        found["h5py_error"] = str(error)
-    return found | {"libmpi": mapped_libraries(r"/libmpi\.so|/libmpich?\.so")}
+        report["h5py_error"] = str(error)
+    return report | {"libmpi": mapped_libraries(r"/libmpi\.so|/libmpich?\.so")}
 
 
 def mapped_libraries(pattern: str) -> list[str]:
-    """Paths of the libraries in this process that match a regular expression."""
+    """Return the paths of the loaded libraries that match a regular expression."""
     try:
         lines = Path("/proc/self/maps").read_text().splitlines()
     except OSError:
@@ -92,7 +97,7 @@ def mapped_libraries(pattern: str) -> list[str]:
 
 
 def _has_ulfm(MPI: Any) -> bool:
-    """Whether the functions of ULFM work."""
+    """Return whether the ULFM fault-tolerance functions work."""
     try:
         comm = MPI.COMM_SELF.Dup()
         comm.Is_revoked()

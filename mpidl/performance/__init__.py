@@ -1,1 +1,1 @@
-"""Measures and predicts: machines, collectives, whole training steps."""
+"""Benchmarks and performance models of machines, collectives and training steps."""

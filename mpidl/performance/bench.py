@@ -1,7 +1,7 @@
-"""Compares the all-reduce algorithms with each other and with the MPI library, interleaved.
+"""Benchmark the all-reduce algorithms against each other and the MPI library, interleaved.
 
-Bandwidths by the convention of NCCL-tests: algorithm bandwidth is bytes / time; bus bandwidth is
-that times 2 (P - 1) / P, the least that each rank has to send.
+Bandwidths follow the convention of nccl-tests. Algorithm bandwidth is bytes / time. Bus bandwidth
+multiplies it by 2 (P - 1) / P, the minimum that each rank must send.
 """
 
 from __future__ import annotations
@@ -22,18 +22,14 @@ from mpidl.comm.protected import unencrypted_comm
 from mpidl.errors import ConfigError, nearest
 from mpidl.performance.measure import Call, time_interleaved, usable_algorithms
 
-LIBRARY = "native"  # the bare call of mpi4py, without the algorithm of that name
+LIBRARY = "native"  # calls mpi4py directly, bypassing mpidl's algorithm of that name
 # a buffer of float32 -> a call that all-reduces it
 Contender = Callable[[NDArray[np.float32]], Call]
 Row = dict[str, Any]
 
 
 def check_names(names: Iterable[str], option: str = "") -> None:
-    """Refuse names that are no algorithm.
-
-    Raises:
-        ConfigError: There is no such algorithm.
-    """
+    """Raise ConfigError if a name is not "auto" or an all-reduce algorithm."""
     known = ("auto", *ALL_REDUCE)
     for name in names:
         if name not in known:
@@ -42,17 +38,17 @@ def check_names(names: Iterable[str], option: str = "") -> None:
 
 
 def message_sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:
-    """Message sizes in bytes, ascending."""
+    """Yield message sizes in bytes, growing geometrically by `factor`."""
     while smallest <= largest:
         yield smallest
         smallest *= factor
 
 
 def make_contenders(group: Group, names: Iterable[str] = ()) -> dict[str, Contender]:
-    """What is compared, by name.
+    """Return the all-reduce implementations to compare, by name.
 
     Args:
-        names: Algorithms; none: "auto" and all that these ranks can use.
+        names: Algorithm names. If empty, "auto" and every algorithm that the group can use.
     """
     chosen = tuple(names) or ("auto", *usable_algorithms(group))
     return {
@@ -68,7 +64,7 @@ def _call(group: Group, name: str, buffer: NDArray[np.float32]) -> Call:
 def _library_call(group: Group, buffer: NDArray[np.float32]) -> Call:
     MPI = mpi.load()
     comm = unencrypted_comm(
-        group.comm, "the comparison with MPI's own", "turn security.channel off"
+        group.comm, "the comparison with MPI_Allreduce", "turn security.channel off"
     )
     bare = MPI.Intracomm(comm)  # does not inform the watchdog
     return lambda: bare.Allreduce(MPI.IN_PLACE, buffer, op=MPI.SUM)
@@ -85,10 +81,10 @@ def compare(
     """Time all contenders at each size. Collective.
 
     Args:
-        contenders: As from `make_contenders`, and those of other libraries.
-        sizes: Bytes of the messages.
+        contenders: Implementations by name, from `make_contenders` or from other libraries.
+        sizes: Message sizes in bytes.
         seconds: Measuring time for each size.
-        say: Receives the table, line by line.
+        say: Called with each line of the result table.
 
     Returns:
         One row for each size and contender: bytes, algorithm, median_us (of the slowest rank),

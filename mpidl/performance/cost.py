@@ -1,9 +1,9 @@
-"""Predicts how long a schedule takes on a described machine.
+"""Predict the run time of a collective's schedule on a `Machine`.
 
-The alpha-beta-gamma model (Hockney, 1994; Thakur et al., 2005): a message of n bytes takes
-alpha + n beta, by the links inside a node or between nodes; reducing n bytes takes n gamma.
-Messages that leave a node in the same round share its link, those inside it the memory bus. The
-schedules are those that `execute` runs.
+Uses the alpha-beta-gamma model (Hockney, 1994; Thakur et al., 2005): sending n bytes takes alpha +
+n beta, with separate parameters within and between nodes, and reducing n bytes takes n gamma.
+Concurrent messages share the node's network link, or its memory bus if they stay within the node.
+The schedules are the same ones that `execute` runs.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from mpidl.collectives.execute import LARGE
 from mpidl.collectives.schedule import Algorithm, Exchange, Native, Range, Round, Shared
 from mpidl.performance.machine import Machine
 
-# What a good MPI library does for short messages, and for long ones (Thakur et al., 2005)
+# The algorithms of a good MPI library for short and for long messages (Thakur et al., 2005)
 LIBRARY = (recursive_doubling, rabenseifner)
 
 
 def predict(
     algorithm: Algorithm, length: int, size: int, machine: Machine, itemsize: int = 4
 ) -> float:
-    """Seconds that an algorithm takes when all ranks start together.
+    """Return the predicted seconds of an algorithm if all ranks start at the same time.
 
-    The sum over rounds of the slowest message among the first node's ranks, which are taken as
-    representative: this is quick for thousands of ranks.
+    Each round costs as much as its slowest message. Only the ranks of the first node are evaluated,
+    which keeps the prediction fast for thousands of ranks.
 
     Args:
-        length: Elements of the buffer.
-        itemsize: Bytes of an element.
+        length: Number of elements in the buffer.
+        size: Number of ranks.
+        itemsize: Bytes per element.
     """
     if size == 1 or not length:
         return 0.0
@@ -41,7 +42,7 @@ def predict(
         following: tuple[Round | None, ...] = next(rounds, ())
         if isinstance(current[0], Native):
             span = current[0].stop - current[0].start
-            total += min(predict(one, span, size, machine, itemsize) for one in LIBRARY)
+            total += min(predict(choice, span, size, machine, itemsize) for choice in LIBRARY)
         else:
             total += _round_seconds(current, following, machine, itemsize)
         current = following
@@ -49,7 +50,7 @@ def predict(
 
 
 def leaves_node(rank: int, step: Round | None, machine: Machine) -> bool:
-    """Whether the message of `rank` in this round leaves its node."""
+    """Return whether the message of `rank` in this round goes to another node."""
     if not isinstance(step, Exchange):
         return False
     return rank // machine.ranks_per_node != _peer(step) // machine.ranks_per_node
@@ -69,7 +70,7 @@ def _round_seconds(
     machine: Machine,
     itemsize: int,
 ) -> float:
-    """Of one round of a node's ranks, the slowest of them."""
+    """Return the time of one round on the slowest rank of the first node."""
     remote = [leaves_node(rank, step, machine) for rank, step in enumerate(current)]
     inside = [
         isinstance(step, Exchange) and not away for step, away in zip(current, remote, strict=True)
@@ -97,13 +98,13 @@ def _exchange_seconds(
     remote: bool,
     flows: float,
 ) -> float:
-    """Of one exchange of the first node, whose messages share what they pass through.
+    """Return the time of one send-receive step, including its reduction.
 
     Args:
-        after: The next one of the same rank.
+        after: The next round of the same rank.
         itemsize: Bytes of an element.
         remote: Whether the message leaves the node.
-        flows: Messages of the node that take the same way at once.
+        flows: Number of concurrent messages that share the link or the memory bus.
     """
     if remote:
         flows *= machine.thinning(0, _peer(step) // machine.ranks_per_node)
@@ -111,14 +112,14 @@ def _exchange_seconds(
     transfer = machine.message_seconds(nbytes, remote, flows)
     received = _length(step.receive) * itemsize if step.reduce else 0
     reduction = machine.reduce_seconds(received)
-    # A large segment is reduced while the network carries the next one. Inside a node the cores
-    # carry it, and can do one thing at a time.
+    # A large segment is reduced while the network carries the next one. Within a node the cores
+    # do the copying, so there is no such overlap.
     hidden = remote and nbytes >= LARGE and _is_independent(after, step)
     return max(transfer, reduction) if hidden else transfer + reduction
 
 
 def _is_independent(after: Round | None, step: Exchange) -> bool:
-    """Whether the next exchange can begin before this one has been reduced."""
+    """Return whether the next round can start before `step` has been reduced."""
     if not isinstance(after, Exchange):
         return False
     low, high = step.receive

@@ -1,4 +1,4 @@
-"""A machine as the cost model sees it: latencies and bandwidths."""
+"""The latencies and bandwidths that describe a machine in the cost model."""
 
 from __future__ import annotations
 
@@ -21,20 +21,17 @@ class Machine:
         bandwidth_gb_s: Bandwidth of a node's link, in each direction.
         node_latency_us: Latency of a message inside a node.
         node_gb_s: Rate of a single message inside a node.
-        memory_gb_s: Rate of all messages inside a node together, which share its memory bus.
+        memory_gb_s: Aggregate bandwidth of all messages within a node, which share the memory bus.
         reduce_gb_s: Rate of adding one buffer to another while all ranks of the node do so.
-        shared_latency_us: Latency of an all-reduce in the shared memory of a node, for each
-            doubling of its ranks.
-        shared_gb_s: Rate of that all-reduce: bytes of the buffer by time.
-        gflops: Products of matrices of a rank while all ranks of its node compute, 10^9 operations
-            a second.
-        wait_us: What an exchange between all ranks of a node takes longer after each has computed
-            something than when they are idle: until the last one is there. Much, where ranks share
-            cores.
-        cores_per_node: Cores that they compute on, if there are fewer; 0: enough for all.
-        oversubscription: How many times less bandwidth the nodes of a switch have together to the
-            nodes of others than to each other; 1 in a full fat tree.
-        nodes_per_switch: Nodes on each switch; matters with oversubscription only.
+        shared_latency_us: Latency of a shared-memory all-reduce, per doubling of its ranks.
+        shared_gb_s: Bandwidth of a shared-memory all-reduce: buffer size divided by time.
+        gflops: Matmul throughput of one rank in GFLOP/s, while all ranks of its node compute.
+        wait_us: Extra time of a collective within a node after a compute phase, spent waiting for
+            the last rank. Large if ranks share cores.
+        cores_per_node: Cores per node if there are fewer cores than ranks, otherwise 0.
+        oversubscription: Ratio of the bandwidth within a switch to its uplink bandwidth; 1 in a
+            full fat tree.
+        nodes_per_switch: Nodes per switch. Only used if oversubscription is above 1.
     """
 
     latency_us: float = 5.0
@@ -57,45 +54,41 @@ class Machine:
             value = getattr(self, field.name)
             if not 0 < value < math.inf and not (field.name == "cores_per_node" and value == 0):
                 raise ConfigError(
-                    f"{field.name} is {value}",
+                    f"{field.name} must be positive and finite, got {value}",
                     where="machine",
                     remedy="give a positive number",
                 )
         if self.oversubscription < 1:
             raise ConfigError(
-                f"oversubscription is {self.oversubscription}",
+                f"oversubscription must be at least 1, got {self.oversubscription}",
                 where="machine",
-                remedy="give 1 for a full fat tree, 2 where half of the links are missing",
+                remedy="use 1 for a full fat tree, or 2 for half as many uplinks",
             )
 
     def to_json(self) -> dict[str, Any]:
-        """The fields by name."""
         return asdict(self)
 
     def nodes(self, size: int) -> tuple[int, ...]:
-        """The node of each of `size` ranks; nodes are filled one after another."""
+        """Return the node index of each of `size` ranks, filling one node after another."""
         return tuple(rank // self.ranks_per_node for rank in range(size))
 
     def thinning(self, node: int, other: int) -> float:
-        """How many times less of its link a node has while all of its switch send so far.
+        """Return the factor by which oversubscription slows messages from `node` to `other`.
 
-        In a ring only one node of a switch sends to another switch at a time, and has all of its
-        link; its neighbors, of which the first node is an example, stay on the switch.
-
-        Args:
-            node: The sender.
-            other: The receiver.
+        The factor assumes that all nodes of a switch send equally far. In a ring only one node per
+        switch uses the uplink and gets full bandwidth, so the first node, whose neighbor is on the
+        same switch, is representative.
         """
         apart = node // self.nodes_per_switch != other // self.nodes_per_switch
         return self.oversubscription if apart else 1.0
 
     def message_seconds(self, nbytes: float, remote: bool, flows: float = 1) -> float:
-        """Seconds for one message.
+        """Return the predicted time of one message.
 
         Args:
             nbytes: Length of the message.
             remote: Whether the message leaves the node.
-            flows: Messages that share the node's link, or its memory.
+            flows: Number of concurrent messages that share the link or the memory bus.
         """
         if remote:
             return self.latency_us * 1e-6 + nbytes * flows / (self.bandwidth_gb_s * 1e9)
@@ -103,13 +96,13 @@ class Machine:
         return self.node_latency_us * 1e-6 + nbytes / (rate * 1e9)
 
     def reduce_seconds(self, nbytes: float) -> float:
-        """Seconds to reduce one buffer into another."""
+        """Return the predicted time to reduce one buffer into another."""
         return nbytes / (self.reduce_gb_s * 1e9)
 
     def shared_seconds(self, nbytes: float, ranks: int) -> float:
-        """Seconds for a round in shared memory.
+        """Return the predicted time of one shared-memory round.
 
-        The memory traffic of each rank is that of two ranks; more ranks only wait longer.
+        The memory traffic per rank does not grow with the number of ranks; only the latency does.
         """
         latency = self.shared_latency_us * 1e-6 * max(1, math.log2(ranks))
         return latency + nbytes / (self.shared_gb_s * 1e9)

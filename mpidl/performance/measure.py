@@ -1,4 +1,4 @@
-"""Measures collectives, and the parameters of the cost model, on the ranks at hand."""
+"""Measure collectives and the parameters of the cost model on the running ranks."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from mpidl.comm import binding, mpi, objects
 from mpidl.performance.machine import Machine
 
 TAG = 9001
-SIZES = (64, 1 << 20, 1 << 22)  # bytes of the exchanges that describe a network
-SHORT = 1024  # bytes of what tells latencies inside a node
-# Bytes of what tells rates inside a node: a usual bucket, which does not fit into caches
+SIZES = (64, 1 << 20, 1 << 22)  # message sizes in bytes for measuring the network
+SHORT = 1024  # message size in bytes for measuring latency within a node
+# Message size in bytes for measuring bandwidth within a node: a typical bucket, larger than caches
 LARGE = 1 << 24
-BATCH_SECONDS = 2e-3  # of the calls that one measurement repeats
-TURNS = 8  # computations between which ranks meet
-WORK = 384  # rows of the matrices in them: about a millisecond
+BATCH_SECONDS = 2e-3  # short calls are repeated until a measurement takes this long
+TURNS = 8  # matmuls per measurement, with a synchronization after each
+WORK = 384  # matrix size; one matmul takes about a millisecond
 Call = Callable[[], None]
 
 
 def usable_algorithms(group: Group) -> tuple[str, ...]:
-    """The all-reduce algorithms that differ from the others on this placement of ranks."""
+    """Return the host all-reduce algorithms that apply to this placement of ranks."""
     return tuple(
         name
         for name, entry in ALL_REDUCE.items()
@@ -41,15 +41,15 @@ def usable_algorithms(group: Group) -> tuple[str, ...]:
 def time_interleaved(
     calls: Mapping[str, Call], group: Group, *, seconds: float = 0.5, min_rounds: int = 5
 ) -> dict[str, float]:
-    """Median time of each call, of the slowest rank, in seconds. Collective.
+    """Return the median time in seconds of each call on the slowest rank. Collective.
 
-    The calls alternate, so that all see the same load of the machine. Short ones are repeated
-    within one measurement.
+    The calls are interleaved, so that background load affects them equally. Short calls are
+    repeated within one measurement.
 
     Args:
-        group: The ranks, which all make the same calls.
-        seconds: Measuring time of all calls together.
-        min_rounds: Measurements of each call, even where they take longer than `seconds`.
+        group: The ranks, which must all pass the same calls.
+        seconds: Time budget for all calls together.
+        min_rounds: Minimum number of measurements per call, even if that exceeds `seconds`.
     """
     single = {name: _slowest(call, group, 1) for name, call in calls.items()}
     single = {name: min(_slowest(call, group, 3), single[name]) for name, call in calls.items()}
@@ -64,7 +64,7 @@ def time_interleaved(
 
 
 def _slowest(call: Call, group: Group, repeats: int) -> float:
-    """Seconds of one of `repeats` calls, of the slowest rank."""
+    """Return the mean time of `repeats` calls on the slowest rank."""
     group.comm.Barrier()
     start = time.perf_counter()
     for _ in range(repeats):
@@ -74,43 +74,41 @@ def _slowest(call: Call, group: Group, repeats: int) -> float:
 
 
 def fit(sizes: Sequence[int], seconds: Sequence[float]) -> tuple[float, float]:
-    """Latency and bandwidth of messages.
+    """Estimate latency (seconds) and bandwidth (bytes per second) from message timings.
 
-    The time of the smallest message, and the slope between the two largest. Not a regression over
-    all sizes: caches and traffic shapers let medium messages pass faster than long ones.
+    The latency is the time of the smallest message, and the bandwidth follows from the two largest.
+    A regression over all sizes would be biased, because caches and traffic shapers speed up medium
+    messages.
 
     Args:
-        sizes: Bytes, ascending.
-        seconds: The time of a message of each size.
-
-    Returns:
-        Seconds, and bytes per second.
+        sizes: Message sizes in bytes, ascending.
+        seconds: Measured time for each size.
     """
     slope = (seconds[-1] - seconds[-2]) / (sizes[-1] - sizes[-2])
     return seconds[0], 1 / max(slope, 1e-15)
 
 
 def measure_machine(group: Group, *, sizes: Sequence[int] = SIZES) -> Machine:
-    """Measure messages inside a node and between nodes, reducing, and shared memory. Collective.
+    """Measure the parameters of the cost model. Collective.
 
-    Ranks exchange around rings: of the ranks of a node, or of the first ranks of all nodes. A
-    parameter that cannot be measured here keeps its default.
+    Messages are sent around rings, formed by the ranks of a node or by the first rank of each node.
+    A parameter that cannot be measured with this placement keeps its default.
 
     Args:
-        sizes: Bytes of the exchanges between nodes, ascending.
+        sizes: Sizes in bytes of the messages between nodes, ascending.
     """
-    found = _measure_node(group)
+    parameters = _measure_node(group)
     if group.node_count > 1:
         ring = _neighbors([group.nodes.index(node) for node in range(group.node_count)], group.rank)
         calls = [_exchange(group, nbytes, *ring) for nbytes in sizes]
         times = [time_interleaved({"exchange": call}, group, seconds=0.3) for call in calls]
-        latency, rate = fit(sizes, [found["exchange"] for found in times])
-        found |= {"latency_us": latency * 1e6, "bandwidth_gb_s": rate / 1e9}
-    return Machine(**found)
+        latency, rate = fit(sizes, [timing["exchange"] for timing in times])
+        parameters |= {"latency_us": latency * 1e6, "bandwidth_gb_s": rate / 1e9}
+    return Machine(**parameters)
 
 
 def measure_gflops() -> float:
-    """Speed of products of matrices in this process alone, in 10^9 operations a second."""
+    """Return the matmul throughput of this process in GFLOP/s."""
     matrix = np.ones((WORK, WORK), np.float32)
     taken = []
     for _ in range(4 * TURNS):
@@ -121,7 +119,7 @@ def measure_gflops() -> float:
 
 
 def _count_cores(group: Group, ranks: int) -> int:
-    """Cores of a node, where it has fewer than ranks; else 0."""
+    """Return the smallest core count of any node if it is below `ranks`, otherwise 0."""
     allowed = objects.allgather(group.comm, binding.allowed_cores(), tuple[int, ...])
     every = (
         (node, core) for node, cores in zip(group.nodes, allowed, strict=True) for core in cores
@@ -132,24 +130,24 @@ def _count_cores(group: Group, ranks: int) -> int:
 
 
 def _measure_node(group: Group) -> dict[str, Any]:
-    """What happens in memory, all of it in turn, so that the load of the machine is the same."""
+    """Measure the intra-node parameters, interleaved so that all see the same load."""
     ranks = max(group.nodes.count(node) for node in set(group.nodes))
     known: dict[str, Any] = {"ranks_per_node": ranks, "cores_per_node": _count_cores(group, ranks)}
     total, added = np.ones((2, LARGE // 4), np.float32)
-    tell = partial(all_reduce, np.zeros(1, np.float32), comm=group)
+    synchronize = partial(all_reduce, np.zeros(1, np.float32), comm=group)
     calls: dict[str, Call] = {
         "reduce": partial(np.add, total, added, out=total),
         "computing": partial(_compute, lambda: None),
-        "taking turns": partial(_compute, tell),
-        "telling": tell,
+        "taking turns": partial(_compute, synchronize),
+        "telling": synchronize,
     }
     node = Group(group.node_comm, name="node") if group.shares else None
     if node is not None:
-        own = [rank for rank, place in enumerate(group.nodes) if place == group.nodes[group.rank]]
+        local = [rank for rank, place in enumerate(group.nodes) if place == group.nodes[group.rank]]
         nobody = mpi.load().PROC_NULL
         single = (
-            own[1] if group.rank == own[0] and len(own) > 1 else nobody,
-            own[0] if group.rank in own[1:2] else nobody,
+            local[1] if group.rank == local[0] and len(local) > 1 else nobody,
+            local[0] if group.rank in local[1:2] else nobody,
         )
         small, large = np.zeros(SHORT // 4, np.float32), np.zeros(LARGE // 4, np.float32)
         calls |= {
@@ -170,7 +168,7 @@ def _measure_node(group: Group) -> dict[str, Any]:
 
 
 def _compute(exchange: Call) -> None:
-    """Some products, and an exchange after each."""
+    """Run a few matmuls, calling `exchange` after each."""
     matrix = np.ones((WORK, WORK), np.float32)
     for _ in range(TURNS):
         np.matmul(matrix, matrix)
@@ -178,15 +176,15 @@ def _compute(exchange: Call) -> None:
 
 
 def node_rates(taken: Mapping[str, float], ranks: int) -> dict[str, float]:
-    """The parameters of a node, from what was measured in it.
+    """Derive the intra-node parameters of the cost model from timings.
 
-    What messages share the memory bus with is part of an all-reduce: data that other cores have
-    just written are slower to read than those of repeated messages. So the rate of messages is what
-    is left of the time of a ring.
+    The aggregate message bandwidth is derived from the ring all-reduce minus its reduction time.
+    Repeated plain messages would overestimate it, because data that another core has just written
+    is slower to read.
 
     Args:
-        taken: Seconds: "reduce", "single", "ring" and "shared" of `LARGE` bytes; "small ring",
-            "small shared" of `SHORT` bytes.
+        taken: Seconds for "reduce", "single", "ring" and "shared" on `LARGE` bytes, and for "small
+            ring" and "small shared" on `SHORT` bytes.
     """
     share = (ranks - 1) / ranks
     messages = max(taken["ring"] - share * taken["reduce"], taken["ring"] / 4)
@@ -202,7 +200,7 @@ def node_rates(taken: Mapping[str, float], ranks: int) -> dict[str, float]:
 
 
 def _exchange(group: Group, nbytes: int, dest: int, source: int) -> Call:
-    """A Sendrecv; ranks without peers stay idle."""
+    """Return a function that runs one Sendrecv. Ranks without peers stay idle."""
     outgoing = np.zeros(nbytes, np.uint8)
     incoming = np.zeros(nbytes, np.uint8)
 
@@ -213,7 +211,7 @@ def _exchange(group: Group, nbytes: int, dest: int, source: int) -> Call:
 
 
 def _neighbors(ring: Sequence[int], rank: int) -> tuple[int, int]:
-    """The successor and the predecessor of a rank; nobody's, if it is not on the ring."""
+    """Return a rank's successor and predecessor, or PROC_NULL if it is not on the ring."""
     if rank not in ring or len(ring) == 1:
         return mpi.load().PROC_NULL, mpi.load().PROC_NULL
     place = ring.index(rank)

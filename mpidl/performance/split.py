@@ -1,8 +1,8 @@
-"""Compares the ways to divide a model among ranks: time of a step, memory, messages.
+"""Compare model-parallel layouts by predicted step time, memory and communication volume.
 
-Each way is the real one: the layers are divided as a run would (`stages`), the schedule of the
-pipeline is played (`mpidl.parallel.pipeline.simulate`), messages take what the cost model says
-(`links`).
+The prediction uses the code of a real run: `mpidl.performance.stages` partitions the layers and
+`mpidl.parallel.pipeline.simulate` simulates the pipeline schedule. Message times come from the cost
+model.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from mpidl.performance.step import USUAL, candidates, expected_slowest
 
 FASTEST_VARYING = ("tensor", "sequence", "pipeline", "expert", "data")
 
-BUCKET = 25 << 18  # elements that are exchanged at once; the usual size of a bucket
+BUCKET = 25 << 18  # elements per collective: the default bucket size
 
 
 class Links:
-    """The network between the ranks of each axis.
+    """The cost model of the communication along each mesh axis.
 
-    Ranks of an axis are apart by the sizes of the axes that vary faster. Those of all groups that
-    have ranks on a node talk at the same time and share what leads out of it.
+    The rank stride of an axis is the product of the sizes of the faster-varying axes. All groups
+    with ranks on a node communicate at the same time and share its bandwidth.
     """
 
     def __init__(self, machine: Machine, mesh: Mesh) -> None:
@@ -56,22 +56,19 @@ class Links:
             apart *= size
 
     def leaves_node(self, axis: str) -> bool:
-        """Whether ranks of an axis are on several nodes."""
+        """Return whether the ranks of an axis span several nodes."""
         return self.sizes[axis] > self._machines[axis].ranks_per_node
 
     def waiting(self, axis: str) -> float:
-        """Seconds until all ranks of an axis that compute are ready for an exchange.
-
-        Where few take part, there are few to wait for.
-        """
+        """Return the seconds spent waiting for the last rank of an axis to reach a collective."""
         return self._wait * (self.sizes[axis] - 1)
 
     def seconds(self, axis: str, kind: Kind, elements: int, itemsize: int = 4) -> float:
-        """Of one exchange.
+        """Return the predicted time of one collective or point-to-point message.
 
         Args:
-            axis: Whose ranks take part.
-            kind: What is exchanged, see `LayerMessage`.
+            axis: The mesh axis whose ranks take part.
+            kind: The kind of communication; see `LayerMessage`.
             elements: Length of the buffer on each rank.
             itemsize: Bytes of an element.
         """
@@ -87,42 +84,41 @@ class Links:
         if kind == "pass":
             remote, flows = self.leaves_node(axis), machine.ranks_per_node
             return machine.message_seconds(elements * itemsize, remote, 1 if remote else flows)
-        if elements > BUCKET:  # these go one after another
+        if elements > BUCKET:  # buckets are sent sequentially
             return elements / BUCKET * self.seconds(axis, kind, BUCKET, itemsize)
         if kind == "sum":
             every = candidates(machine, size).values()
-            return min(predict(one, elements, size, machine, itemsize) for one in every)
+            return min(predict(algorithm, elements, size, machine, itemsize) for algorithm in every)
         if kind == "gather":
             return predict(ALL_GATHER["ring"], elements, size, machine, itemsize)
         return predict(exchange_pairs, 2 * elements, size, machine, itemsize)
 
     def sent(self, axis: str, kind: Kind, elements: float) -> float:
-        """Elements that a rank sends in one exchange, at least."""
+        """Return the minimum number of elements that a rank sends in one collective."""
         size = self.sizes[axis]
         if kind == "pass":
             return elements if size > 1 else 0.0
         return elements * (size - 1) / size * (2 if kind == "sum" else 1)
 
 
-CALL = 1e-5  # seconds of Python for one pass of a layer
-# Of the time in which a rank waits, where ranks share cores: the others compute meanwhile, but MPI
-# waits by polling, and so takes some of their time. Measured: 0 to 0.4.
+CALL = 1e-5  # Python overhead in seconds per forward or backward pass of a layer
+# Fraction of a rank's idle time that is lost if ranks share cores. Other ranks compute meanwhile,
+# but MPI's busy polling takes some of their CPU time. Measured: 0 to 0.4.
 POLLING = 0.2
-REAL = 4  # bytes of parameters, gradients and the optimizer's state
+REAL = 4  # bytes per element of parameters, gradients and optimizer state
 
 
 @dataclass(frozen=True)
 class DividedTraining:
-    """A training that is to be divided.
+    """The training job for which model-parallel layouts are compared.
 
     Attributes:
-        global_batch: Samples of a step.
-        micro_batches: Number of micro-batches of a step, over all replicas.
-        buffers: Number of buffers of the optimizer, each as large as the parameters.
-        itemsize: Bytes of an activation.
-        zero: Stage of the strategy zero: replicas divide the state of the optimizer (1), gradients
-            (2) and parameters too (3); 0: another strategy.
-        spread: Relative spread of the time of ranks, see `Work`.
+        global_batch: Samples per step, over all replicas.
+        micro_batches: Micro-batches per step, over all replicas.
+        buffers: Number of parameter-sized buffers of the optimizer.
+        itemsize: Bytes per activation element.
+        zero: ZeRO stage (1 to 3), or 0 if ZeRO is not used.
+        spread: Relative standard deviation of the compute time of ranks.
     """
 
     blueprint: Blueprint
@@ -136,14 +132,13 @@ class DividedTraining:
 
 @dataclass(frozen=True)
 class Memory:
-    """Bytes on the rank that needs the most.
+    """Predicted memory use in bytes of the rank that needs the most.
 
     Attributes:
-        parameters: Parameters with their gradients, the sums of gradients over micro-batches, and
-            copies of tied parameters; where replicas divide them, without the buckets that are in
-            use.
-        state: State of the optimizer.
-        activations: Activations and their gradients, of all micro-batches that are kept at once.
+        parameters: Parameters, gradients, gradient accumulators and copies of tied parameters. With
+            ZeRO, the buckets in flight are not counted.
+        state: Optimizer state.
+        activations: Activations and their gradients, for all micro-batches in flight.
     """
 
     parameters: int = 0
@@ -152,22 +147,21 @@ class Memory:
 
     @property
     def total(self) -> int:
-        """All of them."""
         return self.parameters + self.state + self.activations
 
 
 @dataclass(frozen=True)
 class MeshPlan:
-    """One way to divide a model.
+    """The prediction for one model-parallel layout.
 
     Attributes:
-        refused: Why it is impossible; empty: it is possible.
-        seconds: Time of a step; infinite if it is impossible.
-        bubble: Share of the passes and exchanges in which a stage waits for others.
-        memory: What the fullest rank needs.
-        sent: Bytes that a rank sends in a step at least, by axis.
-        parts: Seconds of the step: "compute", "waiting" (of stages), "messages" (within passes),
-            "gradients" (of replicas), "update".
+        refused: Why the layout is infeasible, or empty if it is feasible.
+        seconds: Step time. Infinite if the model cannot be partitioned this way.
+        bubble: Pipeline bubble: the fraction of time in which a stage waits for other stages.
+        memory: Memory use of the rank that needs the most.
+        sent: Minimum bytes that a rank sends per step, by mesh axis.
+        parts: Step time in seconds, split into "compute", "waiting" (pipeline bubble), "messages"
+            (within layers), "gradients" (all-reduce) and "update".
     """
 
     mesh: Mesh
@@ -180,7 +174,7 @@ class MeshPlan:
 
 
 def meshes(ranks: int) -> Iterator[Mesh]:
-    """All ways to put some ranks on the five axes."""
+    """Yield every factorization of `ranks` into the five mesh axes."""
 
     def factors(rest: int, axes: int) -> Iterator[tuple[int, ...]]:
         if axes == 1:
@@ -202,42 +196,42 @@ def compare_meshes(
     memory_limit: float = math.inf,
     check: Callable[[Mesh], None] = lambda mesh: None,
 ) -> list[MeshPlan]:
-    """All meshes, the fastest first, impossible ones last.
+    """Return a plan for every mesh, fastest first and infeasible meshes last.
 
     Args:
         memory_limit: Bytes that a rank may use.
-        check: Raises an `MpidlError` for what the run cannot do for other reasons.
+        check: Raises `MpidlError` for a mesh that the run cannot use for other reasons.
     """
     divider = Divider(job.blueprint)
-    found = []
+    plans = []
     for mesh in meshes(ranks):
         try:
             check(mesh)
-            way = plan_mesh(job, machine, mesh, divider)
+            plan = plan_mesh(job, machine, mesh, divider)
         except MpidlError as error:
-            way = MeshPlan(mesh, error.what)
-        if way.memory.total > memory_limit:
+            plan = MeshPlan(mesh, error.what)
+        if plan.memory.total > memory_limit:
             needed = f"more than {memory_limit / 2**30:.3g} GiB on a rank"
-            way = replace(way, refused=needed)
-        found.append(way)
-    return sorted(found, key=lambda way: (bool(way.refused), way.seconds))
+            plan = replace(plan, refused=needed)
+        plans.append(plan)
+    return sorted(plans, key=lambda plan: (bool(plan.refused), plan.seconds))
 
 
 def plan_mesh(
     job: DividedTraining, machine: Machine, mesh: Mesh, divider: Divider | None = None
 ) -> MeshPlan:
-    """Time and memory of one mesh.
+    """Predict the step time and memory use of one mesh.
 
     Args:
-        divider: Cuts the model; saves time where several meshes are planned. None: a new one.
+        divider: Partitions the model. Pass the same one for several meshes to reuse its cache.
 
     Raises:
-        MpidlError: It is impossible.
+        MpidlError: The mesh is infeasible.
     """
     replicas = mesh.data * mesh.expert
     if replicas > job.global_batch:
         raise ConfigError(
-            f"the batch has {job.global_batch} sample(s), too few for some replicas",
+            f"the batch has {job.global_batch} sample(s), too few for {replicas} replicas",
             setting="train.global_batch",
             remedy=f"use at most {job.global_batch} replicas, or larger batches",
         )
@@ -246,7 +240,7 @@ def plan_mesh(
 
 
 class _Plan:
-    """The step of one mesh."""
+    """The performance model of one training step on one mesh."""
 
     def __init__(
         self, job: DividedTraining, machine: Machine, mesh: Mesh, stages: list[Stage]
@@ -255,30 +249,30 @@ class _Plan:
         self.links = Links(machine, mesh)
         replicas = mesh.data * mesh.expert
         each, rest = divmod(job.micro_batches, replicas)
-        self.micro_batches = 1 if rest else each  # of this replica, as `Feed` has them
+        self.micro_batches = 1 if rest else each  # per replica, as in `Feed`
         self.samples = job.global_batch / replicas / self.micro_batches
 
     def way(self) -> MeshPlan:
-        """Time, memory and messages."""
+        """Return the predicted time, memory use and communication volume."""
         compute = [self._compute(stage) for stage in self.stages]
-        talk = [self._talk(stage) for stage in self.stages]
+        traffic = [self._communication(stage) for stage in self.stages]
         exchange = [self._gradients(stage) for stage in self.stages]
-        timeline = self._play(compute, talk, exchange)
-        own = self.micro_batches * sum(map(sum, compute)) / len(compute)
-        messages = self.micro_batches * sum(map(sum, talk)) / len(talk)
+        timeline = self._simulate(compute, traffic, exchange)
+        computing = self.micro_batches * sum(map(sum, compute)) / len(compute)
+        messages = self.micro_batches * sum(map(sum, traffic)) / len(traffic)
         gradients = sum(exchange) / len(exchange)
-        waiting = timeline.seconds - own - messages - gradients
+        waiting = timeline.seconds - computing - messages - gradients
         if self._shares_cores:
             waiting *= POLLING
         update = max(map(self._update, self.stages))
         return MeshPlan(
             self.mesh,
-            seconds=own + messages + waiting + gradients + update,
+            seconds=computing + messages + waiting + gradients + update,
             bubble=max(0.0, timeline.bubble),
             memory=self._memory(timeline),
             sent=self._sent(),
             parts={
-                "compute": own,
+                "compute": computing,
                 "waiting": max(0.0, waiting),
                 "messages": messages,
                 "gradients": gradients,
@@ -293,10 +287,10 @@ class _Plan:
         return 0 < self.machine.cores_per_node < ranks
 
     def _compute(self, stage: Stage) -> tuple[float, float]:
-        """Seconds of both passes of a micro-batch while all ranks compute, without messages.
+        """Return the compute time of the forward and of the backward pass of one micro-batch.
 
-        Parameters are read in both; gradients are written, and added to those of the micro-batches
-        before. A sum is three such ways through memory.
+        Both passes read the parameters. The backward pass also writes the gradients and adds them
+        to the accumulator. `reduce_seconds` covers three sweeps over memory.
         """
         ranks = self.mesh.data * self.mesh.model
         slower = 1 + self.job.spread * expected_slowest(ranks)
@@ -307,57 +301,59 @@ class _Plan:
         backward = self.samples * stage.backward / rate + 2 * moving + 5 * weights + calls
         return slower * forward, slower * backward
 
-    def _talk(self, stage: Stage) -> tuple[float, float]:
-        """Seconds of the messages within a forward and a backward pass."""
-        forward = sum(one.forward * self._exchange(one) for one in stage.messages)
-        return forward, sum(one.backward * self._exchange(one) for one in stage.messages)
+    def _communication(self, stage: Stage) -> tuple[float, float]:
+        """Return the communication time within the forward and within the backward pass."""
+        forward = sum(message.forward * self._exchange(message) for message in stage.messages)
+        return forward, sum(
+            message.backward * self._exchange(message) for message in stage.messages
+        )
 
-    def _exchange(self, one: LayerMessage) -> float:
-        elements = math.ceil(one.elements * self.samples)
-        travel = self.links.seconds(one.axis, one.kind, elements, self.job.itemsize)
-        return travel + self.links.waiting(one.axis)
+    def _exchange(self, message: LayerMessage) -> float:
+        elements = math.ceil(message.elements * self.samples)
+        travel = self.links.seconds(message.axis, message.kind, elements, self.job.itemsize)
+        return travel + self.links.waiting(message.axis)
 
     @property
     def _wire(self) -> float:
-        """Bytes of an activation between stages."""
+        """Bytes per activation element sent between pipeline stages."""
         wire, many = WIRES[self.job.blueprint.config.activations], 1 << 10
         return wire.size((many,), np.dtype(f"u{self.job.itemsize}")) / many
 
     def _between(self, elements: int) -> float:
-        """Seconds until the next stage has the activations of a micro-batch."""
+        """Return the time to send the activations of a micro-batch to the next stage."""
         nbytes = math.ceil(self.samples * elements * self._wire)
         return self.links.seconds("pipeline", "pass", nbytes, 1) + self.links.waiting("pipeline")
 
-    def _play(
+    def _simulate(
         self,
         compute: list[tuple[float, float]],
-        talk: list[tuple[float, float]],
+        traffic: list[tuple[float, float]],
         exchange: list[float],
     ) -> Timeline:
-        """The passes of all stages, and their exchanges of gradients."""
+        """Simulate the pipeline schedule, including the gradient all-reduce."""
         blueprint = self.job.blueprint
         largest = max((stage.inputs for stage in self.stages[1:]), default=0)
         return simulate(
             SCHEDULES[blueprint.config.schedule],
             self.micro_batches,
-            [own[0] + other[0] for own, other in zip(compute, talk, strict=True)],
-            [own[1] + other[1] for own, other in zip(compute, talk, strict=True)],
+            [busy[0] + other[0] for busy, other in zip(compute, traffic, strict=True)],
+            [busy[1] + other[1] for busy, other in zip(compute, traffic, strict=True)],
             self._between(largest),
             chunks=blueprint.chunks(self.mesh),
             exchange=exchange,
         )
 
     def _sums(self, stage: Stage) -> Iterator[tuple[str, int]]:
-        """Gradients that are summed at the end of a step, by axis."""
+        """Yield each axis with the number of gradient elements all-reduced along it per step."""
         yield "sequence", stage.parameters
         yield "expert", stage.parameters - stage.own_experts
         yield "data", stage.parameters
 
     def _gradients(self, stage: Stage) -> float:
-        """Seconds of these sums that the last backward pass does not hide, and of tied parameters.
+        """Return the gradient communication time that the last backward pass does not hide.
 
-        Inside a node the cores carry messages, so nothing is hidden. Copies of tied parameters get
-        their values, and give back gradients.
+        Within a node the cores do the copying, so nothing is hidden. Tied parameters add two
+        messages: values to the copy, and gradients back.
         """
         seconds = {axis: self.links.seconds(axis, "sum", n) for axis, n in self._sums(stage)}
         hidden = self._compute(stage)[1] if self.links.leaves_node("data") else 0.0
@@ -365,41 +361,43 @@ class _Plan:
         return sum(seconds.values()) - min(hidden, seconds["data"]) + copies
 
     def _update(self, stage: Stage) -> float:
-        """Seconds of the optimizer, which moves its buffers through memory."""
-        own = stage.parameters / (self.mesh.data if self.job.zero else 1)
-        return self.machine.reduce_seconds(REAL * own * (1 + self.job.buffers))
+        """Return the time of the optimizer step, which is memory-bound."""
+        local = stage.parameters / (self.mesh.data if self.job.zero else 1)
+        return self.machine.reduce_seconds(REAL * local * (1 + self.job.buffers))
 
     @property
     def _buffers(self) -> float:
-        """Memory of parameters and gradients, in buffers as long as the parameters."""
-        if self.job.zero:  # whole ones, and a shard of each, in which micro-batches are summed
+        """Memory for parameters and gradients, as a multiple of the parameter size."""
+        if self.job.zero:  # the unsharded buffers, plus one parameter and one gradient shard
             return 3 - self.job.zero + 2 / self.mesh.data
         return 1 + self.micro_batches.bit_length()
 
     def _memory(self, timeline: Timeline) -> Memory:
-        """Of the stage that needs the most."""
-        found = []
+        """Return the memory use of the stage that needs the most."""
+        per_stage = []
         for stage, kept in zip(self.stages, timeline.in_flight, strict=True):
             state = REAL * stage.parameters * self.job.buffers
             elements = self.samples * (stage.activations + stage.inputs)
-            found.append(
+            per_stage.append(
                 Memory(
                     REAL * (int(stage.parameters * self._buffers) + 2 * stage.copies),
                     state // (self.mesh.data if self.job.zero else 1),
                     int(elements * 2 * kept * self.job.itemsize),
                 )
             )
-        return max(found, key=lambda memory: memory.total)
+        return max(per_stage, key=lambda memory: memory.total)
 
     def _sent(self) -> dict[str, float]:
-        """Bytes of the stage that sends the most."""
+        """Return the bytes per axis of the stage that sends the most."""
         every = []
         for number, stage in enumerate(self.stages):
             sent = dict.fromkeys(vars(self.mesh), 0.0)
             passes = self.micro_batches * self.samples
-            for one in stage.messages:
-                times = passes * self.job.itemsize * (one.forward + one.backward)
-                sent[one.axis] += times * self.links.sent(one.axis, one.kind, one.elements)
+            for message in stage.messages:
+                times = passes * self.job.itemsize * (message.forward + message.backward)
+                sent[message.axis] += times * self.links.sent(
+                    message.axis, message.kind, message.elements
+                )
             after = self.stages[number + 1].inputs if number + 1 < len(self.stages) else 0
             sent["pipeline"] = self._wire * passes * (after + (stage.inputs if number else 0))
             sent["pipeline"] += REAL * stage.copies

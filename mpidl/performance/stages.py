@@ -1,4 +1,8 @@
-"""What each stage of a divided model has to do: found by dividing it as a run would."""
+"""Count the parameters, FLOPs, activations and messages of each stage of a model-parallel model.
+
+The model is partitioned by the same code as in a real run. `RULES` describes the communication of
+each layer type in `mpidl.parallel.layers`; a test compares it with what real ranks send.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ Kind = Literal["sum", "gather", "all_to_all", "pass"]
 
 
 class LayerMessage(NamedTuple):
-    """What a layer exchanges for one sample.
+    """The communication of one layer for one sample.
 
     Attributes:
         axis: The axis of the mesh whose ranks take part.
-        kind: "sum": all-reduce; "gather": all-gather; "all_to_all"; "pass": to a neighbor.
-        elements: Length of the buffer on each rank, for a sample of all positions.
-        forward: How often in a forward pass.
-        backward: How often in a backward pass.
+        kind: "sum" (all-reduce), "gather" (all-gather), "all_to_all", or "pass" (point-to-point).
+        elements: Buffer length on each rank, for a full-length sample.
+        forward: Number of such messages per forward pass.
+        backward: Number of such messages per backward pass.
     """
 
     axis: str
@@ -59,7 +63,7 @@ def _columns(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _gathered(layer: Any, shape: Shape) -> LayerMessage:
-    """Blocks of equal size, of which the last may not be full."""
+    """Count the all-gather of the output, whose last shard is padded to full size."""
     size, ranks = layer.size, layer.group.size
     elements = math.prod(layer.output_shape(shape)) // size * ranks * -(-size // ranks)
     return LayerMessage("tensor", "gather", elements, int(not layer.leaves_apart), 0)
@@ -78,7 +82,7 @@ def _experts(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _ring(layer: Any, shape: Shape) -> LayerMessage:
-    """Keys and values, and on the way back their gradients, which have one way more to go."""
+    """Count ring attention's keys and values. Their gradients need one more hop."""
     if not isinstance(layer.attention, RingAttention):
         return LayerMessage("sequence", "pass", 0, 0, 0)
     size = layer.attention.group.size
@@ -87,7 +91,7 @@ def _ring(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _halo(layer: Any, shape: Shape) -> LayerMessage:
-    """Some rows to each neighbor, however many the rank has."""
+    """Count the halo rows sent to each neighbor, which do not shrink with the shard."""
     ways = int(layer.before > 0) + int(layer.behind > 0)
     rows = (layer.before + layer.behind) / max(ways, 1)
     elements = rows * math.prod(shape[1:]) * layer.group.size
@@ -103,7 +107,7 @@ def _group_norm(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _modes(layer: Any, shape: Shape) -> LayerMessage:
-    """Complex numbers; of the first axis of a field there are negative frequencies too."""
+    """Count the complex modes. The first axis of a 2-D field also has negative frequencies."""
     kept = layer.modes if len(shape) == 2 else 2 * layer.modes**2
     return LayerMessage("sequence", "sum", 2 * kept * shape[-1] * layer.group.size, 1, 1)
 
@@ -134,7 +138,7 @@ RULES: tuple[tuple[type[Layer], Callable[[Any, Shape], LayerMessage]], ...] = (
 
 
 def visit(layer: Layer, shape: Shape) -> Iterator[tuple[Layer, Shape]]:
-    """A layer and all inside it, each with the shape of its input samples."""
+    """Yield a layer and all its sublayers, each with its per-sample input shape."""
     yield layer, shape
     if isinstance(layer, Wrapper):
         yield from visit(layer.inner, shape)
@@ -144,29 +148,29 @@ def visit(layer: Layer, shape: Shape) -> Iterator[tuple[Layer, Shape]]:
 
 
 def messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
-    """What a layer and those inside it exchange.
+    """Yield the messages of a layer and its sublayers.
 
     Args:
-        layer: The part of a layer that one rank has, declared for `shape`.
-        shape: Shape of an input sample with all positions.
+        layer: One rank's shard of a layer, declared for `shape`.
+        shape: Shape of a full-length input sample.
     """
     for inner, before in visit(layer, shape):
         for kind, rule in RULES:
             if isinstance(inner, kind):
-                found = rule(inner, before)
-                if found.elements and found.forward + found.backward:
-                    yield found
+                message = rule(inner, before)
+                if message.elements and message.forward + message.backward:
+                    yield message
 
 
 @dataclass(frozen=True)
 class Blueprint:
-    """A model that has not been made.
+    """A description of a model from which fresh layers can be built.
 
     Attributes:
-        make: Gives its layers, each time others: dividing changes them.
-        split: Rules of the model, see `mpidl.models.ModelFunction`.
-        classes_apart: The loss takes logits whose classes are divided.
-        config: Cut and schedule of a pipeline; the sizes of the axes do not matter.
+        make: Returns new layers on every call, because partitioning modifies them.
+        split: The model's sharding rules; see `mpidl.models.ModelFunction`.
+        classes_apart: Whether the loss accepts logits that are sharded over classes.
+        config: Pipeline partition and schedule. Its axis sizes are ignored.
     """
 
     make: Callable[[], Sequence[Layer]]
@@ -176,24 +180,24 @@ class Blueprint:
     config: ParallelConfig = ParallelConfig()  # noqa: RUF009
 
     def chunks(self, mesh: Mesh) -> int:
-        """Stages of each rank."""
+        """Return the number of pipeline stages per rank."""
         return self.config.chunks if mesh.pipeline > 1 else 1
 
 
 @dataclass(frozen=True)
 class Stage:
-    """The part of a rank, for one sample.
+    """The work of one rank. FLOPs, activations, inputs and messages are per sample.
 
     Attributes:
-        parameters: Number of parameters that it trains.
-        copies: Elements of tied parameters that another stage has.
-        own_experts: Parameters of experts that no other rank of its replica has.
-        forward: Floating-point operations of a forward pass.
-        backward: Floating-point operations of a backward pass.
-        activations: Elements that are kept until the backward pass.
-        inputs: Elements that come from the stage before.
-        layers: How many layers there are, those inside others too.
-        messages: Within its passes, for the positions that it has.
+        parameters: Number of trainable parameters.
+        copies: Elements of tied parameters that another stage owns.
+        own_experts: Expert parameters that no other rank of the replica holds.
+        forward: FLOPs of the forward pass.
+        backward: FLOPs of the backward pass.
+        activations: Elements saved for the backward pass.
+        inputs: Elements received from the previous stage.
+        layers: Number of layers, including sublayers.
+        messages: Communication within the layers, for this rank's positions.
     """
 
     parameters: int
@@ -208,18 +212,18 @@ class Stage:
 
 
 class Divider:
-    """Divides a model as a run over some mesh would."""
+    """Partitions a model over a mesh in the same way as a real run."""
 
     def __init__(self, blueprint: Blueprint) -> None:
         self.blueprint = blueprint
         self._cuts: dict[int, list[range]] = {}  # by number of stages
 
     def stages(self, mesh: Mesh) -> list[Stage]:
-        """The first rank of each stage, which never has less to do than the others of it.
+        """Return the work of the first rank of each stage, which has the largest shard.
 
         Raises:
-            ConfigError: The model cannot be divided so.
-            ShapeError: Neither can its samples.
+            ConfigError: The model cannot be partitioned over this mesh.
+            ShapeError: The samples cannot be sharded over this mesh.
         """
         blueprint = self.blueprint
         every = self._cut(mesh.pipeline * blueprint.chunks(mesh))
@@ -232,13 +236,10 @@ class Divider:
         return [_stage(layers, declared, shapes, part, division.samples) for part in parts]
 
     def _cut(self, count: int) -> list[range]:
-        """The layers of so many stages; passes are not measured for that, but counted."""
+        """Return the layer ranges of `count` stages, using FLOP counts instead of timings."""
         if count not in self._cuts:
-            config, shape, layers = (
-                self.blueprint.config,
-                self.blueprint.shape,
-                self.blueprint.make(),
-            )
+            blueprint = self.blueprint
+            config, shape, layers = blueprint.config, blueprint.shape, blueprint.make()
             if config.cut_at and count > 1:
                 self._cuts[count] = cut_at(layers, shape, config.cut_at, count)
             else:
@@ -254,27 +255,29 @@ def _stage(
     part: Sequence[range],
     samples: DividedSamples | None,
 ) -> Stage:
-    """Some layers of a divided model.
+    """Sum up the work of the layers in the index ranges `part`.
 
     Args:
         layers: All layers of a rank.
-        shapes: Shapes of their input samples with all positions.
-        samples: How ranks divide samples, if they do.
+        shapes: Input shape of each layer for a full-length sample.
+        samples: The sequence-parallel sharding of samples, if any.
     """
-    own = [index for one in part for index in one]
+    local = [index for span in part for index in span]
     forward = backward = activations = 0.0
     sent: list[LayerMessage] = []
-    for index in own:
+    for index in local:
         layer, shape = layers[index], shapes[index]
         apart = samples is not None and index < samples.together
         share = 1 / samples.parts.group.size if samples is not None and apart else 1.0
         forward += share * layer.flops(shape)
         backward += share * layer.flops(shape) * (1 + layer.needs_input_gradient)
         activations += share * layer.activation_elements(shape)
-        sent += [one._replace(elements=one.elements * share) for one in messages(layer, shape)]
-    specs = [spec for index in own for spec in declared[index] if spec.trainable and not spec.tied]
-    ties = Ties.of([declared[index] for index in own], [(0, len(own))])
-    entry = shapes[own[0]]
+        sent += [m._replace(elements=m.elements * share) for m in messages(layer, shape)]
+    specs = [
+        spec for index in local for spec in declared[index] if spec.trainable and not spec.tied
+    ]
+    ties = Ties.of([declared[index] for index in local], [(0, len(local))])
+    entry = shapes[local[0]]
     return Stage(
         parameters=sum(spec.size for spec in specs),
         copies=sum(spec.size for spec in ties.lent[0]),
@@ -282,14 +285,14 @@ def _stage(
         forward=forward,
         backward=backward,
         activations=activations,
-        inputs=math.prod(entry if samples is None else samples.own_shape(own[0], entry)),
-        layers=sum(len(list(visit(layers[index], shapes[index]))) for index in own),
+        inputs=math.prod(entry if samples is None else samples.own_shape(local[0], entry)),
+        layers=sum(len(list(visit(layers[index], shapes[index]))) for index in local),
         messages=tuple(sent),
     )
 
 
 def _division(mesh: Mesh) -> Division:
-    """The place of the first rank of a mesh, without communicators, and with all layers."""
+    """Return the model-parallel context of rank 0, without communicators and with all layers."""
     places: Any = {name: RankInGroup(0, size) for name, size in vars(mesh).items()}
     nobody = cast(Any, None)
     return Division(

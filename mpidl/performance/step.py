@@ -1,8 +1,9 @@
-"""Predicts a training step on a described machine, in which buckets leave during backward.
+"""Predict the time of a data-parallel step whose all-reduce overlaps with the backward pass.
 
-Weak scaling: every rank keeps its batch. Backward takes two thirds of a rank's compute time and
-makes gradients evenly; a bucket's exchange begins when the slowest rank has its gradients and the
-exchange before it is over. The next batch is read meanwhile.
+The model assumes weak scaling: the batch per rank is constant. The backward pass takes two thirds
+of the compute time and produces gradients at a constant rate. A bucket's all-reduce starts when the
+slowest rank has its gradients and the previous all-reduce has finished. The next batch is loaded
+concurrently.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from mpidl.errors import ConfigError
 from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
 
-USUAL = 0.02  # standard deviation of a rank's compute time, as a share of its mean
-FEWEST = 8  # intervals between records that tell a spread
-_WIDTH, _POINTS = 10.0, 2000  # of the integral, in standard deviations
+USUAL = 0.02  # default relative standard deviation of a rank's compute time
+FEWEST = 8  # minimum number of logged intervals for estimating the spread
+_WIDTH, _POINTS = 10.0, 2000  # integration range in standard deviations, and sample count
 
 
 @cache
 def expected_slowest(ranks: int) -> float:
-    """How many standard deviations the slowest of so many ranks is above the mean, on average.
+    """Return how many standard deviations the slowest rank is expected to be above the mean.
 
-    The mean of the largest of n independent normal numbers (David and Nagaraja, 2003): 0 for one
-    rank, 1.5 for 10, 3.2 for 1,000.
+    This is the expected maximum of n independent standard normals (David and Nagaraja, 2003): 0 for
+    one rank, 1.5 for 10 and 3.2 for 1,000.
     """
     if ranks == 1:
         return 0.0
@@ -43,16 +44,16 @@ def expected_slowest(ranks: int) -> float:
 
 
 def measured_spread(records: Iterable[Mapping[str, Any]]) -> float:
-    """Spread of the step times of a run, as a share of their median.
+    """Estimate the standard deviation of a run's step time, relative to the median.
 
-    Times between records are means over some steps, whose spread is smaller by the square root of
-    their number. Half of the spread of the middle half counts, so that single pauses do not.
+    Each logged interval averages several steps, so its spread is scaled up by the square root of
+    their number. The interquartile range is used, so that isolated pauses have no effect.
 
     Args:
         records: The records of a metrics.jsonl, in order.
 
     Raises:
-        ConfigError: There are too few.
+        ConfigError: There are too few step records.
     """
     means, weights = [], []
     for before, after in pairwise(records):
@@ -62,31 +63,30 @@ def measured_spread(records: Iterable[Mapping[str, Any]]) -> float:
             weights.append(steps)
     if len(means) < FEWEST:
         raise ConfigError(
-            f"the run has {len(means)} interval(s) between records of steps, fewer than {FEWEST}",
+            f"expected at least {FEWEST} intervals between logged steps, got {len(means)}",
             option="--spread",
-            remedy="set train.log_every = 1 in a run of some steps on one rank, or give a "
-            "percentage",
+            remedy="use a short single-rank run with train.log_every = 1, or give a percentage",
         )
     low, median, high = statistics.quantiles(means, n=4)
     normal = statistics.NormalDist().inv_cdf(0.75) * 2  # the middle half of a normal distribution
     return float((high - low) / normal * math.sqrt(statistics.median(weights)) / median)
 
 
-BACKWARD = 2 / 3  # of forward and backward together
+BACKWARD = 2 / 3  # fraction of the compute time
 
 
 @dataclass(frozen=True)
 class Work:
-    """What each rank does in a step.
+    """The work of each rank in one step.
 
     Attributes:
-        gradient_bytes: Bytes of all gradients of the model.
-        compute: Seconds of forward and backward, on average over ranks and steps.
-        bucket_bytes: Upper bound of a bucket.
-        overlap: Whether buckets leave during backward.
-        spread: Standard deviation of `compute`, as a share of it.
-        input_bytes: What a rank reads.
-        storage_gb_s: What the storage gives all ranks together.
+        gradient_bytes: Total size of the model's gradients.
+        compute: Seconds for forward and backward, averaged over ranks and steps.
+        bucket_bytes: Maximum size of a gradient bucket.
+        overlap: Whether the all-reduce overlaps with the backward pass.
+        spread: Standard deviation of `compute`, as a fraction of it.
+        input_bytes: Bytes of input that a rank reads per step.
+        storage_gb_s: Aggregate read bandwidth of the storage for all ranks.
     """
 
     gradient_bytes: int
@@ -104,13 +104,13 @@ class Step:
 
     Attributes:
         algorithm: The fastest all-reduce.
-        bucket_seconds: One bucket's all-reduce.
-        slowest: Forward and backward of the slowest rank, on average over steps.
-        communication: The all-reduces of all buckets.
-        exposed: The communication that backward does not hide.
-        starved: Waiting for input that the step before does not hide.
-        efficiency: Compute time of an average rank by step time.
-        algorithms: One bucket's all-reduce by algorithm.
+        bucket_seconds: Time of one bucket's all-reduce.
+        slowest: Expected forward and backward time of the slowest rank.
+        communication: Total all-reduce time of all buckets.
+        exposed: Communication time that the backward pass does not hide.
+        starved: Time spent waiting for input despite prefetching.
+        efficiency: Mean compute time divided by step time.
+        algorithms: Time of one bucket's all-reduce with each algorithm.
     """
 
     ranks: int
@@ -129,7 +129,7 @@ class Step:
 
 
 def candidates(machine: Machine, size: int) -> dict[str, Algorithm]:
-    """The algorithms that can run with `size` ranks on this machine."""
+    """Return the all-reduce algorithms that can run with `size` ranks on this machine."""
     placement = machine.nodes(size)
     return {
         name: entry.make(placement)
@@ -142,7 +142,7 @@ def candidates(machine: Machine, size: int) -> dict[str, Algorithm]:
 
 
 def plan_step(machine: Machine, size: int, work: Work) -> Step:
-    """The step of `size` ranks with the fastest algorithm."""
+    """Predict a step on `size` ranks with the fastest all-reduce algorithm."""
     count = max(1, -(-work.gradient_bytes // work.bucket_bytes))
     bucket = -(-work.gradient_bytes // count)
     times = {
@@ -175,12 +175,12 @@ def plan_step(machine: Machine, size: int, work: Work) -> Step:
 
 
 class UnequalStep(NamedTuple):
-    """A step of ranks of unlike speed.
+    """The predicted step on heterogeneous ranks, with and without load balancing.
 
     Attributes:
-        even: The step with equal shares of the batch: all wait for the slowest rank.
-        shared: The step with shares by speed (`train.shares`).
-        shares: Share of the batch for one rank of each kind, in percent of an equal share.
+        even: The step with equal batch sizes, in which all ranks wait for the slowest.
+        shared: The step with batch sizes proportional to speed (`train.shares`).
+        shares: Batch size of each kind of rank, in percent of an equal split.
     """
 
     even: Step
@@ -191,10 +191,11 @@ class UnequalStep(NamedTuple):
 def plan_unequal_step(
     machine: Machine, kinds: Sequence[tuple[int, float]], work: Work
 ) -> UnequalStep:
-    """The step of ranks of unlike speed, with the fastest algorithm.
+    """Predict a step on heterogeneous ranks with the fastest all-reduce algorithm.
 
     Args:
-        kinds: Number of ranks, and seconds that one needs for an equal share; of each kind.
+        kinds: For each kind of rank, the number of ranks and their compute time in seconds with an
+            equal split.
         work: What each rank does; `compute` is taken from `kinds`.
     """
     size = sum(count for count, _ in kinds)
@@ -207,7 +208,7 @@ def plan_unequal_step(
 
 
 def rank_counts(first: int, last: int) -> list[int]:
-    """`first`, its doublings below `last`, and `last`."""
+    """Return `first`, its doublings below `last`, and `last`."""
     counts = []
     while first < last:
         counts.append(first)

@@ -1,4 +1,4 @@
-"""Measures the fastest all-reduce algorithm at each size, for the table that `auto` reads."""
+"""Find the fastest all-reduce algorithm per message size, for the table that "auto" uses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mpidl.files import write_file
 from mpidl.performance.measure import time_interleaved, usable_algorithms
 
 SIZES = tuple(4 << (2 * power) for power in range(14))  # 4 B to 256 MiB
-MARGIN = 0.97  # another algorithm than that of the size below must be 3 % faster
+MARGIN = 0.97  # switch algorithms between adjacent sizes only for a gain of at least 3 %
 
 
 def measure_sizes(group: Group, largest: int) -> list[tuple[int, dict[str, float]]]:
@@ -41,9 +41,9 @@ def measure_sizes(group: Group, largest: int) -> list[tuple[int, dict[str, float
 
 
 def fastest_by_size(rows: list[tuple[int, dict[str, float]]]) -> list[tuple[int, str]]:
-    """The table of one placement: [(smallest bytes, algorithm)], ascending.
+    """Return [(minimum bytes, algorithm)] in ascending order of size.
 
-    A near tie keeps the algorithm of the size below.
+    In a near tie, the algorithm of the next smaller size is kept.
     """
     table: list[tuple[int, str]] = []
     for nbytes, times in rows:
@@ -56,13 +56,13 @@ def fastest_by_size(rows: list[tuple[int, dict[str, float]]]) -> list[tuple[int,
 def save_table(
     path: Path, layout: str, table: list[tuple[int, str]], machine: dict[str, Any]
 ) -> None:
-    """Add the table of one placement to the file; those of other placements stay.
+    """Save the table of one rank placement, keeping the file's other tables.
 
     Args:
         path: The file, replaced atomically.
-        layout: The placement, as from `select.layout_key`.
-        table: As from `fastest_by_size`.
-        machine: Where it was measured, for readers of the file.
+        layout: Key of the placement, from `select.layout_key`.
+        table: Result of `fastest_by_size`.
+        machine: Description of the machine, stored for information only.
     """
     tables = {key: [list(row) for row in rows] for key, rows in load_table(path).items()}
     tables[layout] = [list(row) for row in table]

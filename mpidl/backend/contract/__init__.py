@@ -1,1 +1,1 @@
-"""The operations of a backend by family, written over the kernels of `mpidl.backend.table`."""
+"""The backend operations, grouped by family and implemented with the kernels of the kernel table."""

@@ -1,4 +1,4 @@
-"""Losses, fused with their gradients."""
+"""The base class of all operation families, and element-wise, dense and loss operations."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from mpidl.backend.kernels import codes
 
 
 def accumulator(dtype: DTypeLike) -> np.dtype[Any]:
-    """The dtype in which numbers of `dtype` are summed, and in which their statistics are kept."""
+    """Return the dtype for sums and statistics of `dtype`: float32 if it is 16-bit, else itself."""
     given = np.dtype(dtype)
     return np.dtype(np.float32) if given.itemsize == 2 else given
 
 
 class Launcher(ABC):
-    """Runs kernels of the table by name on arrays of one backend.
+    """Base class that runs kernels of the kernel table by name.
 
     Attributes:
-        xp: numpy or cupy.
-        half_types: 16-bit dtypes that activations and copies of the weights may have.
-        largest_head: Elements of an attention head, at most; 0: any number.
+        xp: The numpy or cupy module.
+        half_types: The 16-bit dtypes supported for activations and weight copies.
+        largest_head: Maximum attention head dimension, or 0 for no limit.
     """
 
     xp: Any
@@ -38,18 +38,18 @@ class Launcher(ABC):
 
         Args:
             name: A key of `mpidl.backend.table.KERNELS`.
-            args: Its arguments, in the order of the table.
+            args: The kernel's arguments, in the order of its signature.
 
         Raises:
-            BackendError: An argument does not fit the table.
+            BackendError: An argument does not match the signature.
         """
 
     def include(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function that is no kernel: where work is recorded, it belongs to that.
+        """Call a Python function, and add the call to the current recording if there is one.
 
         Args:
-            function: Works on arrays of the backend, or looks at them.
-            arguments: The same in every repetition.
+            function: Function that reads or modifies arrays of this backend.
+            arguments: Its arguments, which are reused in every replay.
         """
         function(*arguments)
 
@@ -61,29 +61,29 @@ class PointwiseOps(Launcher):
     """Bias, activations, dropout, softmax, input scaling."""
 
     def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
-        """out = act(a + b), all of one shape; out may be a or b."""
+        """Compute out = act(a + b), all of one shape; out may be a or b."""
         self.xp.add(a, b, out=out)
         if relu:
             self.relu_forward(out, out)
 
     def bias_act(self, y: Array, bias: Array, *, relu: bool) -> None:
-        """y (rows, cols) = act(y + bias (cols)), in place."""
+        """Compute y (rows, cols) = act(y + bias (cols)), in place."""
         self.launch("bias_act", y, bias, *y.shape, int(relu))
 
     def relu_forward(self, x: Array, out: Array) -> None:
-        """out = max(x, 0); a NaN stays a NaN. out may be x."""
+        """Compute out = max(x, 0), propagating NaN. out may be x."""
         self.launch("relu_forward", x, out, x.size)
 
     def relu_backward(self, dy: Array, y: Array, out: Array) -> None:
-        """out = dy where y > 0, else 0. out may be dy."""
+        """Compute out = dy where y > 0, else 0. out may be dy."""
         self.launch("relu_backward", dy, y, out, y.size)
 
     def column_sums(self, x: Array, out: Array) -> None:
-        """out (cols) = sum of x (rows, cols) over its rows."""
+        """Compute out (cols) = sum of x (rows, cols) over its rows."""
         self.launch("column_sums", x, out, *x.shape)
 
     def sum_into(self, x: Array, out: Array, scale: float = 1.0) -> None:
-        """out = sum of x * scale, summed in float64, without waiting for the device.
+        """Compute out = sum of x * scale, summed in float64, without waiting for the device.
 
         Args:
             x: Any shape and number of elements, float32, float64 or uint8.
@@ -93,21 +93,21 @@ class PointwiseOps(Launcher):
         out[...] = x.sum(dtype=np.float64) * scale
 
     def scale_u8(self, x: Array, out: Array, scale: float, shift: float) -> None:
-        """out (floating, same shape) = x (uint8) * scale + shift."""
+        """Compute out (floating, same shape) = x (uint8) * scale + shift."""
         self.launch("scale_u8", x, out, x.size, scale, shift)
 
     def scale_float(self, x: Array, out: Array, scale: float, shift: float) -> None:
-        """out = x * scale + shift, for inputs that are floating already; scale is not 0.
+        """Compute out = x * scale + shift for floating-point x. scale must not be 0.
 
-        Computed as (x + shift / scale) * scale, which keeps the digits of x far from 0.
+        Evaluated as (x + shift / scale) * scale, which preserves precision if x is far from 0.
         """
         exact = np.result_type(x.dtype, np.float32).type
-        held = out if out.dtype.itemsize > 2 else None  # x may be beyond float16
-        centered = self.xp.add(x, exact(shift / scale), out=held, casting="same_kind")
+        buffer = out if out.dtype.itemsize > 2 else None  # x may overflow float16
+        centered = self.xp.add(x, exact(shift / scale), out=buffer, casting="same_kind")
         self.xp.multiply(centered, centered.dtype.type(scale), out=out, casting="same_kind")
 
     def act_forward(self, x: Array, out: Array, kind: str) -> None:
-        """out = act(x).
+        """Compute out = act(x).
 
         Args:
             x: Any shape.
@@ -118,30 +118,27 @@ class PointwiseOps(Launcher):
         self.launch("act_forward", x, out, x.size, ACTIVATIONS[kind])
 
     def act_backward(self, dy: Array, x: Array, y: Array, out: Array, kind: str) -> None:
-        """out = dy * act'(x), from input x and output y = act(x). out may be dy."""
+        """Compute out = dy * act'(x), from input x and output y = act(x). out may be dy."""
         self.launch("act_backward", dy, x, y, out, x.size, ACTIVATIONS[kind])
 
     def dropout(self, x: Array, out: Array, keep: float, drawn: Array, stream: int) -> None:
-        """out = x / keep with probability `keep`, else 0 (Srivastava et al., 2014).
+        """Compute out = x / keep with probability `keep`, else 0 (Srivastava et al., 2014).
 
-        Gradients go the same way. The mask is a function of (element, seed, step, stream + part)
-        alone, by Philox4x32-10 (Salmon et al., 2011).
+        The backward pass is the same call on the gradient. The mask depends only on (element, seed,
+        step, stream + part), through Philox4x32-10 (Salmon et al., 2011).
 
         Args:
-            x: Any shape.
-            out: Same shape.
-            keep: Probability to keep an element.
             drawn: (3,) int64: seed, step, part.
-            stream: Tells the layers of a model apart.
+            stream: Random stream id, different for each layer of a model.
         """
         self.launch("dropout", x, out, x.size, keep, drawn, stream)
 
     def softmax_forward(self, x: Array, out: Array, *, log: bool = False) -> None:
-        """out = softmax of the rows of x (rows, cols), or its logarithm. out may be x."""
+        """Compute out = softmax of the rows of x (rows, cols), or its logarithm. out may be x."""
         self.launch("softmax_forward", x, out, *x.shape, int(log))
 
     def softmax_backward(self, dy: Array, y: Array, out: Array, *, log: bool = False) -> None:
-        """out = gradient of the input of softmax_forward, from its output y. out may be dy."""
+        """Compute out = gradient of the input of softmax_forward, from its output y. out may be dy."""
         self.launch("softmax_backward", dy, y, out, *y.shape, int(log))
 
 
@@ -149,16 +146,15 @@ Space = Callable[[str, tuple[int, ...], DTypeLike], Array]
 
 
 class DenseOps(PointwiseOps):
-    """Matrix products and what layers make of them.
+    """Matmuls and dense layers.
 
     Attributes:
-        fused_activations: Kinds of `ACTIVATIONS` that `dense_activated` applies in the same pass as
-            the product.
-        fused_gradients: Those whose gradient `matmul_back` applies.
-        factor_types: 16-bit dtypes to which products can round their factors, while activations and
-            parameters stay float32, see `rounding`.
-        matrix_modes: Fourier transforms that keep at most so many modes of an axis go by products
-            with matrices (`mpidl.backend.waves`); 0: none.
+        fused_activations: Activations that `dense_activated` fuses into the matmul.
+        fused_gradients: Activations whose backward `matmul_back` can fuse into the matmul.
+        factor_types: 16-bit dtypes to which matmul operands can be rounded while activations and
+            parameters stay float32; see `rounding`.
+        matrix_modes: Fourier transforms that keep at most this many modes per axis are computed as
+            matmuls (`mpidl.backend.waves`). 0 disables this.
     """
 
     fused_activations: tuple[str, ...] = ()
@@ -167,7 +163,7 @@ class DenseOps(PointwiseOps):
     matrix_modes: int = 0
 
     def rounding(self, dtype: DTypeLike) -> Self:
-        """This backend, with products of float32 whose factors are rounded to `dtype`.
+        """Return a copy of this backend that rounds float32 matmul operands to `dtype`.
 
         Args:
             dtype: One of `factor_types`.
@@ -185,29 +181,29 @@ class DenseOps(PointwiseOps):
         relu: bool = False,
         accumulate: bool = False,
     ) -> None:
-        """out = act(a @ b + bias), or out += a @ b.
+        """Compute out = act(a @ b + bias), or out += a @ b.
 
         Args:
-            a: (m, k), a view with any strides, as the next two.
+            a: (m, k). a, b and out may be views with any strides.
             b: (k, n).
             out: (m, n), overwritten.
-            bias: (n,), in the dtype of `out` or in that of its sums.
-            relu: ReLU behind it.
-            accumulate: Add to `out`; without a bias and ReLU.
+            bias: (n,), in the dtype of `out` or its accumulation dtype.
+            relu: Apply a ReLU to the result.
+            accumulate: Add to `out`. Cannot be combined with a bias or ReLU.
 
         Raises:
-            BackendError: The shapes do not fit.
+            BackendError: The shapes do not match.
         """
 
     def matmul_each(
         self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
     ) -> None:
-        """out[i] = a[i] @ b[i] for stacks of matrices; factors are not rounded.
+        """Compute the batched matmul out[i] = a[i] @ b[i] in full precision.
 
         Args:
-            a: (s, m, k), or (m, k) for all products; float32 or float64, a view with any strides,
-                as the next two.
-            b: (s, k, n), or (k, n) for all products.
+            a: (s, m, k), or (m, k) to broadcast. All arrays are float32 or float64 and may be views
+                with any strides.
+            b: (s, k, n), or (k, n) to broadcast.
             out: (s, m, n).
             accumulate: Add to `out`.
             subtract: Subtract from `out`.
@@ -221,77 +217,69 @@ class DenseOps(PointwiseOps):
             out[...] = product
 
     def dense_forward(self, x: Array, w: Array, b: Array | None, out: Array, *, relu: bool) -> None:
-        """out (n, o) = act(x (n, i) @ w (i, o) + b (o))."""
+        """Compute out (n, o) = act(x (n, i) @ w (i, o) + b (o))."""
         self.matmul(x, w, out, b, relu=relu)
 
     def dense_activated(
         self, x: Array, w: Array, b: Array | None, z: Array, out: Array, kind: str
     ) -> None:
-        """out (n, o) = act(z), z (n, o) = x (n, i) @ w (i, o) + b (o).
+        """Compute z (n, o) = x (n, i) @ w (i, o) + b (o) and out = act(z).
 
         Args:
-            x: See above, as the next four.
-            w: See `x`.
-            b: See `x`.
-            z: Kept for the gradient of the activation.
-            out: See `x`.
-            kind: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
+            z: Output: the pre-activation, saved for the backward pass.
+            kind: A key of `ACTIVATIONS`.
         """
         self.dense_forward(x, w, b, z, relu=False)
         self.act_forward(z, out, kind)
 
     def dense_rectified(self, x: Array, w: Array, b: Array | None, out: Array, space: Space) -> Any:
-        """As `dense_forward` with a ReLU.
+        """Run `dense_forward` with a ReLU, and save the ReLU mask if the backend can reuse it.
 
         Args:
-            x: See `dense_forward`, as the next three.
-            w: See `x`.
-            b: See `x`.
-            out: See `x`.
-            space: Gives memory that stays for the pass: name, shape, dtype.
+            space: Workspace allocator, called with a name, shape and dtype.
 
         Returns:
-            What `matmul_back` takes of it; None where it cannot.
+            The mask for `matmul_back`, or None if the backend cannot fuse the ReLU's backward.
         """
         self.dense_forward(x, w, b, out, relu=True)
         return None
 
     def matmul_back(self, a: Array, b: Array, out: Array, kind: str, kept: Array) -> bool:
-        """out = (a @ b) * act'(z): the gradient of z, in the pass that writes the product.
+        """Compute out = (a @ b) * act'(z), fusing the activation's backward into the matmul.
 
         Args:
             a: (m, k).
             b: (k, n).
             out: (m, n).
             kind: One of `fused_gradients`.
-            kept: z (m, n); of a ReLU what `dense_rectified` returned.
+            kept: The pre-activation z (m, n), or for a ReLU the mask from `dense_rectified`.
 
         Returns:
-            Whether it was done: False where there is no such product.
+            False, without computing `out`, if the backend has no such fused matmul.
         """
         return False
 
     def align_rows(self, matrix: Array, others: int) -> Array:
-        """The matrix, or a copy with longer rows where products with it are much faster so.
+        """Return `matrix`, or a copy with padded rows if that makes matmuls much faster.
 
         Args:
-            matrix: (m, n), which several products take.
-            others: Size of their third axis.
+            matrix: (m, n) operand of several matmuls.
+            others: Size of the third dimension of these matmuls.
         """
         return matrix
 
     def dense_backward(
         self, x: Array, w: Array, dy: Array, dw: Array, db: Array | None, dx: Array | None
     ) -> None:
-        """Gradients of a dense layer without its activation; all overwritten.
+        """Compute the gradients of a dense layer without its activation.
 
         Args:
             x: (n, i), the input.
             w: (i, o).
             dy: (n, o), gradient of the output.
-            dw: x.T @ dy.
-            db: Column sums of dy; None: not wanted.
-            dx: dy @ w.T; None: not wanted.
+            dw: Overwritten with x.T @ dy.
+            db: Overwritten with the column sums of dy, unless None.
+            dx: Overwritten with dy @ w.T, unless None.
         """
         self.matmul(x.T, dy, dw)
         if db is not None:
@@ -304,7 +292,7 @@ PAIR_LOSSES = codes("LOSS")
 
 
 class LossOps(Launcher):
-    """Losses of rows against labels, and between arrays of one shape."""
+    """Classification and regression losses, each fused with its gradient."""
 
     def softmax_cross_entropy(
         self,
@@ -316,20 +304,20 @@ class LossOps(Launcher):
         scale: float,
         smoothing: float = 0.0,
     ) -> None:
-        """Softmax cross-entropy, its gradient and the correct predictions in one pass.
+        """Compute softmax cross-entropy, its gradient and top-1 hits in one kernel.
 
         Args:
             logits: (n, c).
-            labels: (n,) int64; rows with a negative label count nothing.
+            labels: (n,) int64. Rows with a negative label are ignored.
             loss: (n,), -sum of target * log softmax(logits), where target is 1 - smoothing at the
                 label, and smoothing / c everywhere (Szegedy et al., 2016).
             dlogits: (n, c), the gradient * scale.
-            hit: (n,) uint8, 1 where the largest logit is that of the label.
+            hit: (n,) uint8, 1 if the argmax of the logits is the label.
             scale: Factor of the gradient.
             smoothing: Label smoothing.
 
         Raises:
-            BackendError: A label has no class (on a CPU).
+            BackendError: A label is not less than c (checked on the CPU only).
         """
         arrays = (logits, labels, loss, dlogits, hit)
         self.launch("softmax_cross_entropy", *arrays, *logits.shape, scale, smoothing)
@@ -344,14 +332,14 @@ class LossOps(Launcher):
         scale: float,
         smoothing: float = 0.0,
     ) -> None:
-        """`softmax_cross_entropy` with a share of each class instead of one label.
+        """Compute `softmax_cross_entropy` with soft targets.
 
         Args:
             logits: (n, c).
-            shares: (n, c), at least 0; their sum is the weight of the row.
+            shares: (n, c) non-negative soft targets. Their sum is the weight of the row.
             loss: (n,).
             dlogits: (n, c), the gradient * scale.
-            hit: (n,) uint8, 1 where the largest logit is that of the largest share.
+            hit: (n,) uint8, 1 if logits and targets have the same argmax.
             scale: Factor of the gradient.
             smoothing: Label smoothing.
         """
@@ -369,18 +357,18 @@ class LossOps(Launcher):
         scale: float,
         delta: float = 1.0,
     ) -> None:
-        """A loss of each row of x against target, and its gradient.
+        """Compute a loss between each row of x and of target, and its gradient.
 
         Args:
             x: (rows, cols).
             target: (rows, cols).
             loss: (rows,), the sum over the columns.
             dx: (rows, cols), the gradient * scale.
-            kind: "mse" (x - t)^2; "mae" |x - t|; "huber" with threshold delta (Huber, 1964); "bce"
-                binary cross-entropy of logits x; "relative_l2" the norm of the row of x - t by that
-                of t (Li et al., 2021), alone where the latter is at most delta.
+            kind: "mse", "mae", "huber" (Huber, 1964), "bce" (binary cross-entropy with logits) or
+                "relative_l2" (|x - t| / |t| per row; Li et al., 2021).
             scale: Factor of the gradient.
-            delta: See `kind`.
+            delta: The Huber threshold. For "relative_l2", rows with |t| <= delta use the absolute
+                error |x - t|.
         """
         kind_code = PAIR_LOSSES[kind]
         self.launch("pair_loss", x, target, loss, dx, *x.shape, scale, kind_code, delta)

@@ -1,8 +1,8 @@
-"""Packing of gradients for compressed exchange.
+"""Gradient compression: packing gradients into packets and unpacking them.
 
-Full-size arrays (n,) are float32 on the backend; packets, indices and their values are host arrays,
-so that on a GPU only they travel to the host. A backend gives the same packets as another, bit by
-bit, except that plain NumPy draws other random numbers and breaks ties in another way.
+Full-size arrays (n,) are float32 on the backend. Packets, indices and their values are host arrays,
+so a GPU copies only compressed data to the host. All backends produce bitwise identical packets,
+except that the NumPy fallback uses other random numbers and breaks ties differently.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import Launcher
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
-STEP_LIMIT = 1 << 16  # indices of a top-k packet are steps of 16 bits
+STEP_LIMIT = 1 << 16  # a top-k packet stores indices as 16-bit deltas
 HostArray = NDArray[Any]
 
 
 class CompressOps(Launcher):
-    """Quantization, selection of the largest elements, 16-bit floats.
+    """Quantization, top-k selection and 16-bit conversion of gradients.
 
-    On host arrays; a backend for a GPU overrides `_pack`, `_unpack` and what selects.
+    This class works on host arrays. The GPU backend overrides `_pack`, `_unpack` and top-k.
     """
 
     def int8_pack(self, x: Array, block: int, seed: int, scales: HostArray, q: HostArray) -> None:
-        """x -> scales (blocks,) float32 and q (n,) int8, stochastically rounded.
+        """Quantize x to q (n,) int8 and scales (blocks,) float32, with stochastic rounding.
 
-        A block that is not finite gets the scale NaN.
+        A block with a non-finite value gets a NaN scale.
         """
         self._pack(
             lambda s, codes: self.launch(
@@ -44,14 +44,15 @@ class CompressOps(Launcher):
     def int8_unpack(
         self, scales: HostArray, q: HostArray, block: int, y: Array, sign: int = 0
     ) -> None:
-        """y = q * scale of its block, or y += sign * that where sign is not 0."""
+        """Dequantize q into y, or add sign times the result to y if sign is not 0."""
         given = self._unpack(scales, q.view(np.uint8))
         self.launch("int8_unpack", *given, y, y.size, block, scales.size, sign)
 
     def sign_pack(self, x: Array, block: int, scales: HostArray, bits: HostArray) -> None:
-        """x -> scales (blocks,) float32, mean |x|, and bits (n / 8,) uint8.
+        """Compress x to sign bits (n / 8,) uint8 and scales (blocks,) float32, the mean |x| per
+        block.
 
-        A bit is 1 where x is not negative, lowest bit first.
+        A bit is 1 if the element is not negative. The lowest bit comes first.
         """
         self._pack(
             lambda s, codes: self.launch(
@@ -64,22 +65,22 @@ class CompressOps(Launcher):
     def sign_unpack(
         self, scales: HostArray, bits: HostArray, block: int, y: Array, sign: int = 0
     ) -> None:
-        """y = plus or minus the scale of its block, or y += sign * that where sign is not 0."""
+        """Expand sign bits into y, or add sign times the result to y if sign is not 0."""
         given = self._unpack(scales, bits)
         self.launch("sign_unpack", *given, y, y.size, block, scales.size, bits.size, sign)
 
     def add_and_keep(self, values: Array, residual: Array) -> None:
-        """values += residual; residual = values."""
+        """Compute values += residual; residual = values."""
         self.launch("add_and_keep", values, residual, values.size)
 
     def topk(self, x: Array, k: int) -> tuple[HostArray, HostArray]:
-        """The k elements of the largest magnitude.
+        """Select the k elements of largest magnitude.
 
-        Magnitudes are told apart by the upper 16 of their 31 bits; within the last such class the
-        first ones are taken. A NaN counts as largest.
+        Only the upper 16 of the 31 magnitude bits are compared. Ties go to the lowest indices, and
+        NaN counts as largest.
 
         Returns:
-            Indices (k,) int32, ascending, and values (k,) float32.
+            Ascending indices (k,) int32 and values (k,) float32.
         """
         index, value = np.empty(k, np.int32), np.empty(k, np.float32)
         self.launch("topk", x, index, value, x.size, k)
@@ -88,28 +89,26 @@ class CompressOps(Launcher):
     def topk_feedback(
         self, x: Array, residual: Array, k: int, hint: HostArray
     ) -> tuple[HostArray, HostArray]:
-        """x += residual; residual = x; then as `topk`.
+        """Add the error-feedback residual to x, copy the sum to `residual`, and run `topk`.
 
         Args:
-            x: (n,).
-            residual: (n,).
-            k: How many to select.
-            hint: (1,) uint32, kept from call to call, 0 at first; it saves passes.
+            hint: (1,) uint32 threshold estimate that saves passes over x. Start at 0 and pass the
+                same array in every call.
         """
         index, value = np.empty(k, np.int32), np.empty(k, np.float32)
         self.launch("topk_feedback", x, residual, hint, index, value, x.size, k)
         return index, value
 
     def topk_pack(self, index: HostArray, value: HostArray, packet: HostArray) -> None:
-        """Indices (k,), ascending, and values into packet (2, room) uint16.
+        """Encode ascending indices (k,) and their values in `packet` (2, room) uint16.
 
-        The packet holds steps from index to index, less one, and bfloat16 values. A step too long
-        for 16 bits goes over stops of value zero on the way; the room that is left is zero.
+        The packet holds index deltas minus one and bfloat16 values. A delta that exceeds 16 bits is
+        split by filler entries with value zero. Unused entries are zero.
         """
         self.launch("topk_pack", index, value, packet, index.size, packet.shape[1])
 
     def topk_unpack(self, packet: HostArray, y: Array, sign: int = 1) -> bool:
-        """y[index] += sign * value for all of a packet (2, room).
+        """Compute y[index] += sign * value for every entry of `packet` (2, room).
 
         Returns:
             Whether all values are finite.
@@ -119,11 +118,11 @@ class CompressOps(Launcher):
         return bool(finite[0])
 
     def half_pack(self, x: Array, out: HostArray) -> None:
-        """out (n,) float16 or bfloat16 = x, rounded; beyond the range of float16: infinity."""
+        """Round x to `out` (n,), float16 or bfloat16. Overflow gives infinity."""
         self.launch("half_pack", x, out.view(np.uint16), x.size, int(out.dtype == BFLOAT16))
 
     def half_unpack(self, half: HostArray, y: Array, sign: int = 0) -> None:
-        """y = half (n,), float16 or bfloat16, or y += sign * half where sign is not 0."""
+        """Convert `half` (n,) into y, or add sign * half to y if sign is not 0."""
         is_bfloat16 = int(half.dtype == BFLOAT16)
         self.launch("half_unpack", half.view(np.uint16), y, y.size, is_bfloat16, sign)
 
@@ -132,5 +131,5 @@ class CompressOps(Launcher):
         kernel(*packet)
 
     def _unpack(self, *packet: HostArray) -> tuple[Array, ...]:
-        """The parts of a packet where kernels can read them."""
+        """Return the parts of a packet in memory that kernels can read."""
         return packet

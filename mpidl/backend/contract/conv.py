@@ -1,4 +1,4 @@
-"""Convolution of one to three dimensions as matrix products of columns, and pooling."""
+"""Convolution in one to three dimensions through im2col and matmul, and pooling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mpidl.backend.contract.basic import DenseOps
 from mpidl.backend.kernels import structs
 
 Triple = tuple[int, int, int]
-FEW_PIXELS = 4  # of an output image
+FEW_PIXELS = 4  # output images with at most this many pixels use im2col
 
 
 @dataclass(frozen=True)
@@ -28,9 +28,9 @@ class ConvGeometry:
         out_channels: Number of channels of the output.
         kernel: Size of the kernel.
         stride: Pixels between outputs.
-        pad: Zeros on both sides.
+        pad: Zero padding on each side.
         dilation: Distance of neighboring kernel elements.
-        groups: Each has in_channels / groups inputs and out_channels / groups outputs.
+        groups: Number of channel groups, as in a grouped convolution.
     """
 
     size: Triple
@@ -51,26 +51,25 @@ class ConvGeometry:
 
     @property
     def taps(self) -> int:
-        """Elements of a kernel for one channel."""
+        """Number of kernel positions (depth * height * width)."""
         return self.kernel[0] * self.kernel[1] * self.kernel[2]
 
     @property
     def runs(self) -> int:
-        """Pieces in memory of the inputs below an output: lines of the kernel, or its pixels."""
+        """Number of contiguous memory ranges in the receptive field of one output pixel."""
         return self.taps // (self.kernel[2] if self.dilation[2] == 1 else 1)
 
     @property
     def is_product(self) -> bool:
-        """Whether it is one matrix product of the pixels as they are."""
+        """Whether this is an ungrouped 1x1 convolution, which is a plain matmul."""
         ones = (1, 1, 1)
         return self.kernel == self.stride == ones and self.pad == (0, 0, 0) and self.groups == 1
 
     @property
     def is_direct(self) -> bool:
-        """Whether kernels without columns can do it: 2-D, one group, square stride and padding.
+        """Whether the direct (no im2col) kernels apply: 2-D, one group, square stride and padding.
 
-        They go through all weights for each image, which takes longer than columns where an image
-        has few pixels.
+        The direct kernels read all weights once per image, so im2col is faster for tiny images.
         """
         flat = self.size[0] == self.kernel[0] == self.stride[0] == 1 and self.pad[0] == 0
         square = self.stride[1] == self.stride[2] and self.pad[1] == self.pad[2]
@@ -78,7 +77,7 @@ class ConvGeometry:
         return flat and square and several and self.groups == 1 and self.dilation == (1, 1, 1)
 
     def record(self, n: int, group: int = 0) -> NDArray[np.void]:
-        """The `conv_geometry` of n images, for the channels of one group."""
+        """Return the `conv_geometry` struct for n images and one channel group."""
         c = self.in_channels // self.groups
         channels = (self.in_channels, group * c, c, self.out_channels)
         numbers = (*self.kernel, *self.stride, *self.pad, *self.dilation, *self.out_size)
@@ -87,7 +86,7 @@ class ConvGeometry:
 
 @dataclass(frozen=True)
 class PoolGeometry:
-    """Sizes of a pooling.
+    """Sizes of a 2-D pooling operation.
 
     Attributes:
         height: Height of the input.
@@ -95,7 +94,7 @@ class PoolGeometry:
         channels: Number of channels of the input.
         k: Windows are k x k.
         stride: Pixels between windows.
-        pad: Pixels over the edge, less than k.
+        pad: Padding on each side, less than k.
     """
 
     height: int
@@ -107,16 +106,14 @@ class PoolGeometry:
 
     @property
     def out_height(self) -> int:
-        """Rows of the output."""
         return (self.height + 2 * self.pad - self.k) // self.stride + 1
 
     @property
     def out_width(self) -> int:
-        """Columns of the output."""
         return (self.width + 2 * self.pad - self.k) // self.stride + 1
 
     def record(self, n: int) -> NDArray[np.void]:
-        """The `pool_geometry` of n images."""
+        """Return the `pool_geometry` struct for n images."""
         size = (n, self.height, self.width, self.channels)
         windows = (self.k, self.stride, self.pad, self.out_height, self.out_width)
         return np.array((*size, *windows), structs()["pool_geometry"])
@@ -126,15 +123,14 @@ class ConvOps(DenseOps):
     """Convolution and pooling, NHWC.
 
     Attributes:
-        column_bytes: Upper bound of the im2col workspace, in bytes, where it holds more than one
-            image.
+        column_bytes: Size limit of the im2col workspace in bytes. One image may exceed it.
     """
 
     column_bytes = 512 << 10
 
     @abstractmethod
     def column_space(self, count: int, dtype: Any) -> Array:
-        """Reused memory for `count` elements of columns."""
+        """Return a reused im2col buffer of `count` elements."""
 
     def conv_forward(
         self,
@@ -146,15 +142,14 @@ class ConvOps(DenseOps):
         *,
         relu: bool = False,
     ) -> None:
-        """out = act(x convolved with w + b).
+        """Compute out = act(x convolved with w + b).
 
         Args:
             x: (n, *size, ci).
             w: (*kernel, ci / groups, co).
             b: (co,).
             out: (n, *out size, co).
-            g: The sizes.
-            relu: ReLU behind it.
+            relu: Apply a ReLU to the result.
         """
         flat_w = w.reshape(-1, g.out_channels)
         rows = out.reshape(-1, g.out_channels)
@@ -167,7 +162,7 @@ class ConvOps(DenseOps):
             self.relu_forward(out, out)
 
     def conv_backward_input(self, dy: Array, w: Array, out: Array, g: ConvGeometry) -> None:
-        """out (n, *size, ci) = gradient of the input, overwritten."""
+        """Compute out (n, *size, ci) = gradient of the input, overwritten."""
         flat_w = w.reshape(-1, g.out_channels)
         rows = dy.reshape(-1, g.out_channels)
         c = g.in_channels // g.groups
@@ -180,7 +175,7 @@ class ConvOps(DenseOps):
     def conv_backward_weights(
         self, x: Array, dy: Array, dw: Array, db: Array | None, g: ConvGeometry
     ) -> None:
-        """Gradients of the weights dw and of the bias db (co), overwritten."""
+        """Overwrite dw and db (co) with the gradients of the weights and bias."""
         flat_dw = dw.reshape(-1, g.out_channels)
         rows = dy.reshape(-1, g.out_channels)
         self.include(flat_dw.fill, 0)
@@ -192,54 +187,54 @@ class ConvOps(DenseOps):
             self.column_sums(rows, db)
 
     def maxpool2d_forward(self, x: Array, out: Array, k: int) -> None:
-        """out (n, h // k, w // k, c) = maxima over windows of k x k with stride k.
+        """Max-pool x over k x k windows with stride k, into out (n, h // k, w // k, c).
 
-        Cheaper than `maxpool_forward`, since no places are kept: the gradient finds them again.
+        Cheaper than `maxpool_forward` because no argmax is stored: the backward pass recomputes it.
         """
         self.launch("maxpool2d_forward", x, out, _tiles(x, k))
 
     def maxpool2d_backward(
         self, dy: Array, x: Array, y: Array, out: Array, k: int, *, relu: bool
     ) -> None:
-        """out (n, h, w, c) = dy at the first maximum of each window, 0 elsewhere.
+        """Route dy to the first maximum of each window in out (n, h, w, c), and zero the rest.
 
-        With relu also 0 where x <= 0: the gradient of a ReLU that made x.
+        With `relu`, also apply the backward of the ReLU that produced x.
         """
         self.launch("maxpool2d_backward", dy, x, y, out, _tiles(x, k), int(relu))
 
     def maxpool_forward(self, x: Array, out: Array, place: Array, g: PoolGeometry) -> None:
-        """Maxima over windows that may overlap.
+        """Max-pool x over windows that may overlap.
 
         Args:
             x: (n, h, w, c).
             out: (n, oh, ow, c).
-            place: int64, as out: the position in its image where each was found first.
-            g: The sizes.
+            place: int64 output shaped like `out`: the pixel index of the first maximum of each
+                window.
         """
         self.launch("maxpool_forward", x, out, place, g.record(len(x)))
 
     def maxpool_backward(self, dy: Array, place: Array, out: Array, g: PoolGeometry) -> None:
-        """out (n, h, w, c) = each dy at the position of its maximum, summed."""
+        """Accumulate each dy at the position of its maximum in out (n, h, w, c)."""
         self.launch("maxpool_backward", dy, place, out, g.record(len(dy)))
 
     def avgpool_forward(self, x: Array, out: Array, g: PoolGeometry) -> None:
-        """out = means over the pixels of each window that lie in the image."""
+        """Average-pool x into `out`. Padding does not count toward the average."""
         self.launch("avgpool_forward", x, out, g.record(len(x)))
 
     def avgpool_backward(self, dy: Array, out: Array, g: PoolGeometry) -> None:
-        """out = gradient of the input of `avgpool_forward`."""
+        """Compute out = gradient of the input of `avgpool_forward`."""
         self.launch("avgpool_backward", dy, out, g.record(len(dy)))
 
     def pixel_mean(self, x: Array, out: Array) -> None:
-        """out (n, c) = means of x (n, pixels, c) over the pixels."""
+        """Compute out (n, c) = means of x (n, pixels, c) over the pixels."""
         x.mean(axis=1, out=out)
 
     def pixel_mean_back(self, dy: Array, out: Array) -> None:
-        """out (n, pixels, c) = gradient of the input of `pixel_mean`."""
+        """Compute out (n, pixels, c) = gradient of the input of `pixel_mean`."""
         out[...] = (dy / out.shape[1])[:, None]
 
     def _parts(self, n: int, g: ConvGeometry, dtype: Any) -> Iterator[tuple[int, int, int, slice]]:
-        """(first image, last + 1, group, its output channels)."""
+        """Split a batch into im2col chunks. Yield (start, stop, group, output channels)."""
         pixels = g.out_size[0] * g.out_size[1] * g.out_size[2]
         each = pixels * g.taps * (g.in_channels // g.groups) * dtype.itemsize
         step = max(1, self.column_bytes // max(1, each))
@@ -259,12 +254,12 @@ class ConvOps(DenseOps):
 
 
 def _rows(rows: Array, low: int, high: int, g: ConvGeometry) -> Array:
-    """Those of images [low, high)."""
+    """Return the output rows that belong to images [low, high)."""
     pixels = g.out_size[0] * g.out_size[1] * g.out_size[2]
     return rows[low * pixels : high * pixels]
 
 
 def _tiles(x: Array, k: int) -> NDArray[np.void]:
-    """Of windows side by side; rows and columns that fill no window are dropped."""
+    """Return the geometry of non-overlapping k x k windows, dropping incomplete windows."""
     n, height, width, channels = x.shape
     return PoolGeometry(height, width, channels, k, k, 0).record(n)

@@ -1,4 +1,4 @@
-"""Products with int8 weights: activations are quantized as they come, sums are exact integers."""
+"""Matmul and convolution with int8 weights, dynamic activation quantization and int32 sums."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from mpidl.backend.contract.basic import Launcher
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.errors import ShapeError
 
-COLUMNS, GROUP = 32, 4  # of a panel, in the order of kernels/cpu/int8.c
-MOST_INPUTS = 1 << 16  # 255 * 127 times as many still fits a sum of 32 bits
+COLUMNS, GROUP = 32, 4  # panel layout of kernels/cpu/int8.c: columns, inputs per group
+MOST_INPUTS = 1 << 16  # this many products of up to 255 * 127 fit an int32 sum
 
 
 @dataclass(frozen=True)
 class Int8Weights:
-    """A matrix (k, cols) as the kernels take it, padded with zeros to whole panels.
+    """A (k, cols) weight matrix in the kernels' layout, zero-padded to whole panels.
 
     Attributes:
         panels: int8 (panels, groups, 32, 4).
         base: int32 (panels * 32): -128 times the sums of the columns.
-        scales: float32 (panels * 32): the value of one step in each column.
+        scales: float32 (panels * 32): the quantization scale of each column.
         k: Inputs.
         cols: Outputs.
-        runs: Parts of the inputs that are padded each, see `pack_int8`.
+        runs: Number of separately padded input ranges; see `pack_int8`.
     """
 
     panels: NDArray[np.int8]
@@ -39,13 +39,10 @@ class Int8Weights:
 
 
 def quantize_columns(w: NDArray[Any]) -> tuple[NDArray[np.int8], NDArray[np.float32]]:
-    """Symmetric int8 with one scale for each column.
-
-    Args:
-        w: (k, cols), finite.
+    """Quantize a finite (k, cols) matrix to symmetric int8, with one scale per column.
 
     Returns:
-        Whole numbers from -127 to 127, (k, cols), and scales (cols) with w ~ numbers * scales.
+        Integers in [-127, 127] and scales (cols), such that w is about integers * scales.
     """
     peaks = np.abs(w).max(axis=0, initial=0)
     scales = (peaks / 127).astype(np.float32)
@@ -55,13 +52,13 @@ def quantize_columns(w: NDArray[Any]) -> tuple[NDArray[np.int8], NDArray[np.floa
 
 
 def pack_int8(numbers: NDArray[np.int8], scales: NDArray[np.float32], runs: int = 1) -> Int8Weights:
-    """Lay out a quantized matrix.
+    """Convert a quantized matrix to the layout of the int8 kernels.
 
     Args:
         numbers: (k, cols), from -127 to 127.
         scales: (cols).
-        runs: Parts of equal size of the k inputs, each of which lies in one piece in memory: 1 for
-            a matrix, `ConvGeometry.runs` for a convolution. Each is padded to whole groups.
+        runs: Number of equal, contiguous memory ranges that make up the k inputs: 1 for a dense
+            layer, `ConvGeometry.runs` for a convolution. Each is padded to whole groups.
     """
     k, cols = numbers.shape
     run, panels = k // runs, -(-cols // COLUMNS)
@@ -76,19 +73,19 @@ def pack_int8(numbers: NDArray[np.int8], scales: NDArray[np.float32], runs: int 
 
 
 class Int8Ops(Launcher):
-    """Products with int8 weights, on the CPU and in float32 only."""
+    """Operations with int8 weights. CPU and float32 activations only."""
 
     def int8_dense(
         self, x: Array, w: Int8Weights, b: Array | None, out: Array, *, relu: bool = False
     ) -> None:
-        """out = act(x @ w + b), with one scale for each row of x.
+        """Compute out = act(x @ w + b), with one scale for each row of x.
 
         Args:
             x: float32 (n, k).
             w: (k, cols).
             b: float32 (cols).
             out: float32 (n, cols).
-            relu: ReLU behind it.
+            relu: Apply a ReLU to the result.
         """
         sizes = (len(x), w.cols, w.k, *w.panels.shape[:2])
         self.launch("int8_dense", x, w.panels, w.base, w.scales, b, out, *sizes, int(relu))
@@ -104,27 +101,25 @@ class Int8Ops(Launcher):
         relu: bool = False,
         pool: int = 1,
     ) -> None:
-        """out = act(x convolved with w + b), with one scale for each sample of x.
+        """Compute out = act(x convolved with w + b), with one scale for each sample of x.
 
         Args:
             x: float32 (n, *size, ci).
             w: (taps * ci, co), packed for `g.runs`; one group of channels.
             b: float32 (co).
             out: float32 (n, *out size, co).
-            g: The sizes.
-            relu: ReLU behind it.
-            pool: Size of pooling windows of images: out is the maximum of each window of pool x
-                pool pixels of that, and has pool times fewer along both axes; incomplete
-                windows are dropped.
+            relu: Apply a ReLU to the result.
+            pool: Window size and stride of a fused 2-D max pooling, which shrinks `out`
+                accordingly. Incomplete windows are dropped.
 
         Raises:
             ShapeError: The weights were packed for another convolution.
         """
         if (w.k, w.runs) != (g.taps * g.in_channels, g.runs) or (pool > 1 and g.out_size[0] > 1):
             raise ShapeError(
-                f"{w.k} inputs in {w.runs} runs are not those of this convolution",
+                f"weights packed as {w.k} inputs in {w.runs} runs do not match this convolution",
                 where="int8_conv",
-                remedy="pack the weights with runs=g.runs; pool images only",
+                remedy="pack the weights with runs=g.runs, and use pooling only with 2-D images",
             )
         depth, height, width = g.out_size
         outs = depth * (height // pool) * (width // pool)

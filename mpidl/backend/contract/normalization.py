@@ -1,4 +1,4 @@
-"""Group norm."""
+"""Layer, RMS, batch, group and instance normalization."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from mpidl.backend.contract.basic import Launcher, accumulator
 
 
 class NormOps(Launcher):
-    """Normalization of rows and of segments.
+    """The kernels behind the normalization layers.
 
-    Rows: layer norm (Ba et al., 2016) and RMS norm (Zhang and Sennrich, 2019). Segments: batch,
-    group and instance norm.
+    The `row_*` operations implement layer norm (Ba et al., 2016) and RMS norm (Zhang and Sennrich,
+    2019). The `segment_*` operations treat x as (segments, rows, cols) and reduce over the rows:
+    batch norm uses one segment, group and instance norm use one per sample.
     """
 
     def row_norm_forward(
@@ -32,7 +33,7 @@ class NormOps(Launcher):
         eps: float,
         center: bool,
     ) -> None:
-        """out = (x - mean) * rstd * gamma + beta for each row.
+        """Compute out = (x - mean) * rstd * gamma + beta for each row.
 
         Args:
             x: (rows, cols).
@@ -41,8 +42,7 @@ class NormOps(Launcher):
             out: (rows, cols).
             mean: (rows,), overwritten.
             rstd: (rows,), overwritten: 1 / sqrt(variance + eps).
-            eps: See rstd.
-            center: False: mean is 0, RMS norm.
+            center: If False, use a mean of 0, which gives RMS norm.
         """
         self.launch("row_norm_forward", x, gamma, beta, out, mean, rstd, *x.shape, eps, int(center))
 
@@ -57,19 +57,19 @@ class NormOps(Launcher):
         *,
         center: bool,
     ) -> None:
-        """out (rows, cols) = gradient of the input. out may not be dy."""
+        """Compute the input gradient into out (rows, cols), which must not be dy."""
         self.launch("row_norm_backward", dy, x, gamma, mean, rstd, out, *x.shape, int(center))
 
     def row_norm_parameters(
         self, dy: Array, x: Array, mean: Array, rstd: Array, dgamma: Array, dbeta: Array | None
     ) -> None:
-        """dgamma, dbeta (cols) = gradients of gamma and beta, overwritten."""
+        """Compute dgamma, dbeta (cols) = gradients of gamma and beta, overwritten."""
         self.launch("row_norm_parameters", dy, x, mean, rstd, dgamma, dbeta, *x.shape)
 
     def segment_moments(self, x: Array, mean: Array, m2: Array) -> None:
-        """Statistics of x (segments, rows, cols) over its rows.
+        """Compute the mean and the sum of squared deviations (m2) of x over its rows.
 
-        mean, m2: (segments, cols), mean and sum of squared deviations, overwritten.
+        x is (segments, rows, cols). mean and m2 are (segments, cols).
         """
         self.launch("segment_moments", x, mean, m2, *x.shape)
 
@@ -83,7 +83,7 @@ class NormOps(Launcher):
         *,
         relu: bool,
     ) -> None:
-        """out = act(x * scale + shift + residual).
+        """Compute out = act(x * scale + shift + residual).
 
         x: (segments, rows, cols); scale, shift: (segments, cols).
         """
@@ -92,14 +92,14 @@ class NormOps(Launcher):
     def segment_dots(
         self, dy: Array, x: Array, y: Array | None, mean: Array, sum_dy: Array, sum_dyx: Array
     ) -> None:
-        """sum_dy, sum_dyx (segments, cols) = sums of dy and of dy * (x - mean).
+        """Compute sum_dy, sum_dyx (segments, cols) = sums of dy and of dy * (x - mean).
 
         With y, dy is first set to 0 where y <= 0, in place.
         """
         self.launch("segment_dots", dy, x, y, mean, sum_dy, sum_dyx, *x.shape)
 
     def segment_dx(self, dy: Array, x: Array, a: Array, b: Array, c: Array, out: Array) -> None:
-        """out = a * dy + b * x + c; a, b, c (segments, cols). out may be dy."""
+        """Compute out = a * dy + b * x + c; a, b, c (segments, cols). out may be dy."""
         self.launch("segment_dx", dy, x, a, b, c, out, *x.shape)
 
 
@@ -108,21 +108,18 @@ Vector = NDArray[np.float64]
 
 @dataclass
 class ChannelNorm:
-    """A batch norm in one pass, forward and backward.
+    """The arguments and saved state of one forward and backward pass of batch norm.
 
     Attributes:
-        weight: (cols,).
-        bias: (cols,).
-        running_mean: (cols,).
-        running_var: (cols,).
-        space: Gives memory that stays for the pass: name, shape, dtype.
-        reduce: Sums a float64 array of the backend over the ranks in place; None: the statistics
-            are those of this rank's rows.
+        weight: (cols,), like bias, running_mean and running_var.
+        space: Workspace allocator, called with a name, shape and dtype.
+        reduce: In-place all-reduce of a float64 array, for synchronized batch norm. If None,
+            statistics are local to this rank.
         relu: Apply a ReLU to the output.
-        momentum: Weight of this batch in the running statistics; 0: they stay.
+        momentum: Weight of this batch in the running statistics. 0 leaves them unchanged.
         eps: Added to the variance.
-        addend: Added to the result, in front of the ReLU; of as many elements.
-        kept: What the gradient needs of the forward pass.
+        addend: Residual that is added to the output before the ReLU.
+        kept: Values that the forward pass saves for the backward pass.
     """
 
     weight: Array
@@ -139,30 +136,28 @@ class ChannelNorm:
 
 
 class BatchNormOps(NormOps):
-    """Batch norm (Ioffe and Szegedy, 2015): vectors of channels in float64.
+    """Batch norm (Ioffe and Szegedy, 2015), with per-channel statistics in float64.
 
     Attributes:
-        adds_in_norms: Whether a residual sum is cheaper within the norm in front of it.
+        adds_in_norms: Whether it is faster to fuse a residual addition into the preceding norm.
     """
 
     adds_in_norms = False
 
     def batch_norm_forward(self, norm: ChannelNorm, x: Array, out: Array, *, train: bool) -> None:
-        """out = x, normalized for each column, * weight + bias.
+        """Normalize each column of x (1, rows, cols), then apply weight and bias.
 
         Args:
-            norm: Its running statistics are updated in training.
-            x: (1, rows, cols).
-            out: Output, with as many elements.
-            train: Take the statistics from x, not from the running statistics.
+            train: Use the batch statistics and update the running statistics. If False, use the
+                running statistics.
         """
         mean, variance, count = self._statistics(norm, x, train=train)
         rstd = 1 / np.sqrt(variance + norm.eps)
-        weight, bias = (_wide(vector) for vector in (norm.weight, norm.bias))
-        scale = _hold(norm, "scale", weight * rstd, x)
-        shift = _hold(norm, "shift", bias - mean * weight * rstd, x)
+        weight, bias = (_float64(vector) for vector in (norm.weight, norm.bias))
+        scale = _store(norm, "scale", weight * rstd, x)
+        shift = _store(norm, "shift", bias - mean * weight * rstd, x)
         self.segment_affine(x, scale, shift, norm.addend, out, relu=norm.relu)
-        norm.kept = mean, rstd, weight, count, _hold(norm, "center", mean, x), train
+        norm.kept = mean, rstd, weight, count, _store(norm, "center", mean, x), train
 
     def batch_norm_backward(
         self,
@@ -175,41 +170,43 @@ class BatchNormOps(NormOps):
         to_input: bool,
         dx: Array | None = None,
     ) -> None:
-        """Gradients of a pass.
+        """Compute the gradients of batch norm.
 
         Args:
-            norm: As it is after the forward pass.
-            dy: Gradient of the output, as x; becomes that of the addend, where there is one.
+            norm: The object that was passed to the forward pass.
+            dy: Output gradient, shaped like x. If there is an addend, dy is overwritten with its
+                gradient.
             x: (1, rows, cols).
-            out: The output.
-            gradients: Gradients of weight and bias, (cols,) each, overwritten.
-            to_input: Compute the gradient of x.
-            dx: Where that goes; None: to dy, where there is no addend.
+            out: Output of the forward pass.
+            gradients: Overwritten with the gradients of weight and bias, (cols,) each.
+            to_input: Whether to compute the gradient of x.
+            dx: Destination of the gradient of x. None means dy, which requires that there is no
+                addend.
         """
         mean, rstd, weight, count, center, train = norm.kept
         sum_dy = norm.space("sum_dy", center.shape, center.dtype)
         sum_dyx = norm.space("sum_dyx", center.shape, center.dtype)
         self.segment_dots(dy, x, out if norm.relu else None, center, sum_dy, sum_dyx)
-        sums = np.concatenate([_wide(part[0]) for part in (sum_dy, sum_dyx)])
+        sums = np.concatenate([_float64(part[0]) for part in (sum_dy, sum_dyx)])
         gradients[0][...] = sums[len(rstd) :] * rstd
         gradients[1][...] = sum_dy[0]
         if not to_input:
             return
-        # outside training the statistics are constants, and other ranks may have no pass
+        # In evaluation mode the statistics are constants, and other ranks may not take part.
         total_dy, total_dyx = np.split(_reduce(norm, sums) if train else np.zeros_like(sums), 2)
         a = weight * rstd
         b = -a * rstd**2 * total_dyx / count
         c = -a * total_dy / count - b * mean
-        slope, tilt, level = (_hold(norm, n, v, x) for n, v in (("a", a), ("b", b), ("c", c)))
+        slope, tilt, level = (_store(norm, n, v, x) for n, v in (("a", a), ("b", b), ("c", c)))
         self.segment_dx(dy, x, slope, tilt, level, dy if dx is None else dx)
 
     def _statistics(
         self, norm: ChannelNorm, x: Array, *, train: bool
     ) -> tuple[Vector, Vector, float]:
-        """Mean (cols), variance (cols) and number of rows of the normalization."""
+        """Return the mean, variance and row count to normalize with."""
         if not train:
             kept = (norm.running_mean, norm.running_var)
-            mean, variance = (_wide(vector) for vector in kept)
+            mean, variance = (_float64(vector) for vector in kept)
             return mean, variance, 1.0
         mean, variance, count = self._moments(norm, x)
         if count and norm.momentum:
@@ -220,20 +217,21 @@ class BatchNormOps(NormOps):
         return mean, variance, max(count, 1.0)
 
     def _moments(self, norm: ChannelNorm, x: Array) -> tuple[Vector, Vector, float]:
-        """Mean (cols), variance (cols) and number of rows of the batch, over all ranks."""
+        """Return the mean, variance and row count of the batch over all ranks."""
         cols = x.shape[-1]
         mean = norm.space("mean", (1, cols), accumulator(x.dtype))
         m2 = norm.space("m2", (1, cols), accumulator(x.dtype))
         self.segment_moments(x, mean, m2)
-        count, own = float(x.shape[1]), _wide(mean[0])
-        sums = _reduce(norm, np.concatenate(([count], count * own, _wide(m2[0]) + count * own**2)))
+        count, local = float(x.shape[1]), _float64(mean[0])
+        sums = _reduce(
+            norm, np.concatenate(([count], count * local, _float64(m2[0]) + count * local**2))
+        )
         count, first, second = float(sums[0]), sums[1 : 1 + cols], sums[1 + cols :]
         n = max(count, 1.0)
         return first / n, np.maximum(second / n - (first / n) ** 2, 0), count
 
 
-def _wide(vector: Array) -> Vector:
-    """A copy in float64."""
+def _float64(vector: Array) -> Vector:
     return np.array(vector, np.float64)
 
 
@@ -244,10 +242,10 @@ def _reduce(norm: ChannelNorm, sums: Vector) -> Vector:
     return sums
 
 
-def _hold(norm: ChannelNorm, name: str, values: Vector, like: Array) -> Array:
-    held = norm.space(name, (1, len(values)), accumulator(like.dtype))
-    held[0] = values
-    return held
+def _store(norm: ChannelNorm, name: str, values: Vector, like: Array) -> Array:
+    vector = norm.space(name, (1, len(values)), accumulator(like.dtype))
+    vector[0] = values
+    return vector
 
 
 Pair = tuple[Array, Array]
@@ -255,18 +253,17 @@ Pair = tuple[Array, Array]
 
 @dataclass
 class GroupNormPass:
-    """A group norm in one pass, forward and backward.
+    """The arguments and saved state of one forward and backward pass of group norm.
 
     Attributes:
-        weight: (channels,).
-        bias: (channels,).
-        groups: Groups of channels.
-        space: Gives memory that stays for the pass: name, shape, dtype.
-        ranks: How many ranks have as many positions of each sample.
-        total: Gives the sums of an array over these ranks; None: this rank has whole samples.
+        weight: (channels,), like bias.
+        groups: Number of channel groups.
+        space: Workspace allocator, called with a name, shape and dtype.
+        ranks: Number of ranks over which the positions of each sample are evenly sharded.
+        total: Returns the sum of an array over these ranks. None if samples are not sharded.
         relu: Apply a ReLU to the output.
         eps: Added to the variance.
-        kept: What the gradient needs of the forward pass.
+        kept: Values that the forward pass saves for the backward pass.
     """
 
     weight: Array
@@ -280,7 +277,7 @@ class GroupNormPass:
     kept: Any = None
 
     def pair(self, first: str, second: str, x: Array) -> Pair:
-        """Two arrays (samples, channels) of the dtype of statistics of x."""
+        """Return two (samples, channels) workspace arrays in the accumulation dtype of x."""
         shape, dtype = (x.shape[0], x.shape[-1]), accumulator(x.dtype)
         return self.space(first, shape, dtype), self.space(second, shape, dtype)
 
@@ -289,12 +286,7 @@ class GroupNormOps(NormOps):
     """Group norm (Wu and He, 2018), from sums over the positions of each sample."""
 
     def group_norm_forward(self, norm: GroupNormPass, x: Array, out: Array) -> None:
-        """out = x, normalized for each group of channels of a sample, * weight + bias.
-
-        Args:
-            x: (samples, positions, channels).
-            out: Output, with as many elements.
-        """
+        """Normalize each channel group of x (samples, positions, channels); apply weight and bias."""
         (mean, m2), rows = self._sample_moments(norm, x)
         xp, size = self.xp, rows * mean.shape[1] // norm.groups
         center = _sum_groups(xp, mean, norm.groups) * (rows / size)
@@ -316,12 +308,12 @@ class GroupNormOps(NormOps):
         *,
         to_input: bool,
     ) -> None:
-        """Gradients of a pass.
+        """Compute the gradients of group norm.
 
         Args:
-            norm: As it is after the forward pass.
-            dy: Gradient of the output, as x; overwritten, with the gradient of x where that is
-                wanted.
+            norm: The object that was passed to the forward pass.
+            dy: Output gradient, shaped like x. Modified in place; holds the gradient of x afterward
+                if `to_input` is set.
             x: (samples, positions, channels).
             out: The output.
             gradients: Gradients of weight and bias, (channels,) each, overwritten.
@@ -343,7 +335,7 @@ class GroupNormOps(NormOps):
         self.segment_dx(dy, x, scale, tilt, level, dy)
 
     def _sample_moments(self, norm: GroupNormPass, x: Array) -> tuple[Pair, int]:
-        """Moments (samples, channels) of whole samples, and their positions."""
+        """Return (mean, m2) per sample and channel, and the position count."""
         mean, m2 = norm.pair("mean", "m2", x)
         self.segment_moments(x, mean, m2)
         rows = x.shape[1]
@@ -354,7 +346,7 @@ class GroupNormOps(NormOps):
 
 
 def _sum_groups(xp: Any, values: Array, groups: int) -> Array:
-    """Sums (samples, channels) over the channels of each group; each channel gets its group's."""
+    """Sum values (samples, channels) within each channel group, and broadcast the sums back."""
     n, c = values.shape
     sums = values.reshape(n, groups, c // groups).sum(axis=2)
     repeated: Array = xp.repeat(sums, c // groups, axis=1)

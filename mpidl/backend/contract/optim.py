@@ -1,4 +1,4 @@
-"""Optimizer steps over flat buffers, and norms of their tensors."""
+"""Optimizer steps on flat buffers, and per-tensor norms."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from mpidl.backend.contract.basic import Launcher
 from mpidl.backend.kernels import codes
 from mpidl.former import with_former_names
 
-# A learning rate; on a GPU also the control of a step (CONTROL_SIZE,) float64 in its memory, which
-# has the rate, the updates so far, and whether there is one now (see kernels/codes.h)
+# A learning rate, or on a GPU a control array: (CONTROL_SIZE,) float64 in device memory with the
+# learning rate, the bias corrections and a flag that skips the update (see kernels/codes.h).
 StepRate = float | Array
 
 
 def rate_of(lr: StepRate) -> float | Array:
-    """The learning rate itself: a number, or (1,) in device memory."""
+    """Return the learning rate in `lr`, as a float or a one-element device array."""
     at = codes("CONTROL")["rate"]
     return lr if isinstance(lr, float | int) else lr[at : at + 1]
 
 
 def scale_rate(lr: StepRate, factor: float) -> StepRate:
-    """Return a learning rate, or a copy of the control of a step, multiplied by a factor."""
+    """Return `lr` with its learning rate multiplied by `factor`. A control array is copied."""
     if isinstance(lr, float | int):
         return lr * factor
     scaled = lr.copy()
@@ -35,7 +35,7 @@ def scale_rate(lr: StepRate, factor: float) -> StepRate:
 
 @dataclass(frozen=True)
 class Slots:
-    """Ranges of a flat buffer: its tensors.
+    """The index ranges of the tensors in a flat buffer.
 
     Attributes:
         count: Number of ranges.
@@ -50,15 +50,15 @@ class Slots:
 
 @with_former_names
 class OptimOps(Launcher):
-    """Fused passes over (n,) buffers."""
+    """Fused optimizer kernels on flat (n,) buffers."""
 
     def slots(self, edges: Sequence[tuple[int, int]]) -> Slots:
-        """Ranges [start, stop) for `slot_squares` and `slot_scale`."""
+        """Convert (start, stop) ranges to `Slots` for `slot_squares` and `slot_scale`."""
         starts, stops = np.array(edges, np.int64).reshape(-1, 2).T
         return Slots(len(edges), *map(self.xp.asarray, map(np.ascontiguousarray, (starts, stops))))
 
     def round_copy(self, x: Array, out: Array) -> None:
-        """out (n, 16 bits) = x (n, float32), rounded to nearest even; on a GPU."""
+        """Round float32 x to 16-bit `out`, to nearest even. GPU only."""
         self.launch("round_copy", x, out, x.size)
 
     def sgd_step(
@@ -72,7 +72,7 @@ class OptimOps(Launcher):
         weight_decay: float,
         nesterov: bool,
     ) -> None:
-        """SGD in place: g' = g + weight_decay p; v = momentum v + g'; p -= lr v.
+        """Apply SGD in place: g' = g + weight_decay p; v = momentum v + g'; p -= lr v.
 
         With nesterov p -= lr (g' + momentum v).
         """
@@ -94,19 +94,15 @@ class OptimOps(Launcher):
         step: int,
         decoupled: bool,
     ) -> None:
-        """Adam (Kingma and Ba, 2015) in place.
+        """Apply an Adam step (Kingma and Ba, 2015) in place.
 
         Args:
             p: Parameters.
             g: Gradients.
             m: First moments.
             v: Second moments.
-            beta1: Decay rate of m.
-            beta2: Decay rate of v.
-            eps: Added to the root of v.
-            weight_decay: Coefficient.
-            step: Counts from 1.
-            decoupled: AdamW (Loshchilov and Hutter, 2019).
+            step: Number of this update, starting at 1.
+            decoupled: Use decoupled weight decay, as in AdamW (Loshchilov and Hutter, 2019).
         """
         numbers = (lr, beta1, beta2, eps, weight_decay, 1 - beta1**step, 1 - beta2**step)
         self.launch("adam_step", p, g, m, v, p.size, *numbers, int(decoupled))
@@ -126,26 +122,26 @@ class OptimOps(Launcher):
         weight_decay: float,
         step: int,
     ) -> None:
-        """out = the update of AdamW before the learning rate; m and v advance as in `adam_step`.
+        """Write the AdamW update, not yet scaled by the learning rate, to `out`, and advance m and
+        v.
 
-        lr says on a GPU whether there is an update now.
+        `lr` is used only on a GPU, where a control array can skip the update.
         """
         numbers = (beta1, beta2, eps, weight_decay, 1 - beta1**step, 1 - beta2**step)
         self.launch("adam_direction", p, g, m, v, out, p.size, *numbers)
 
     def sparse_sgd(self, p: Array, g: Array, lr: float) -> None:
-        """p -= lr * g where g is not 0.
-
-        Elements (on a CPU: lines of 16) without a gradient are not written.
+        """Compute p -= lr * g, writing only elements with a nonzero gradient (on a CPU, blocks of
+        16).
         """
         self.launch("sparse_sgd", p, g, p.size, lr)
 
     def descend(self, p: Array, step: Array, lr: StepRate) -> None:
-        """p -= step; lr says on a GPU whether there is an update now."""
+        """Compute p -= step, unless `lr` is a GPU control array that skips the update."""
         self.xp.subtract(p, step, out=p)
 
     def slot_squares(self, x: Array, slots: Slots, out: Array) -> None:
-        """out (slots, float64) = sums of squares of the ranges of x."""
+        """Compute out (slots, float64) = sums of squares of the ranges of x."""
         self.launch("slot_squares", x, slots.starts, slots.stops, out, slots.count)
 
     def slot_scale(self, x: Array, slots: Slots, factors: Array) -> None:

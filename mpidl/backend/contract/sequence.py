@@ -12,19 +12,18 @@ from mpidl.backend.contract.basic import Launcher
 from mpidl.backend.kernels import structs
 from mpidl.errors import BackendError
 
-MOST_CACHED = 256  # elements of a head: what a warp holds
+MOST_CACHED = 256  # maximum head dimension of the KV cache: a warp holds one head
 
 
 class CacheView(NamedTuple):
-    """Keys and values of one layer in blocks of tokens.
+    """The paged KV cache of one layer.
 
     Attributes:
         keys: (blocks, block, heads, dim).
-        values: As keys.
-        table: (sequences, columns) int64: the blocks of each sequence, in order.
-        key_steps: (blocks, block, heads) float32, where keys and values are int8: the value of one
-            step; None: they are numbers.
-        value_steps: As key_steps.
+        values: Same shape as keys.
+        table: (sequences, columns) int64 block table: the blocks of each sequence, in order.
+        key_steps: (blocks, block, heads) float32 quantization scales of an int8 cache, else None.
+        value_steps: Quantization scales of the values, shaped like key_steps.
     """
 
     keys: Array
@@ -38,33 +37,32 @@ class SequenceOps(Launcher):
     """Embedding, attention, LSTM and GRU cells."""
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
-        """out (count, width) = table (rows, width)[ids (count, int64)]."""
+        """Compute out (count, width) = table (rows, width)[ids (count, int64)]."""
         self.launch("embedding_forward", table, ids, out, ids.size, table.shape[1])
 
     def embedding_backward(self, dy: Array, ids: Array, dtable: Array) -> None:
-        """dtable[ids] += dy, in the order of ids."""
+        """Compute dtable[ids] += dy, in the order of ids."""
         self.launch("embedding_backward", dy, ids, dtable, ids.size, dtable.shape[1])
 
     def attention_forward(
         self, q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, causal: bool
     ) -> None:
-        """out = softmax(scale q k^T) v for each sample and head (Vaswani et al., 2017).
+        """Compute out = softmax(scale q k^T) v for each sample and head (Vaswani et al., 2017).
 
-        On a GPU the scores never exist in memory; on a CPU those of a block of queries do.
+        A GPU never materializes the scores. A CPU materializes them for one block of queries.
 
         Args:
             q: (n, tq, heads, dim). q, k and v may be views whose last two axes are contiguous and
                 whose tokens are evenly spaced.
             k: (n, tk, heads, dim).
-            v: As k.
-            out: As q, contiguous.
-            lse: (n, heads, tq): logarithm of the sum of exponentials, for the gradient.
+            v: Same shape as k.
+            out: Same shape as q, contiguous.
+            lse: (n, heads, tq) output: log-sum-exp of the scores, saved for the backward pass.
             scale: Factor of the scores.
-            causal: Query t sees the keys up to t + tk - tq.
+            causal: If True, query t attends to the keys up to t + tk - tq.
 
         Raises:
-            BackendError: A shape or stride that the kernel would read wrongly, or heads with too
-                many elements.
+            BackendError: A shape or stride is unsupported, or the head dimension is too large.
         """
         g = attention_geometry(self, {"q": q}, {"k": k, "v": v})
         self.launch("attention_forward", q, k, v, out, lse, g, scale, int(causal))
@@ -72,25 +70,24 @@ class SequenceOps(Launcher):
     def cached_attention(
         self, q: Array, cache: CacheView, out: Array, owner: Array, visible: Array, scale: float
     ) -> None:
-        """Attention of tokens over the first tokens of their sequences, which lie in a cache.
+        """Compute the attention of each token over a prefix of its sequence in the KV cache.
 
-        What a token gives depends on its own sequence alone, whatever else is in the batch.
+        The result for a token does not depend on the other sequences in the batch.
 
         Args:
-            q: (tokens, heads, dim) queries; dim is at most 256.
-            cache: Keys and values, and where those of each sequence are.
-            out: As q; zeros for a token that sees none.
-            owner: (tokens,) int64, the row of `cache.table` of each token.
-            visible: (tokens,) int64, how many tokens of its sequence each sees.
+            q: (tokens, heads, dim) queries, with dim at most 256.
+            out: Same shape as q. Zero for a token with an empty prefix.
+            owner: (tokens,) int64: each token's row in `cache.table`.
+            visible: (tokens,) int64: the length of the prefix that each token attends to.
             scale: Factor of the scores.
 
         Raises:
-            BackendError: Heads have too many elements.
+            BackendError: The head dimension is too large.
         """
         tokens, heads, dim = q.shape
         if dim > MOST_CACHED:
             raise BackendError(
-                f"heads have {dim} elements; a cache takes at most {MOST_CACHED}",
+                f"the KV cache supports a head dimension of at most {MOST_CACHED}, got {dim}",
                 where="attention",
                 remedy="use a model with more heads",
             )
@@ -100,15 +97,15 @@ class SequenceOps(Launcher):
         if cache.key_steps is None:
             self.launch("cached_attention", q, cache.keys, cache.values, *places, *sizes, scale)
         else:
-            held = (cache.keys, cache.key_steps, cache.values, cache.value_steps)
-            self.launch("cached_attention_int8", q, *held, *places, *sizes, scale)
+            quantized = (cache.keys, cache.key_steps, cache.values, cache.value_steps)
+            self.launch("cached_attention_int8", q, *quantized, *places, *sizes, scale)
 
     def cache_rows(self, x: Array, at: Array, cache: CacheView) -> None:
-        """Put keys and values of tokens into a cache of numbers.
+        """Write the keys and values of tokens to a floating-point KV cache.
 
         Args:
             x: (tokens, 3, heads, dim): queries, keys and values.
-            at: (tokens,) int64, where they go: block * tokens of a block + place in it.
+            at: (tokens,) int64 cache slots: block index * block size + offset.
             cache: Keys and values in the dtype of x.
         """
         heads, dim = x.shape[2:]
@@ -116,17 +113,17 @@ class SequenceOps(Launcher):
         cache.values.reshape(-1, heads, dim)[at] = x[:, 2]
 
     def cache_int8(self, x: Array, at: Array, cache: CacheView) -> None:
-        """Round keys and values of tokens to int8, each head of a token by its own step.
+        """Write keys and values to an int8 KV cache, with one scale per token and head.
 
         Args:
             x: (tokens, 3, heads, dim): queries, keys and values.
-            at: (tokens,) int64, where they go: block * tokens of a block + place in it.
+            at: (tokens,) int64 cache slots: block index * block size + offset.
             cache: Keys and values as int8.
         """
         tokens, _, heads, dim = x.shape
         slots = cache.keys.shape[0] * cache.keys.shape[1]
-        held = (cache.keys, cache.key_steps, cache.values, cache.value_steps)
-        self.launch("cache_int8", x, at, *held, tokens, slots, heads, dim)
+        quantized = (cache.keys, cache.key_steps, cache.values, cache.value_steps)
+        self.launch("cache_int8", x, at, *quantized, tokens, slots, heads, dim)
 
     def attention_backward(
         self,
@@ -143,42 +140,42 @@ class SequenceOps(Launcher):
         scale: float,
         causal: bool,
     ) -> None:
-        """dq, dk, dv = gradients of q, k and v, in the same layouts, overwritten."""
+        """Compute dq, dk, dv = gradients of q, k and v, in the same layouts, overwritten."""
         g = attention_geometry(self, {"q": q, "dq": dq}, {"k": k, "v": v, "dk": dk, "dv": dv})
         arrays = (dout, q, k, v, out, lse, dq, dk, dv)
         self.launch("attention_backward", *arrays, g, scale, int(causal))
 
     def lstm_forward(self, gates: Array, c_before: Array, c: Array, h: Array) -> None:
-        """An LSTM cell (Hochreiter and Schmidhuber, 1997).
+        """Compute one step of an LSTM cell (Hochreiter and Schmidhuber, 1997).
 
         Args:
             gates: (n, 4 hidden): i, f, g, o, from pre-activations to activations, in place.
-            c_before: (n, hidden), as the next two.
+            c_before: (n, hidden) previous cell state.
             c: Cell state, overwritten.
             h: Hidden state, overwritten.
         """
         self.launch("lstm_forward", gates, c_before, c, h, *c.shape)
 
     def lstm_backward(self, gates: Array, c_before: Array, c: Array, dh: Array, dc: Array) -> None:
-        """Gradients in place: gates of the pre-activations, dc of c_before."""
+        """Overwrite gates with the pre-activation gradients, dc with the gradient of c_before."""
         self.launch("lstm_backward", gates, c_before, c, dh, dc, *c.shape)
 
     def gru_forward(self, x_gates: Array, h_gates: Array, h_before: Array, h: Array) -> None:
-        """A GRU cell (Cho et al., 2014).
+        """Compute one step of a GRU cell (Cho et al., 2014).
 
         Args:
-            x_gates: (n, 3 hidden): r, z, n from the input; become activations.
-            h_gates: The same from the state.
+            x_gates: (n, 3 hidden) input projections r, z, n. Overwritten with the activations.
+            h_gates: (n, 3 hidden) projections of the hidden state.
             h_before: (n, hidden).
             h: (n, hidden), overwritten.
         """
         self.launch("gru_forward", x_gates, h_gates, h_before, h, *h.shape)
 
     def gru_backward(self, x_gates: Array, h_gates: Array, h_before: Array, dh: Array) -> None:
-        """Gradients in place.
+        """Compute the gradients of a GRU cell in place.
 
-        x_gates and h_gates become those of the pre-activations, dh the part of h_before's gradient
-        that skips the gates.
+        x_gates and h_gates are overwritten with the pre-activation gradients, and dh with the part
+        of the gradient of h_before that bypasses the gates.
         """
         self.launch("gru_backward", x_gates, h_gates, h_before, dh, *dh.shape)
 
@@ -186,12 +183,12 @@ class SequenceOps(Launcher):
 def attention_geometry(
     ops: Launcher, queries: dict[str, Array], keys: dict[str, Array]
 ) -> NDArray[np.void]:
-    """The record of that name. Raises BackendError for what the kernels would read wrongly."""
+    """Return the `attention_geometry` struct, or raise BackendError for a bad layout."""
     q, k = queries["q"], keys["k"]
     n, tq, heads, dim = q.shape
     if ops.largest_head and dim > ops.largest_head:
         raise BackendError(
-            f"heads of {dim} elements: on this backend they have at most {ops.largest_head}",
+            f"the head dimension must be at most {ops.largest_head} on this backend, got {dim}",
             where="attention",
             remedy="use more heads",
         )
@@ -201,9 +198,9 @@ def attention_geometry(
 
 
 def _row_stride(arrays: dict[str, Array], shape: tuple[int, ...]) -> int:
-    """Elements from one token to the next, the same in all of them."""
+    """Return the token stride in elements, which must be the same in all arrays."""
     n, tokens, heads, dim = shape
-    found: set[int] = set()
+    seen: set[int] = set()
     for name, array in arrays.items():
         item, strides = array.itemsize, array.strides
         row = (
@@ -219,13 +216,12 @@ def _row_stride(arrays: dict[str, Array], shape: tuple[int, ...]) -> int:
             and (heads < 2 or strides[2] == dim * item)
             and (n < 2 or strides[0] == tokens * row)
         )
-        found.add(row // item)
-        if (array.size and (not even or row % item or len(found) > 1)) or array.shape != shape:
+        seen.add(row // item)
+        if (array.size and (not even or row % item or len(seen) > 1)) or array.shape != shape:
             raise BackendError(
-                f"{name} has shape {array.shape}, strides {array.strides}; the kernel takes "
-                f"{shape} "
-                f"with contiguous heads, and tokens as far apart in each of {', '.join(arrays)}",
+                f"{name} has shape {array.shape}, strides {array.strides}; expected {shape} "
+                f"with contiguous heads and the same token stride in {', '.join(arrays)}",
                 where="attention",
                 remedy="copy it with ascontiguousarray(...)",
             )
-    return next(iter(found))
+    return next(iter(seen))

@@ -1,1 +1,1 @@
-"""What `mpidl.backend.cupy_ops` is made of, by job: launches, matrix products, staging, packing."""
+"""The parts of the GPU backend: kernel launches, matmuls, CUDA graphs, host copies, self-tests."""

@@ -1,4 +1,4 @@
-"""Packing of gradients on a GPU: only packets come to the host."""
+"""Gradient compression on a GPU. Only the compressed packets are copied to the host."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.compress import CompressOps, HostArray
 from mpidl.backend.plain.compress import topk_pack, topk_pairs
 
-BINS = 1 << 16  # classes of magnitudes
+BINS = 1 << 16  # histogram bins: the upper 16 bits of a magnitude
 
 
 class DeviceCompressOps(CompressOps):
@@ -35,14 +35,14 @@ class DeviceCompressOps(CompressOps):
         return tuple(self.to_device(part) for part in packet)
 
     def topk(self, x: Array, k: int) -> tuple[HostArray, HostArray]:
-        """By a histogram of magnitudes and a second pass that collects."""
+        """Find the threshold with a histogram, then collect the elements that reach it."""
         counts = self.xp.zeros(BINS, np.int64)
         self.launch("topk_count", x, counts, x.size, BINS)
-        reaching = np.cumsum(self.to_host(counts)[::-1])[::-1]  # elements of each class and above
+        reaching = np.cumsum(self.to_host(counts)[::-1])[::-1]  # count in each bin or above
         least = int(np.flatnonzero(reaching >= k)[-1])
         room = int(reaching[least])
-        index, found = self.xp.empty(room, np.int64), self.xp.zeros(1, np.int64)
-        self.launch("topk_select", x, index, found, x.size, room, least)
+        index, count = self.xp.empty(room, np.int64), self.xp.zeros(1, np.int64)
+        self.launch("topk_select", x, index, count, x.size, room, least)
         ordered = np.sort(self.to_host(index))
         values = self.to_host(x[self.to_device(ordered)])
         magnitudes = np.abs(values).view(np.uint32) >> 15

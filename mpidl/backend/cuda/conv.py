@@ -1,4 +1,4 @@
-"""Convolutions on tensor cores, without columns in memory: how they are cut into blocks."""
+"""Implicit-GEMM convolutions on tensor cores, and their tiling into thread blocks."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry, ConvOps
 
-ROWS, DEPTH = 128, 64  # of a tile; bytes of depth in a stage: as in kernels/cuda/tiles.cuh
-DEVICE = 132  # multiprocessors to keep busy; the same for all devices, and so are their sums
-LEAST = 8  # stages of depth that are worth a block of their own
+ROWS, DEPTH = 128, 64  # rows per tile, bytes of K per pipeline stage; see kernels/cuda/tiles.cuh
+DEVICE = 132  # SMs to keep busy; constant, so that the summation order is the same on all GPUs
+LEAST = 8  # minimum number of pipeline stages per split-K block
 
 
 class Tiling(NamedTuple):
-    """How a product is cut.
+    """The partition of a matmul into thread blocks.
 
     Attributes:
-        splits: Parts of the depth, whose sums are added by a second pass.
-        blocks: All blocks of threads.
-        width: Columns of a tile, 64 or 128.
+        splits: Number of split-K parts, which a second kernel sums.
+        blocks: Total number of thread blocks.
+        width: Columns per tile, 64 or 128.
     """
 
     splits: int
@@ -34,14 +34,16 @@ class Tiling(NamedTuple):
 def tiling(
     rows: int, cols: int, depth: int, copies: int, *, exact: bool = False, each: int = 1
 ) -> Tiling:
-    """Tiles as wide as still keep the device busy, and parts of the depth where they do not.
+    """Choose the widest tiles that keep the device busy, and use split-K if there are too few.
 
     Args:
-        rows: Number of rows of the product, as the next two.
-        depth: In bytes.
-        copies: Products of this size that run together.
-        exact: Whether factors are float32 in two parts, for which wide tiles have no registers.
-        each: Blocks wanted for each multiprocessor.
+        rows: Rows of the result.
+        cols: Columns of the result.
+        depth: Length of the reduction dimension, in bytes.
+        copies: Number of matmuls of this size in the same launch.
+        exact: Whether each float32 operand is split into two TF32 parts, which leaves too few
+            registers for wide tiles.
+        each: Target number of blocks per multiprocessor.
     """
     down = -(-rows // ROWS) * copies
     wide = 128 if cols > 64 and not exact and down * -(-cols // 128) >= DEVICE else 64
@@ -51,12 +53,12 @@ def tiling(
 
 
 class DeviceConvOps(ConvOps):
-    """ConvOps whose products read their windows as they go.
+    """Convolutions as implicit GEMMs, with im2col as the fallback.
 
     Attributes:
         capability: The compute capability of the device, (major, minor).
-        tf32: Whether float32 numbers may be rounded to TF32 for products.
-        ways: See `mpidl.backend.cuda.checks.ways`.
+        tf32: Whether float32 operands may be rounded to TF32.
+        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
     """
 
     capability: tuple[int, int] = (0, 0)
@@ -147,7 +149,7 @@ class DeviceConvOps(ConvOps):
         return x.dtype == np.float32 and not self.tf32
 
     def _parts_of(self, out: Array, splits: int) -> Any:
-        """Memory for the sums of each part of the depth, (splits, size of out); None for one."""
+        """Return a (splits, out.size) buffer for split-K sums, or None if splits is 1."""
         if splits == 1:
             return None
         space = self.column_space(splits * out.size, accumulator(out.dtype))
@@ -159,12 +161,12 @@ class DeviceConvOps(ConvOps):
 
 
 def _packed(g: ConvGeometry, *arrays: Any) -> int:
-    """Whether all can be read 16 bytes at a time, so that a kernel without other ways will do."""
+    """Return 1 if all arrays can be read as aligned 16-byte vectors, else 0."""
     run = 16 // arrays[0].itemsize
     fits = all(channels // g.groups % run == 0 for channels in (g.in_channels, g.out_channels))
     return int(fits and all(a is None or a.data.ptr % 16 == 0 for a in arrays))
 
 
 def _matrices(*arrays: Array) -> Iterator[Array]:
-    """Images (pixels, channels) and weights (inputs, outputs) of a convolution of single pixels."""
+    """Reshape the images and weights of a 1x1 convolution to matrices."""
     return (array.reshape(-1, array.shape[-1]) for array in arrays)

@@ -1,4 +1,4 @@
-"""Work that is captured as a CUDA graph, and what happens where that fails."""
+"""CUDA graph capture, with a fallback to eager launches."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ Work = Callable[[], None]
 
 
 class Graphs:
-    """Captures work on one device, until that fails once: from then on work is launched anew.
+    """Captures CUDA graphs on one device. After one failed capture, all work runs eagerly.
 
-    A graph needs its temporaries at the same addresses each time: they come from a memory pool that
-    belongs to it, and which is freed when nobody can launch the graph any more.
+    A graph needs its temporaries at fixed addresses, so each graph has a private memory pool. The
+    pool is freed when the graph's launch function is garbage collected.
     """
 
     def __init__(self) -> None:
@@ -30,8 +30,8 @@ class Graphs:
         self.failed = False
 
     def capture(self, work: Work) -> Work:
-        """Do `work`, and return what does the same again; see `Ops.capture`."""
-        work()  # compiles kernels and chooses algorithms, which a capture could not
+        """Run `work` and return a function that replays it; see `Ops.capture`."""
+        work()  # compiles kernels and selects algorithms, which is not allowed during capture
         if self.failed:
             return work
         pool = cp.cuda.MemoryPool()
@@ -40,9 +40,7 @@ class Graphs:
         except Exception as error:
             self.failed = True
             self._retire(pool)
-            logger.notice(
-                f"no CUDA graphs ({type(error).__name__}: {error}): work is launched singly"
-            )
+            logger.notice(f"no CUDA graphs ({type(error).__name__}: {error}): kernels run eagerly")
             return work
 
         def launch() -> None:
@@ -52,21 +50,21 @@ class Graphs:
         return launch
 
     def _record(self, work: Work, pool: Any) -> Any:
-        """Write down what `work` launches; nothing of it runs."""
+        """Capture the launches of `work` into a graph without executing them."""
         stream = self._stream
         with stream, cp.cuda.using_allocator(pool.malloc), self._undisturbed():
             stream.begin_capture()
             try:
                 work()
             except BaseException:
-                with suppress(Exception):  # a capture that was lost says so again
+                with suppress(Exception):  # ending an invalidated capture raises again
                     stream.end_capture()
                 raise
             return stream.end_capture()
 
     @contextmanager
     def _undisturbed(self) -> Iterator[None]:
-        """No memory of the device is freed meanwhile, neither by the collector."""
+        """Prevent device memory from being freed, including by the garbage collector."""
         enabled = gc.isenabled()
         gc.disable()
         self._recording = True
@@ -78,7 +76,7 @@ class Graphs:
                 gc.enable()
 
     def _retire(self, pool: Any) -> None:
-        """Give the memory of dropped graphs back; results may still lie in some of it."""
+        """Free the pool of a dropped graph. Pools that still hold live arrays are retried later."""
         self._retired.append(pool)
         if self._recording:
             return

@@ -1,4 +1,4 @@
-"""Launches the kernels of kernels/cuda by their lines of the table."""
+"""Compile and launch the kernels in kernels/cuda according to the kernel table."""
 
 from __future__ import annotations
 
@@ -20,22 +20,21 @@ from mpidl.errors import BackendError
 
 BLOCK = 256
 MAX_BLOCKS = 65535
-EACH, MOST = 32, 2112  # elements of a thread, and blocks, where threads take several packs
-FEW = 264  # rows: up to here each has a block of its own
-TALL = 512  # threads of a block that adds up strips, as in strips.cuh
+EACH, MOST = 32, 2112  # for "packs" launches: elements per thread, maximum blocks
+FEW = 264  # with up to this many rows, each row gets a block
+TALL = 512  # threads per block that sums strips; see strips.cuh
 REAL = {
     np.dtype(np.float32): "float",
     np.dtype(np.float64): "double",
     np.dtype(np.float16): "f16",
     np.dtype(ml_dtypes.bfloat16): "bf16",
 }
-_FLOAT32 = np.dtype(np.float32)
-_WHOLE: dict[str, Any] = {"size": np.int64, "code": np.int32}
+_INTEGERS: dict[str, Any] = {"size": np.int64, "code": np.int32}
 _FLOATING = ("number", "double")
-LARGE = 1 << 30  # elements of an array, from which on its indices take 64 bits
-KEPT = 1024  # prepared launches of a kernel
-# What a check of an array looks at. CuPy keeps the answer about its layout in a private attribute,
-# which host arrays have not; the public ones take three times as long.
+LARGE = 1 << 30  # arrays with at least this many elements use 64-bit indices
+KEPT = 1024  # maximum number of cached launch configurations per kernel
+# The array attributes that the argument check depends on. CuPy's private contiguity flag is three
+# times faster to read than the public attributes, and its absence identifies host arrays.
 _PUBLIC = ("shape", "strides", "device")
 _KIND = attrgetter(
     "dtype", "size", *(("_c_contiguous",) if hasattr(cp.ndarray, "_c_contiguous") else _PUBLIC)
@@ -43,7 +42,7 @@ _KIND = attrgetter(
 
 
 class KernelLauncher:
-    """Compiles kernels at first use, checks and converts their arguments, and starts them."""
+    """Compiles kernels on first use, checks and converts their arguments, and launches them."""
 
     def __init__(self) -> None:
         self._callers: dict[str, _Caller] = {}
@@ -52,7 +51,7 @@ class KernelLauncher:
 
     @cached_property
     def tickets(self) -> Any:
-        """Counters that are 0 between kernels, which are launched in one order of time."""
+        """Block counters that are 0 between kernels. Kernels using them must not overlap."""
         return cp.zeros(TICKETS, np.uint32)
 
     def __call__(self, name: str, *args: Any) -> None:
@@ -66,24 +65,16 @@ class KernelLauncher:
             caller(args)
 
     def check(self, name: str, args: tuple[Any, ...]) -> None:
-        """Raise BackendError where an argument does not fit the table."""
-        position = KERNELS[name].real_position
-        dtype = _FLOAT32 if position is None else getattr(args[position], "dtype", _FLOAT32)
-        Binder(name, KERNELS[name], dtype).check(args)
+        """Raise BackendError if an argument does not match the kernel's signature."""
+        Binder(name, KERNELS[name], KERNELS[name].dtype_of(args)).check(args)
 
     def function(self, name: str, dtype: np.dtype[Any], *defines: str) -> Any:
-        """The compiled kernel `name`.
-
-        Args:
-            name: A key of the table.
-            dtype: Data type of its elements.
-            defines: Further options of the compiler.
-        """
-        found = self._functions.get((name, dtype, defines))
-        if found is None:
+        """Return kernel `name`, compiled for `dtype` with the extra compiler options `defines`."""
+        compiled = self._functions.get((name, dtype, defines))
+        if compiled is None:
             module = self._module(name, dtype, defines)
-            found = self._functions[name, dtype, defines] = module.get_function(name)
-        return found
+            compiled = self._functions[name, dtype, defines] = module.get_function(name)
+        return compiled
 
     def _module(self, name: str, dtype: np.dtype[Any], defines: tuple[str, ...]) -> Any:
         if dtype not in REAL:
@@ -101,14 +92,14 @@ class KernelLauncher:
 
 
 class _Prepared(NamedTuple):
-    """A checked launch: what stays the same while sizes, dtypes and layouts do.
+    """A validated launch configuration, reusable while sizes, dtypes and layouts are unchanged.
 
     Attributes:
         function: The compiled kernel.
-        grid: Blocks; with a 0 where there is nothing to do.
-        block: Threads.
-        fixed: Position and packed value of each argument that is part of the key.
-        number: The type in which numbers of the kernel's precision are passed.
+        grid: Grid dimensions. Contains a 0 if there is no work.
+        block: Block dimensions.
+        fixed: Position and converted value of each scalar or struct that is part of the cache key.
+        number: NumPy scalar type of the arguments of kind "number".
     """
 
     function: Any
@@ -119,12 +110,10 @@ class _Prepared(NamedTuple):
 
 
 class _Caller:
-    """Starts one kernel: arguments of a kind that was checked before go the short way.
+    """Launches one kernel, skipping validation if equivalent arguments were validated before.
 
     Args:
-        name: The kernel.
-        kernel: Its line of the table.
-        function: Gives the compiled kernel.
+        function: Returns the compiled kernel; see `KernelLauncher.function`.
     """
 
     def __init__(self, name: str, kernel: Kernel, function: Callable[..., Any]) -> None:
@@ -141,13 +130,13 @@ class _Caller:
         self._arrays = [i for i, argument in arguments if argument.is_array]
         self._pick_arrays = _picker(self._arrays)
         self._optional = any(argument.optional for argument in kernel.arguments)
-        self._pick_sizes = _picker([i for i, a in arguments if a.kind in _WHOLE])
+        self._pick_sizes = _picker([i for i, a in arguments if a.kind in _INTEGERS])
         self._numbers = [(i, a.kind == "double") for i, a in arguments if a.kind in _FLOATING]
 
     def __call__(self, args: tuple[Any, ...]) -> None:
         try:
             prepared = self._prepared[self._key(args)]
-        except (KeyError, AttributeError, TypeError, IndexError):  # new, or something wrong
+        except (KeyError, AttributeError, TypeError, IndexError):  # uncached or invalid
             prepared = self._prepare(args)
         function, grid, block, fixed, number = prepared
         if not all(grid):
@@ -160,7 +149,7 @@ class _Caller:
         function(grid, block, tuple(passed))
 
     def _key(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """All that `Binder.check` looks at."""
+        """Return a cache key that covers everything `Binder.check` inspects."""
         arrays = self._pick_arrays(args)
         if self._optional:
             kinds = tuple(None if array is None else _KIND(array) for array in arrays)
@@ -171,8 +160,7 @@ class _Caller:
         return len(args), known, self._pick_sizes(args), kinds
 
     def _prepare(self, args: tuple[Any, ...]) -> _Prepared:
-        position = self._kernel.real_position
-        dtype = _FLOAT32 if position is None else getattr(args[position], "dtype", _FLOAT32)
+        dtype = self._kernel.dtype_of(args)
         binder = self._binders.get(dtype)
         if binder is None:
             binder = self._binders[dtype] = Binder(self._name, self._kernel, dtype)
@@ -190,7 +178,7 @@ class _Caller:
         return prepared
 
     def _check_place(self, args: tuple[Any, ...]) -> None:
-        """CuPy would pass a host array of one element as its value."""
+        """Reject host arrays: CuPy would silently pass a one-element array by value."""
         for position in self._arrays:
             if isinstance(args[position], np.ndarray):
                 raise BackendError(
@@ -202,31 +190,31 @@ class _Caller:
 
 
 def _extent(array: Any) -> int:
-    """Elements from the first to the last one of an array, with those between that a view skips."""
+    """Return the number of elements that an array spans in memory, including stride gaps."""
     steps = zip(array.shape, array.strides, strict=True)
     return int(sum((size - 1) * stride for size, stride in steps) // array.itemsize + 1)
 
 
 def _picker(positions: list[int]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]]:
-    """Takes the arguments at some positions, as a tuple."""
+    """Return a function that extracts the arguments at `positions` as a tuple."""
     if len(positions) > 1:
         return itemgetter(*positions)
     return lambda args: tuple(args[position] for position in positions)
 
 
 def _fix(arguments: tuple[Argument, ...], args: tuple[Any, ...]) -> Iterator[tuple[int, Any]]:
-    """Position and value, as CuPy passes it, of null pointers, records, sizes and codes."""
+    """Yield the position and CuPy value of each null pointer, struct, size and code."""
     for position, (argument, arg) in enumerate(zip(arguments, args, strict=True)):
         if arg is None:
             yield position, np.uint64(0)
         elif argument.is_struct:
-            yield position, arg.copy()  # an array without axes: all versions pass it by value
-        elif argument.kind in _WHOLE:
-            yield position, _WHOLE[argument.kind](arg)
+            yield position, arg.copy()  # all CuPy versions pass a 0-d array by value
+        elif argument.kind in _INTEGERS:
+            yield position, _INTEGERS[argument.kind](arg)
 
 
 def cover(kernel: Kernel, args: tuple[Any, ...]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Grid and block of a launch; a grid of 0 where there is nothing to do."""
+    """Return the grid and block dimensions of a launch. The grid is 0 if there is no work."""
     assert kernel.cover is not None, "the table has no CUDA kernel of this name"
     shape = kernel.cover.shape
     sizes = [kernel.size(name, args) for name in kernel.cover.sizes]
@@ -244,16 +232,15 @@ def cover(kernel: Kernel, args: tuple[Any, ...]) -> tuple[tuple[int, ...], tuple
     if shape == "packs":
         return (min(-(-count // (BLOCK * EACH)), MOST),), (BLOCK,)
     if shape == "strips":
-        return (-(-sizes[0] * _itemsize(kernel, args) // (32 * 16)) * math.prod(sizes[1:]),), (
-            BLOCK,
-        )
+        column_groups = -(-sizes[0] * _itemsize(kernel, args) // (32 * 16))
+        return (column_groups * math.prod(sizes[1:]),), (BLOCK,)
     if shape == "rows":
         return _cover_rows(sizes[0], sizes[1], _itemsize(kernel, args), kernel.cover)
     return (-(-sizes[0] // 32),), (TALL,)
 
 
 def _itemsize(kernel: Kernel, args: tuple[Any, ...]) -> int:
-    """Bytes of an element of the arrays that the kernel is compiled for."""
+    """Return the size in bytes of the dtype that the kernel is compiled for."""
     return int(args[kernel.real_position or 0].dtype.itemsize)
 
 

@@ -1,6 +1,6 @@
-"""A sum between all GPUs of this machine by NCCL, in one process.
+"""Self-test of NCCL: an all-reduce over all GPUs of this machine, in one process.
 
-Where a link between them does not work, it may never end, and a job would hang.
+A broken link between GPUs can make an all-reduce hang, which the self-test's timeout detects.
 """
 
 from __future__ import annotations
@@ -8,18 +8,19 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-ROOM = 512 << 20  # bytes that a communicator may take of a GPU
+ROOM = 512 << 20  # free GPU memory in bytes that a communicator may need
 FLOAT, SUM = 7, 0  # ncclFloat32, ncclSum
 
 
 def multiply(array: Any, count: int) -> Any:
-    """`array` times `count`: as often as it can be done with one GPU each, as a sum by NCCL.
+    """Return `array * count`, computed through an NCCL all-reduce if several GPUs are usable.
 
-    What raises is not judged here: ranks meet it when they connect, and go on by messages.
+    NCCL exceptions do not fail the test: ranks get the same exception when they connect, and then
+    fall back to MPI.
 
     Args:
         array: (n,) float32, on the device.
-        count: How many GPUs the result stands for.
+        count: Number of GPUs that the sum is rescaled to.
     """
     import cupy
     from cupy.cuda import nccl, runtime
@@ -32,24 +33,24 @@ def multiply(array: Any, count: int) -> Any:
     def run(rank: int) -> Any:
         cupy.cuda.Device(devices[rank]).use()
         communicator = nccl.NcclCommunicator(len(devices), unique, rank)
-        own = cupy.asarray(host)
-        where, stream = own.data.ptr, cupy.cuda.get_current_stream().ptr
-        communicator.allReduce(where, where, own.size, FLOAT, SUM, stream)
-        found = own.get()
+        local = cupy.asarray(host)
+        where, stream = local.data.ptr, cupy.cuda.get_current_stream().ptr
+        communicator.allReduce(where, where, local.size, FLOAT, SUM, stream)
+        total = local.get()
         communicator.destroy()
-        return found
+        return total
 
     try:
         with ThreadPoolExecutor(len(devices)) as pool:
-            found = list(pool.map(run, range(len(devices))))
+            total = list(pool.map(run, range(len(devices))))
     except Exception:
         return array * count
-    spread = max(abs(each - found[0]).max() for each in found)  # all of them have the same
-    return cupy.asarray(found[0] * (count / len(devices)) + spread)
+    spread = max(abs(each - total[0]).max() for each in total)  # 0 if all GPUs agree
+    return cupy.asarray(total[0] * (count / len(devices)) + spread)
 
 
 def _has_room(device: int) -> bool:
-    """Whether this process can use a GPU; another one may have it alone, or all of its memory."""
+    """Return whether this process can open the GPU and has enough free memory on it."""
     from cupy.cuda import Device, runtime
 
     try:

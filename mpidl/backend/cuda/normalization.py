@@ -1,4 +1,4 @@
-"""Group norm on a GPU: one small kernel between two passes over x."""
+"""Batch norm and group norm on a GPU, without any copies to or from the host."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from mpidl.backend.cuda.products.strips import count_strips, empty_strips
 
 
 @dataclass(frozen=True)
-class _Kept:
-    """What the gradient needs: see batch_norm_scale in kernels/cuda/segments.cu.
+class _Saved:
+    """Values saved for the backward pass; see batch_norm_scale in kernels/cuda/segments.cu.
 
     Attributes:
         statistics: (4 * cols,) float64.
         vectors: Scale, shift and center, (1, cols) each.
-        reduces: Whether the ranks sum the gradients of the statistics.
+        reduces: Whether the gradients of the statistics are all-reduced over the ranks.
     """
 
     statistics: Array
@@ -34,11 +34,11 @@ class _Kept:
 
 
 class DeviceBatchNormOps(BatchNormOps):
-    """BatchNormOps by kernels over the channels.
+    """Batch norm with all per-channel arithmetic in CUDA kernels.
 
-    x is read once for its moments and once for the output; dy and x once for the sums and once for
-    the gradient of x. Where the ReLU gave 0 is computed again from x, or read where something was
-    added.
+    The forward pass reads x twice, for the moments and for the output. The backward pass reads dy
+    and x twice, for the sums and for the gradient of x. The ReLU mask is recomputed from x, or read
+    from the output if a residual was added.
     """
 
     adds_in_norms = True
@@ -64,7 +64,7 @@ class DeviceBatchNormOps(BatchNormOps):
         numbers = (strips, norm.momentum, norm.eps)
         self.launch("batch_norm_scale", *inputs, *parts, sums, *outputs, *numbers)
         self.segment_affine(x, vectors[0], vectors[1], norm.addend, out, relu=norm.relu)
-        norm.kept = _Kept(statistics, vectors, sums is not None)
+        norm.kept = _Saved(statistics, vectors, sums is not None)
 
     def batch_norm_backward(
         self,
@@ -78,7 +78,7 @@ class DeviceBatchNormOps(BatchNormOps):
         dx: Array | None = None,
     ) -> None:
         _, rows, cols = x.shape
-        kept: _Kept = norm.kept
+        kept: _Saved = norm.kept
         scale, shift, center = kept.vectors
         line = (scale, shift) if norm.relu and norm.addend is None else (None, None)
         strips = count_strips(rows, cols, 1, x.dtype.itemsize)
@@ -104,14 +104,14 @@ class DeviceBatchNormOps(BatchNormOps):
             self.launch("batch_norm_dx", dy, x, *line, *slopes, result, rows, cols)
 
     def _vectors(self, norm: ChannelNorm, x: Array, *names: str) -> tuple[Array, Array, Array]:
-        """Three arrays (1, cols) of the dtype of statistics."""
+        """Return three (1, cols) workspace arrays in the accumulation dtype."""
         shape, dtype = (1, x.shape[-1]), accumulator(x.dtype)
         first, second, third = (norm.space(name, shape, dtype) for name in names)
         return first, second, third
 
 
 class DeviceGroupNormOps(GroupNormOps):
-    """GroupNormOps whose small kernels take the sums over strips of positions as they are."""
+    """Group norm with one small kernel that turns partial sums into per-channel vectors."""
 
     def group_norm_forward(self, norm: GroupNormPass, x: Array, out: Array) -> None:
         samples, rows, cols = x.shape
@@ -124,9 +124,9 @@ class DeviceGroupNormOps(GroupNormOps):
             moments, rows = self._sample_moments(norm, x)
         scale, shift = norm.pair("scale", "shift", x)
         center, rstd = norm.pair("center", "rstd", x)
-        made = (norm.weight, norm.bias, scale, shift, center, rstd)
+        vectors = (norm.weight, norm.bias, scale, shift, center, rstd)
         sizes = (samples * norm.groups, samples, cols, norm.groups, rows, strips)
-        self.launch("group_norm_vectors", *moments, *made, *sizes, norm.eps)
+        self.launch("group_norm_vectors", *moments, *vectors, *sizes, norm.eps)
         self.segment_affine(x, scale, shift, None, out, relu=norm.relu)
         norm.kept = scale, center, rstd
 
@@ -166,7 +166,7 @@ class DeviceGroupNormOps(GroupNormOps):
         slopes: Pair | None,
         strips: int,
     ) -> None:
-        """Gradients of weight and bias, and b and c of `segment_dx`, from sums over strips."""
+        """Compute the parameter gradients, and b and c for `segment_dx`, from partial sums."""
         samples, rows, cols = x.shape
         count = samples * norm.groups
         warps = (count if slopes else 0) + (8 * -(-cols // 32) if gradients else 0)

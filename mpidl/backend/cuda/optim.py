@@ -1,4 +1,4 @@
-"""Updates on a GPU: their numbers lie in its memory, so the host queues them without an answer."""
+"""GPU optimizer steps. Step scalars are read from device memory, so no host sync is needed."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _CONTROL = codes("CONTROL")
 
 @dataclass(frozen=True)
 class Pieces(Slots):
-    """Ranges that are cut into pieces, so that a large tensor has the whole device.
+    """Tensor ranges that are split into chunks, so that a large tensor uses the whole device.
 
     Attributes:
-        pieces: Pieces of all ranges.
-        owner: (pieces,) int64, the range of each.
-        first: (count + 1,) int64, the first piece of each range.
-        squares: (pieces,) float64.
+        pieces: The chunks of all ranges.
+        owner: (pieces,) int64: the range that each chunk belongs to.
+        first: (count + 1,) int64: the first chunk of each range.
+        squares: (pieces,) float64 buffer for the sum of squares of each chunk.
     """
 
     pieces: Slots
@@ -36,14 +36,14 @@ class Pieces(Slots):
 
 
 class DeviceOptimOps(OptimOps):
-    """OptimOps whose learning rate may be the control of a step in device memory."""
+    """Optimizer operations whose `lr` may be a control array in device memory."""
 
     @abstractmethod
     def stage(self, host: NDArray[Any], slot: str) -> Array: ...
 
     @abstractmethod
     def write(self, numbers: NDArray[Any], array: Array) -> None:
-        """array = numbers, a few, in the order of the stream; nothing waits."""
+        """Enqueue a copy of a small host array to `array`, without blocking."""
 
     def slots(self, edges: Sequence[tuple[int, int]]) -> Pieces:
         cuts = [[*range(start, stop, PIECE)] for start, stop in edges]
@@ -144,32 +144,30 @@ class DeviceOptimOps(OptimOps):
         beta2: float,
         interval: int,
     ) -> None:
-        """Decide on the device what the update of a step does.
+        """Compute on the device whether to apply this step, and its clipping and loss scaling.
 
         Args:
-            sums: Scalars of the step over all ranks, as `mpidl.sync.StepScalars` has them.
-            squares: (1,) float64, of the gradients as they are; 0 where nobody looks at them.
-            given: (2,) float64: learning rate, and the largest norm of the gradients (0: any).
-            held: (HELD_SIZE,) float64, kept from step to step.
-            control: (CONTROL_SIZE,) float64, overwritten: what the optimizers take as `lr`.
-            beta1: Factor beta1 of the optimizer's bias correction; 0: it has none.
-            beta2: Likewise.
-            interval: Steps without an overflow after which the loss scale doubles; 0: it is fixed.
+            sums: The step's scalars summed over all ranks, laid out as in `mpidl.sync.StepScalars`.
+            squares: (1,) float64 squared norm of the still loss-scaled gradients, or 0 if not
+                needed.
+            given: (2,) float64: the learning rate and the maximum gradient norm (0 disables
+                clipping).
+            held: (HELD_SIZE,) float64 state that persists across steps.
+            control: (CONTROL_SIZE,) float64 output: the control array that optimizers receive as
+                `lr`.
+            beta1: Decay rate for the first bias correction, or 0 if there is none.
+            beta2: Decay rate for the second bias correction, or 0 if there is none.
+            interval: Steps without overflow after which the loss scale doubles. 0 keeps it fixed.
         """
         arrays = (sums, squares, given, held, control)
         self.launch("step_control", *arrays, beta1, beta2, interval)
 
     def _control(self, lr: StepRate, fix1: float = 1.0, fix2: float = 1.0) -> Array:
-        """The control of an update that the host has decided on."""
+        """Return `lr` as a control array, building one if `lr` is a number."""
         if not isinstance(lr, float | int):
             return lr
         control = np.zeros(_CONTROL["size"])
-        for name, value in {
-            "apply": 1,
-            "factor": 1,
-            "rate": lr,
-            "fix1": fix1,
-            "fix2": fix2,
-        }.items():
+        values = {"apply": 1, "factor": 1, "rate": lr, "fix1": fix1, "fix2": fix2}
+        for name, value in values.items():
             control[_CONTROL[name]] = value
         return self.stage(control, "control")

@@ -1,5 +1,4 @@
-"""Operations on sequences on a GPU: attention on tensor cores where the device has them and the
-heads fit; what takes more than one kernel."""
+"""Sequence operations on a GPU: flash attention, KV-cache attention and embedding gradients."""
 
 from __future__ import annotations
 
@@ -13,23 +12,23 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.sequence import CacheView, SequenceOps, attention_geometry
 
-PART = 256  # tokens of a sequence that a block of cache.cu takes
-BUCKETS = 256  # of rows of an embedding, for blocks of threads
+PART = 256  # cached tokens per thread block in cache.cu
+BUCKETS = 256  # buckets of embedding rows, each handled by separate thread blocks
 Launch = Callable[..., None]
 
 
 def _cached(name: str) -> Launch:
-    """Attention over a cache in two passes: `name` over parts of the sequences, then their sum."""
+    """Return a launcher that runs kernel `name` on chunks of the KV cache and merges the results."""
 
     def attend(launch: Launch, q: Array, *rest: Any) -> None:
-        *held, out, table, owner, visible = rest[:-8]
+        *cache, out, table, owner, visible = rest[:-8]
         tokens, slots, heads, dim, rows, columns, block, scale = rest[-8:]
         parts = max(-(-columns * block // PART), 1)
         shape, dtype = (parts, tokens, heads), accumulator(q.dtype)
-        found, tops = cp.empty((*shape, dim), dtype), cp.empty((*shape, 2), dtype)
+        partial, tops = cp.empty((*shape, dim), dtype), cp.empty((*shape, 2), dtype)
         sizes = (tokens, slots, heads, dim, rows, columns, block, parts)
-        launch(name, q, *held, found, tops, table, owner, visible, *sizes, scale)
-        launch("cached_join", found, tops, out, visible, tokens, heads, dim, parts)
+        launch(name, q, *cache, partial, tops, table, owner, visible, *sizes, scale)
+        launch("cached_join", partial, tops, out, visible, tokens, heads, dim, parts)
 
     return attend
 
@@ -40,19 +39,19 @@ def _embedding_backward(
     launch("embedding_sums", dy, ids, dtable, count, width, min(count, BUCKETS))
 
 
-# By the names of the table, with the arguments of its lines
+# Launchers of the table entries that need several kernels or scratch memory
 DIVIDED = {
     "embedding_backward": _embedding_backward,
     "cached_attention": _cached("cached_parts"),
     "cached_attention_int8": _cached("cached_parts_int8"),
 }
 
-# Elements of a head that flash.cu takes at most, by the bytes of an element; a multiple of 16.
+# Maximum head dimension of flash.cu, by element size in bytes
 LARGEST = {2: 128, 4: 96}
 
 
 class DeviceAttentionOps(SequenceOps):
-    """SequenceOps whose attention runs on tensor cores.
+    """Sequence operations that use flash attention on tensor cores if possible.
 
     Attributes:
         capability: The compute capability of the device, (major, minor).
@@ -63,7 +62,7 @@ class DeviceAttentionOps(SequenceOps):
     def attention_forward(
         self, q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, causal: bool
     ) -> None:
-        if not self._has_tiles(scale, q, k, v):
+        if not self._can_use_flash(scale, q, k, v):
             super().attention_forward(q, k, v, out, lse, scale=scale, causal=causal)
             return
         g = attention_geometry(self, {"q": q}, {"k": k, "v": v})
@@ -84,7 +83,7 @@ class DeviceAttentionOps(SequenceOps):
         scale: float,
         causal: bool,
     ) -> None:
-        if not self._has_tiles(scale, q, k, v, dq, dk, dv):
+        if not self._can_use_flash(scale, q, k, v, dq, dk, dv):
             arrays = (dout, q, k, v, out, lse, dq, dk, dv)
             super().attention_backward(*arrays, scale=scale, causal=causal)
             return
@@ -99,8 +98,8 @@ class DeviceAttentionOps(SequenceOps):
         slots = cache.keys.shape[0] * cache.keys.shape[1]
         self.launch("cache_rows", x, at, cache.keys, cache.values, tokens, slots, heads, dim)
 
-    def _has_tiles(self, scale: float, *arrays: Any) -> bool:
-        """Whether flash.cu takes these arrays: 16 bytes at a time, from addresses that allow it."""
+    def _can_use_flash(self, scale: float, *arrays: Any) -> bool:
+        """Return whether flash.cu supports the dtype, head size and alignment."""
         first = arrays[0]
         dim, item = first.shape[-1], first.dtype.itemsize
         fits = item == 2 or (first.dtype == np.float32 and getattr(self, "tf32", False))

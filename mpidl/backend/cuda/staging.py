@@ -1,4 +1,4 @@
-"""Copies of inputs to the device that overlap with computation."""
+"""Asynchronous host-to-device copies through pinned memory."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
 
-BUFFER_BYTES = 4096  # of a buffer
-MAX_BUFFERS = 64  # buffers; copies that are under way
+BUFFER_BYTES = 4096  # size of each pinned buffer for small copies
+MAX_BUFFERS = 64  # maximum number of small copies in flight
 
 
 class Numbers:
-    """Copies through pinned buffers, each of which is used again once its copy is done."""
+    """Copies small arrays through pinned buffers, reusing a buffer once its copy is done."""
 
     def __init__(self) -> None:
         self._sent: deque[tuple[Any, NDArray[np.uint8]]] = deque()
 
     def write(self, numbers: NDArray[Any], array: Array) -> None:
-        """array = numbers, in the order of the current stream.
+        """Enqueue a copy of `numbers` to the device array `array` on the current stream.
 
         Args:
-            numbers: At most `BUFFER_BYTES`.
+            numbers: Host array of at most `BUFFER_BYTES` bytes.
             array: Contiguous, of the same shape and dtype.
         """
         buffer = self._free()
@@ -42,15 +42,15 @@ class Numbers:
             if not copied.done:
                 copied.synchronize()
             return self._sent.popleft()[1]
-        made: NDArray[np.uint8] = cupyx.empty_pinned(BUFFER_BYTES, np.uint8)
-        return made
+        buffer: NDArray[np.uint8] = cupyx.empty_pinned(BUFFER_BYTES, np.uint8)
+        return buffer
 
 
 class PinnedStaging:
-    """Copies through pinned memory on a stream of its own; two buffers a slot take turns.
+    """Copies inputs to the device on a separate stream, double-buffered per slot.
 
-    A buffer is filled again only after the work that was there when the same slot was asked for the
-    last time, so the latest launches may still compute.
+    A buffer is refilled only after the kernels that were queued before the slot's previous `send`
+    have finished, so the copy can overlap with the most recent launches.
     """
 
     def __init__(self) -> None:
@@ -58,16 +58,16 @@ class PinnedStaging:
         self._copies = cp.cuda.Stream(non_blocking=True)
 
     def send(self, host: NDArray[Any], slot: str) -> Array:
-        """The device copy of `host`, ready for work that is launched from now on."""
+        """Return a device copy of `host` that all subsequently launched kernels can read."""
         turns = self._slots.setdefault(slot, _Slot())
         return turns.send(np.ascontiguousarray(host), self._copies)
 
 
 class _Slot:
-    """Two buffers in turn.
+    """A pair of buffers that are used alternately.
 
     Attributes:
-        consumed: The event behind which the buffer that comes next is free.
+        consumed: The event after which the next buffer is free.
     """
 
     def __init__(self) -> None:
@@ -89,10 +89,10 @@ class _Slot:
 
 
 class _Buffer:
-    """Pinned memory and as much on the device.
+    """A pinned host buffer and a device buffer of the same size.
 
     Attributes:
-        arrived: The event of the end of the last copy.
+        arrived: The event that marks the end of the last copy.
     """
 
     def __init__(self) -> None:
@@ -101,7 +101,7 @@ class _Buffer:
         self._device: Any = None
 
     def fit(self, size: int) -> bool:
-        """Make room for `size` bytes; returns whether the memory is new."""
+        """Ensure a capacity of `size` bytes. Return True if new memory was allocated."""
         if self.arrived is not None and not self.arrived.done:
             self.arrived.synchronize()  # the copy still reads the pinned memory
         if self._device is not None and self._pinned.nbytes >= size:
@@ -111,7 +111,7 @@ class _Buffer:
         return True
 
     def fill(self, host: NDArray[Any], copies: Any) -> Array:
-        """Start to copy `host`; returns where it will be."""
+        """Start copying `host` to the device, and return the destination array."""
         pinned = self._pinned[: host.nbytes].view(host.dtype).reshape(host.shape)
         device: Any = self._device[: host.nbytes].view(host.dtype).reshape(host.shape)
         pinned[...] = host

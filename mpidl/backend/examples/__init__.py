@@ -1,7 +1,7 @@
-"""Arguments for every kernel of the table: its tests use them, and a new GPU is tried with them.
+"""Example arguments for every kernel, used by the unit tests and the GPU self-test.
 
-A case is a function of a generator of random numbers and three sizes. It returns the arguments of
-its kernel in the order of the table, as host arrays in float64.
+A case is a function of a random generator and three sizes. It returns the kernel's arguments in
+signature order, with floating-point arrays as float64 host arrays.
 """
 
 from mpidl.backend.examples.cases import CASES, FREE, PACKED, Args, Case

@@ -1,4 +1,4 @@
-"""Arguments of the kernels of augmentation, of drawn shapes."""
+"""Generators of randomly shaped example arguments for the augmentation kernels."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ PLACES = {"seed": 7 << 33 | 5, "epoch": 3}
 
 
 def geometry(g: np.random.Generator, n: int, m: int, k: int) -> Any:
-    """Samples that are moved, mirrored and turned, with every kind of edge."""
+    """Generate a geometry with random shifts, flips, rotations and edge modes."""
     sizes = tuple(int(g.integers(1, high)) for high in (4, 9, 40))
     turn = int(g.integers(0, 4))
     parts = [int(g.integers(1, size + 1)) for size in sizes] if k % 2 else list(sizes)
     if turn & 1:
         parts[2] = parts[1] = min(parts[1:])
     edges = [int(g.choice(list(codes("EDGE").values()))) for _ in sizes]
-    # at most once beyond an edge on either side
+    # Shifts extend less than one sample size past either edge.
     low = [-int(g.integers(0, part)) for part in parts]
     spread = [
         int(g.integers(1, 2 * size - part - first + 1))

@@ -1,4 +1,4 @@
-"""A case for every kernel of the table: arguments of drawn shapes, as the signature has them."""
+"""Generators of randomly shaped example arguments for every kernel in the kernel table."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mpidl.backend.plain import PLAIN
 from mpidl.backend.table import KERNELS
 
 Args = list[Any]
-CHANNELS = (16, 1, 8, 3, 4)  # that fill packs of 16 bytes, and such that do not
+CHANNELS = (16, 1, 8, 3, 4)  # some fill whole 16-byte vectors, some do not
 Case = Callable[[np.random.Generator, int, int, int], Args]
 
 
@@ -108,7 +108,7 @@ def attention(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def cached(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Tokens of some sequences whose blocks lie anywhere in a cache."""
+    """Generate queries and a KV cache whose blocks are in random order."""
     heads, dim, block, columns, rows = 1 + k % 3, 1 + m % 40, 1 + n % 4, 1 + m % 5, 1 + k
     tokens, blocks = n % 9, rows * columns + 1
     q, out = (g.standard_normal((tokens, heads, dim)) for _ in range(2))
@@ -121,21 +121,21 @@ def cached(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 def cached_int8(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     q, keys, values, *rest = cached(g, n, m, k)
-    held: Args = []
+    quantized: Args = []
     for array in (keys, values):
-        held.append(g.integers(-127, 128, array.shape).astype(np.int8))
-        held.append((g.random(array.shape[:-1]) / 127).astype(np.float32))
-    return [q, *held, *rest]
+        quantized.append(g.integers(-127, 128, array.shape).astype(np.int8))
+        quantized.append((g.random(array.shape[:-1]) / 127).astype(np.float32))
+    return [q, *quantized, *rest]
 
 
 def bytes_of_cache(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Keys and values of tokens, some of them zeros, for any places of a cache."""
+    """Generate keys and values, some of them zero, and random slots in an int8 cache."""
     tokens, slots, heads, dim = n % 9, 9 + m % 7, 1 + k % 3, 1 + m % 40
     x = g.standard_normal((tokens, 3, heads, dim))
     x[: k % 2] = 0
-    held: Args = [np.zeros((slots, heads, dim), np.int8), np.zeros((slots, heads), np.float32)]
+    quantized: Args = [np.zeros((slots, heads, dim), np.int8), np.zeros((slots, heads), np.float32)]
     at = g.permutation(slots)[:tokens]
-    return [x, at, *held, *(array.copy() for array in held), tokens, slots, heads, dim]
+    return [x, at, *quantized, *(array.copy() for array in quantized), tokens, slots, heads, dim]
 
 
 def attention_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -216,7 +216,7 @@ def tiles_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def conv2d(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Input, weights, bias or None, output, sizes; 3 x 3 with 16 channels goes by Winograd."""
+    """Generate x, w, bias, output and geometry. k == 5 selects a Winograd shape."""
     kernel, stride = (3, 3) if k == 5 else (1 + n % 4, k), 1 if k == 5 else 1 + m % 2
     pad = int(g.integers(0, min(kernel)))
     size = (1, kernel[0] + n % 9, kernel[1] + m % 9)
@@ -246,7 +246,7 @@ def int8_dense(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def int8_conv(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Of three dimensions, some dilated; images with pooling."""
+    """Generate a 3-D convolution with random dilation, or a 2-D convolution with pooling."""
     geometry, images, pool = replace(conv_geometry(g), groups=1), n % 3, 1
     if m % 2:
         pool, kernel, stride = 1 + n % 3, (1, 1 + n % 4, k), (1, 1 + n % 2, 1)
@@ -361,16 +361,16 @@ def slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def control(k: int) -> np.ndarray:
-    """Of a step that changes something, and of one that does not."""
+    """Return a control array that applies the update, or skips it if k is a multiple of 3."""
     return np.array([k % 3 > 0, 0.5, 0.01, 0.3, 0.4])
 
 
 def step_control(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Steps that are whole, that have overflowed, and behind one that has failed."""
+    """Generate a normal step, a step that overflowed, or a step after a failure."""
     sums = np.array([np.nan if n % 7 == 6 else 1.5, 3.0, n % 5 == 4, 0, m, 0, 0, m / k])
     squares = np.array([np.inf if m % 3 == 2 else float(m)])
-    held = np.array([n, m % 11 == 10, 2.0 ** (k - 1), m % 4], np.float64)
-    return [sums, squares, np.array([0.1, float(n % 2)]), held, control(k), 0.9, 0.99, 4 * (k % 2)]
+    state = np.array([n, m % 11 == 10, 2.0 ** (k - 1), m % 4], np.float64)
+    return [sums, squares, np.array([0.1, float(n % 2)]), state, control(k), 0.9, 0.99, 4 * (k % 2)]
 
 
 def parts_of_slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -564,6 +564,6 @@ CASES: dict[str, Case] = {
 }
 
 
-# What the reference draws or breaks ties by differs: tests/unit/backend/test_compress.py
+# NumPy uses other random numbers or tie-breaking for these; see tests/unit/backend/test_compress.py
 FREE = {"int8_pack", "topk", "topk_feedback"}
 PACKED = {name for name, kernel in KERNELS.items() if kernel.family == "compress"}

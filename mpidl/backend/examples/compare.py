@@ -1,4 +1,4 @@
-"""Runs a kernel on an example, and tells how far it is from the plain reference in float64."""
+"""Run a kernel on example arguments and compare it with the float64 NumPy reference."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from mpidl.backend.examples.cases import CASES, PACKED, Args
 from mpidl.backend.plain import PLAIN
 from mpidl.backend.table import KERNELS
 
-WORST = 1e30  # the gap of what is no number
+WORST = 1e30  # error reported for a NaN or infinite mismatch
 Draw = tuple[int, int, int, int]  # the three sizes of a case, and the seed
 
 
 def stores_halves(name: str) -> bool:
-    """Whether a kernel of the table works on arrays of 16-bit numbers."""
+    """Return whether a kernel supports 16-bit arrays."""
     return name not in PACKED and KERNELS[name].family not in ("optim", "conv2d", "int8")
 
 
 def on_device(ops: Any, name: str, args: Args, dtype: Any) -> Args:
-    """The arguments on the backend.
+    """Copy example arguments to the backend, converted to `dtype`.
 
-    Views into one array (k and v, say) stay views with the same strides.
+    Views into a shared array, such as k and v, remain views with the same strides.
     """
     moved: Args = []
     for argument, arg in zip(KERNELS[name].arguments, args, strict=True):
@@ -47,16 +47,16 @@ def on_device(ops: Any, name: str, args: Args, dtype: Any) -> Args:
 
 
 def gap(wanted: NDArray[Any], got: NDArray[Any], dtype: Any) -> float:
-    """The largest difference, as a multiple of what rounding in `dtype` explains."""
+    """Return the largest error as a multiple of the rounding tolerance of `dtype`."""
     if not wanted.size:
         return 0.0
-    if wanted.dtype == np.int8:  # rounded numbers: a tie may go the other way
+    if wanted.dtype == np.int8:  # a tie may be rounded either way
         relative, absolute = 0.0, 1.0
     elif dtype == np.float64:
         relative = absolute = 1e-9
     elif np.dtype(dtype).itemsize == 4:
         relative = absolute = 3e-4
-    else:  # only what is stored is rounded
+    else:  # 16-bit storage with float32 arithmetic
         relative = 4 * 2.0 ** -(10 if dtype == np.float16 else 7)
         absolute = relative * max(1.0, float(np.abs(wanted).max()))
     wanted, got = wanted.astype(np.float64), got.astype(np.float64)
@@ -68,17 +68,13 @@ def gap(wanted: NDArray[Any], got: NDArray[Any], dtype: Any) -> float:
 
 
 def try_kernel(ops: Any, name: str, dtype: Any, draw: Draw) -> float:
-    """Launch a kernel on an example of its arguments.
-
-    Returns:
-        The gap between its results and those of plain NumPy; above 1 they are wrong.
-    """
+    """Run a kernel on example arguments and return its `gap` from NumPy. Above 1 is a failure."""
     *sizes, seed = draw
     args = CASES[name](np.random.default_rng(seed), *sizes)
     device = on_device(ops, name, args, dtype)
     for index, (argument, arg) in enumerate(zip(KERNELS[name].arguments, device, strict=True)):
         if argument.kind in ("real", "view", "acc") and isinstance(args[index], np.ndarray):
-            args[index][...] = ops.to_host(arg).astype(np.float64)  # both start from the same
+            args[index][...] = ops.to_host(arg).astype(np.float64)  # use identical inputs
     ops.launch(name, *device)
     PLAIN[name](*args)
     single = KERNELS[name].real_position is None

@@ -1,7 +1,7 @@
-"""Whole operations, as layers ask for them: products, convolutions, transforms, graphs.
+"""Example workloads for the GPU self-test: matmuls, convolutions, transforms and CUDA graphs.
 
-An operation is a function of `ExampleInputs` and a factor of its size. It makes its arrays and
-returns the work, which gives the results. The same numbers come on every backend.
+An operation takes `ExampleInputs` and a size multiplier. It allocates its arrays and returns a
+function that runs the workload and returns the results. Inputs are identical on all backends.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ Work = Callable[[], Sequence[Any]]
 
 
 class ExampleInputs:
-    """Draws the arrays of an operation.
+    """Creates the input and output arrays of an operation.
 
     Args:
-        ops: Where they are.
+        ops: Backend on which the arrays are allocated.
         dtype: Data type of activations and weights.
-        rounded: All numbers that are drawn can be stored in this dtype without loss.
+        rounded: All random values are exactly representable in this dtype.
     """
 
     def __init__(self, ops: Any, dtype: Any = np.float32, rounded: Any = np.float32) -> None:
@@ -37,19 +37,19 @@ class ExampleInputs:
         self._random = np.random.default_rng(5)
 
     def normal(self, *shape: int, dtype: Any = None, least: float = 0.0) -> Array:
-        """Normal numbers, the same on every backend; `least` keeps them away from 0."""
+        """Return normally distributed values, shifted away from 0 by `least`."""
         drawn = self._random.standard_normal(shape, np.float32)
         drawn = (drawn + np.copysign(np.float32(least), drawn)).astype(self._rounded)
         array: Array = self.ops.to_device(drawn.astype(dtype or self.dtype))
         return array
 
     def empty(self, *shape: int) -> Array:
-        """For results."""
+        """Allocate an output array."""
         array: Array = self.ops.xp.empty(shape, self.dtype)
         return array
 
     def sums(self, *shape: int) -> Array:
-        """For results of the dtype that is summed in."""
+        """Allocate an output array in the accumulation dtype."""
         array: Array = self.ops.xp.empty(shape, accumulator(self.dtype))
         return array
 
@@ -58,7 +58,7 @@ Operation = Callable[[ExampleInputs, int], Work]
 
 
 def product(make: ExampleInputs, size: int) -> Work:
-    """A dense layer, forward and backward: every order of memory that products have."""
+    """Build the three matmuls of a dense layer, which cover all operand layouts."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
     x, w, dy = make.normal(rows, inputs), make.normal(inputs, outputs), make.normal(rows, outputs)
     b = make.normal(outputs, dtype=accumulator(make.dtype))
@@ -74,7 +74,7 @@ def product(make: ExampleInputs, size: int) -> Work:
 
 
 def rounded_product(make: ExampleInputs, size: int) -> Work:
-    """Of float32 numbers that tensor cores need not round: they have 10 bits behind the point."""
+    """Build a TF32 matmul whose operands are exact in a 10-bit mantissa."""
     a, b = (make.normal(64 * size, 64 * size, dtype=np.float16) for _ in range(2))
     a, b = a.astype(np.float32), b.astype(np.float32)
     out, ops = make.ops.xp.empty((64 * size, 64 * size), np.float32), make.ops
@@ -88,7 +88,7 @@ def rounded_product(make: ExampleInputs, size: int) -> Work:
 
 
 def exchange(make: ExampleInputs, size: int) -> Work:
-    """What GPUs of this machine have in all, by NCCL."""
+    """Build an NCCL all-reduce over the GPUs of this machine."""
     x, ranks = make.normal(1000 * size, dtype=np.float32), 4
 
     def work() -> Sequence[Any]:
@@ -98,7 +98,7 @@ def exchange(make: ExampleInputs, size: int) -> Work:
 
 
 def dense(make: ExampleInputs, size: int) -> Work:
-    """A layer with an activation, forward and backward, where the bias has the dtype of outputs."""
+    """Build the forward and backward pass of dense layers with fused bias and activation."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
     x, w, b = make.normal(rows, inputs), make.normal(inputs, outputs), make.normal(outputs)
     # No sum is so close to 0 that rounding decides whether the ReLU lets its gradient pass
@@ -121,12 +121,12 @@ def dense(make: ExampleInputs, size: int) -> Work:
 def _gradient(
     ops: Any, product: tuple[Array, Array, Array], kind: str, kept: Any, passed: tuple[Array, Array]
 ) -> None:
-    """A product that goes back through an activation, in one pass where the backend has that.
+    """Run a matmul followed by an activation's backward, fused if the backend supports it.
 
     Args:
-        product: Two factors, and what gets the result.
-        kind: Code of the activation.
-        kept: See `ops.matmul_back`; None: there is nothing.
+        product: The two operands and the output.
+        kind: Name of the activation.
+        kept: The saved array for `ops.matmul_back`, or None to disable fusion.
         passed: Input and output of the activation.
     """
     if kept is None or not ops.matmul_back(*product, kind, kept):
@@ -135,7 +135,7 @@ def _gradient(
 
 
 def convolution(make: ExampleInputs, size: int) -> Work:
-    """3 x 3, forward and backward: of many pixels, and of many channels."""
+    """Build two 3x3 convolutions with backward: one with many pixels, one with many channels."""
     few = min(size, 8)
     works = [
         _convolve(make, 2 * size, 7 * few, 8 * few),
@@ -160,7 +160,7 @@ def _convolve(make: ExampleInputs, images: int, side: int, channels: int) -> Wor
 
 
 def batch_norm(make: ExampleInputs, size: int) -> Work:
-    """Forward and backward, with a ReLU: alone, and with a sum between the two."""
+    """Build batch norm with ReLU and its backward, with and without a residual."""
     works = [_normalize(make, 2000 * size, added=added) for added in (False, True)]
     return lambda: [result for work in works for result in work()]
 
@@ -189,7 +189,7 @@ def _normalize(make: ExampleInputs, rows: int, *, added: bool) -> Work:
 
 
 def group_norm(make: ExampleInputs, size: int) -> Work:
-    """Forward and backward, with a ReLU."""
+    """Build group norm with ReLU and its backward."""
     samples, rows, cols, space = 3 * size, 500, 48, make.ops.workspace()
     shape = samples, rows, cols
     # No output is so close to 0 that rounding decides whether the ReLU lets its gradient pass
@@ -208,7 +208,7 @@ def group_norm(make: ExampleInputs, size: int) -> Work:
 
 
 def field_loss(make: ExampleInputs, size: int) -> Work:
-    """Relative errors of a few large fields."""
+    """Build a relative L2 loss over a few large fields."""
     count = 200_000 * size
     x, target = make.normal(2, count), make.normal(2, count, dtype=accumulator(make.dtype))
     loss, dx = make.sums(2), make.empty(2, count)
@@ -221,7 +221,7 @@ def field_loss(make: ExampleInputs, size: int) -> Work:
 
 
 def caching(make: ExampleInputs, size: int) -> Work:
-    """Keys and values of tokens, put into a cache as they are."""
+    """Build a write of keys and values to a floating-point KV cache."""
     x, at = make.normal(40 * size, 3, 2, 32), make.ops.to_device(np.arange(40 * size)[::-1].copy())
     keys, values = (make.empty(40 * size, 1, 2, 32) for _ in range(2))
     cache = CacheView(keys, values, at)
@@ -234,7 +234,7 @@ def caching(make: ExampleInputs, size: int) -> Work:
 
 
 def attention(make: ExampleInputs, size: int) -> Work:
-    """Causal, forward and backward."""
+    """Build the forward and backward pass of causal attention."""
     tokens, heads, dim = 40 * size, 2, 64
     shape = min(size, 8), tokens, heads, dim
     q, k, v, dout = (make.normal(*shape) for _ in range(4))
@@ -250,7 +250,7 @@ def attention(make: ExampleInputs, size: int) -> Work:
 
 
 def transform(make: ExampleInputs, size: int) -> Work:
-    """Fourier transforms of real images and back, as `SpectralConv` uses them."""
+    """Build a real 2-D FFT and its inverse, as used by `SpectralConv`."""
     x, fft = make.normal(2, 12 * size, 10 * size, 3, dtype=np.float32), make.ops.xp.fft
 
     def work() -> Sequence[Any]:
@@ -261,7 +261,7 @@ def transform(make: ExampleInputs, size: int) -> Work:
 
 
 def few_modes(make: ExampleInputs, size: int) -> Work:
-    """The lowest modes of real images, and the images that have only these."""
+    """Build a low-pass filter that keeps the lowest Fourier modes of real images."""
     modes, x = 4, make.normal(2, 12 * size, 10 * size, 3, dtype=np.float32)
     y, fft, space = make.ops.xp.empty_like(x), make.ops.xp.fft, make.ops.workspace()
     waves = Waves(make.ops, x.shape[1:3], modes, np.float32)
@@ -280,7 +280,7 @@ def few_modes(make: ExampleInputs, size: int) -> Work:
 
 
 def largest(make: ExampleInputs, size: int) -> Work:
-    """The largest elements of a gradient, and adding them elsewhere."""
+    """Build top-k selection, packing and unpacking of a gradient."""
     x, y = (make.normal(3000 * size, dtype=np.float32) for _ in range(2))
 
     def work() -> Sequence[Any]:
@@ -294,7 +294,7 @@ def largest(make: ExampleInputs, size: int) -> Work:
 
 
 def whole_sum(make: ExampleInputs, size: int) -> Work:
-    """Sums of arrays that are spread over the device."""
+    """Build whole-array sums that span many thread blocks."""
     x, sums = make.normal(30_000 * size, dtype=np.float32), make.sums(2)
     pixels = make.ops.to_device(np.arange(20_000 * size, dtype=np.uint8))
 
@@ -307,7 +307,7 @@ def whole_sum(make: ExampleInputs, size: int) -> Work:
 
 
 def rounding(make: ExampleInputs, size: int) -> Work:
-    """Weights as the passes take them: copies of 16 bits, which only GPUs have."""
+    """Build the conversion of master weights to their 16-bit copy."""
     x, y = make.normal(3000 * size, dtype=accumulator(make.dtype)), make.empty(3000 * size)
 
     def work() -> Sequence[Any]:
@@ -321,7 +321,7 @@ def rounding(make: ExampleInputs, size: int) -> Work:
 
 
 def graph(make: ExampleInputs, size: int) -> Work:
-    """Launches that are captured once, and run again on other numbers."""
+    """Build a CUDA graph that is captured once and replayed on changed inputs."""
     x, w = make.normal(32 * size, 32), make.normal(32, 32)
     h, y = make.empty(32 * size, 32), make.empty(32 * size, 32)
 

@@ -1,6 +1,7 @@
-"""The kernels of `mpidl.backend.table` in plain NumPy.
+"""NumPy implementations of the kernels in `mpidl.backend.table`.
 
-They run where no compiler was at hand, and are the reference for the tests of the others.
+They are the fallback if the C kernels are not built, and the reference in tests. Each function is
+documented by the method of the same name in `mpidl.backend.contract`.
 """
 
 from collections.abc import Callable

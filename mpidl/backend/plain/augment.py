@@ -1,4 +1,4 @@
-"""Augmentation of a batch."""
+"""NumPy kernels for batch augmentation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _GRAY = np.array([0.299, 0.587, 0.114])
 
 
 def _draw(samples: Indices, seed: int, epoch: int, stream: int) -> NDArray[np.uint64]:
-    """(n, 4) random words below 2^32."""
+    """Return (n, 4) random 32-bit words, four per sample."""
     numbers = samples.astype(np.uint64)
     return philox_words(numbers, numbers >> np.uint64(32), epoch, stream, seed)
 
@@ -31,7 +31,7 @@ def _below(words: NDArray[np.uint64], count: int) -> Indices:
 def _place(
     g: Any, samples: Indices, seed: int, epoch: int
 ) -> tuple[list[Indices], Indices, Indices, Indices]:
-    """Shifts of d, h, w; whether h and w are swapped; whether the source's h, w are mirrored."""
+    """Return the random shifts of d, h and w, and the flags for swap h/w, flip h and flip w."""
     move = _draw(samples, seed, epoch, _MOVE)
     shifts = [
         int(g[f"low_{a}"]) + _below(move[:, k], g[f"spread_{a}"]) for k, a in enumerate("dhw")
@@ -49,7 +49,7 @@ def _place(
 
 
 def _fold(at: Indices, size: int, edge: int) -> Indices:
-    """The elements within [0, size) that stand for `at`; -1 where there is none."""
+    """Map indices into [0, size) according to the edge mode. -1 means the fill value."""
     inside = (at >= 0) & (at < size)
     if edge == _EDGES["wrap"]:
         return at % size
@@ -69,7 +69,6 @@ def augment_gather(
     shift: float,
     fill: float,
 ) -> None:
-    """AugmentOps.augment_gather."""
     n, d, h, w, c = (int(g[name]) for name in "ndhwc")
     od, oh, ow = (int(g[name]) for name in ("od", "oh", "ow"))
     shifts, swap, mirrored_h, mirrored_w = _place(g, samples, seed, epoch)
@@ -106,7 +105,6 @@ def augment_vectors(
     g: Any,
     shift: float,
 ) -> None:
-    """AugmentOps.augment_vectors."""
     n, c = int(g["n"]), int(g["c"])
     _, swap, mirrored_h, mirrored_w = (
         part if isinstance(part, list) else part.reshape(-1, 1)
@@ -133,7 +131,6 @@ def augment_cutout(
     size: int,
     chance: int,
 ) -> None:
-    """AugmentOps.augment_cutout."""
     words = _draw(samples, seed, epoch, _CUTOUT)
     side = np.where(words[:, 2].astype(np.int64) < chance, size, 0)
     x.reshape(n, h, w, c)[_boxes(words[:, :2], (h, w), (side, side))] = 0
@@ -142,12 +139,12 @@ def augment_cutout(
 def _boxes(
     words: NDArray[np.uint64], extents: tuple[int, int], sizes: tuple[Indices, Indices]
 ) -> NDArray[np.bool_]:
-    """Which pixels (n, h, w) lie in a box for each sample.
+    """Return an (n, h, w) mask with one random box per sample.
 
     Args:
-        words: (n, 2), from which the middle of a box is drawn, of rows and of columns.
-        extents: h and w.
-        sizes: (n,) of the boxes, in rows and in columns.
+        words: (n, 2) random words that select the row and column of each box's center.
+        extents: Image height and width.
+        sizes: Heights and widths of the boxes, (n,) each.
     """
     box = np.ones((len(words), *extents), bool)
     for axis, (extent, size) in enumerate(zip(extents, sizes, strict=True)):
@@ -159,7 +156,7 @@ def _boxes(
 
 
 def _quantile(table: Indices, words: NDArray[np.uint64]) -> Indices:
-    """The places 2^-32 * words of the way through a table of numbers up to 2^30."""
+    """Interpolate `table` linearly at the relative positions words / 2^32."""
     at = words * np.uint64(len(table) - 1)
     index = (at >> np.uint64(32)).astype(np.int64)
     step = table[index + 1] - table[index]
@@ -179,13 +176,12 @@ def augment_mixup(
     count: int,
     chance: int,
 ) -> None:
-    """AugmentOps.augment_mixup."""
     words = _draw(samples, seed, epoch, _MIX)
     mixed = words[:, 1].astype(np.int64) < chance
     share[...] = np.where(mixed, _quantile(table, words[:, 0]) / (1 << 30), 1)
-    own = share.reshape(n, 1)
+    weight = share.reshape(n, 1)
     rows, others = x.reshape(n, size), other.reshape(n, size)
-    rows[...] = np.where(mixed[:, None], own * rows + (1 - own) * others, rows)
+    rows[...] = np.where(mixed[:, None], weight * rows + (1 - weight) * others, rows)
 
 
 def augment_cutmix(
@@ -203,7 +199,6 @@ def augment_cutmix(
     count: int,
     chance: int,
 ) -> None:
-    """AugmentOps.augment_cutmix."""
     words = _draw(samples, seed, epoch, _MIX)
     side = np.where(words[:, 1].astype(np.int64) < chance, _quantile(table, words[:, 0]), 0)
     box = _boxes(words[:, 2:], (h, w), ((h * side) >> 30, (w * side) >> 30))
@@ -224,15 +219,14 @@ def augment_jitter(
     contrast: float,
     saturation: float,
 ) -> None:
-    """AugmentOps.augment_jitter."""
     words = _draw(samples, seed, epoch, _JITTER) / 2.0**32
     spreads = np.array([brightness, contrast, saturation])
     bright, harsh, vivid = (1 + spreads * (2 * words[:, :3] - 1)).T[..., None, None]
     images = x.reshape(n, pixels, c)
 
     def gray(of: NDArr) -> NDArr:
-        found = of @ _GRAY if c == 3 else of.mean(axis=2)
-        return np.asarray(found[..., None])
+        luma = of @ _GRAY if c == 3 else of.mean(axis=2)
+        return np.asarray(luma[..., None])
 
     lit = black + bright * (images.astype(np.float64) - black)
     mean = gray(lit).mean(axis=1, keepdims=True)
@@ -243,7 +237,6 @@ def augment_jitter(
 def augment_noise(
     x: NDArr, samples: Indices, seed: int, epoch: int, n: int, size: int, std: float
 ) -> None:
-    """AugmentOps.augment_noise."""
     blocks = np.arange(-(-size // 4), dtype=np.uint64) | np.uint64(_NOISE)
     for k, number in enumerate(samples[:n]):
         low = np.full(len(blocks), number, np.uint64)

@@ -1,4 +1,4 @@
-"""Normalization."""
+"""NumPy kernels for element-wise operations, dropout, softmax, losses and normalization."""
 
 from __future__ import annotations
 
@@ -30,35 +30,29 @@ def _inner(x: NDArr) -> NDArr:
 
 
 def bias_act(y: NDArr, bias: NDArr, rows: int, cols: int, relu: int) -> None:
-    """PointwiseOps.bias_act."""
     y += bias
     if relu:
         np.maximum(y, 0, out=y)
 
 
 def relu_forward(x: NDArr, y: NDArr, n: int) -> None:
-    """PointwiseOps.relu_forward."""
     np.maximum(x, 0, out=y)
 
 
 def relu_backward(dy: NDArr, y: NDArr, dx: NDArr, n: int) -> None:
-    """PointwiseOps.relu_backward."""
     np.multiply(dy, y > 0, out=dx)
 
 
 def column_sums(x: NDArr, sums: NDArr, rows: int, cols: int) -> None:
-    """PointwiseOps.column_sums."""
     x.sum(axis=0, out=sums)
 
 
 def scale_u8(x: NDArr, y: NDArr, n: int, scale: float, shift: float) -> None:
-    """PointwiseOps.scale_u8."""
     np.multiply(x, y.dtype.type(scale), out=y, casting="same_kind")
     np.add(y, y.dtype.type(shift), out=y)
 
 
 def act_forward(x: NDArr, y: NDArr, n: int, kind: int) -> None:
-    """PointwiseOps.act_forward."""
     name = _ACTIVATION_NAMES[kind]
     if name == "relu":
         y[...] = np.maximum(x, 0)
@@ -77,7 +71,6 @@ def act_forward(x: NDArr, y: NDArr, n: int, kind: int) -> None:
 
 
 def act_backward(dy: NDArr, x: NDArr, y: NDArr, dx: NDArr, n: int, kind: int) -> None:
-    """PointwiseOps.act_backward."""
     slope: Any
     name = _ACTIVATION_NAMES[kind]
     if name == "relu":
@@ -101,7 +94,7 @@ def act_backward(dy: NDArr, x: NDArr, y: NDArr, dx: NDArr, n: int, kind: int) ->
 
 
 def philox(n: int, seed: int, step: int, stream: int) -> NDArray[np.uint32]:
-    """(n,) random words of Philox4x32-10 with counters (i // 4, step, stream)."""
+    """Return n random Philox4x32-10 words. Word i uses the counter (i // 4, step, stream)."""
     groups = np.arange((n + 3) // 4, dtype=np.uint64)
     words = philox_words(groups, groups >> np.uint64(32), step, stream, seed)
     return words.reshape(-1)[:n].astype(np.uint32)
@@ -110,7 +103,7 @@ def philox(n: int, seed: int, step: int, stream: int) -> NDArray[np.uint32]:
 def philox_words(
     first: NDArray[np.uint64], second: Any, third: Any, fourth: Any, seed: int
 ) -> NDArray[np.uint64]:
-    """(n, 4) words of Philox4x32-10 below 2^32, from counters of four words, taken modulo 2^32."""
+    """Return (n, 4) Philox4x32-10 words for four counter words, each taken modulo 2^32."""
     low = np.uint64(0xFFFFFFFF)
     c = [
         np.broadcast_to(np.asarray(word, np.uint64) & low, first.shape)
@@ -130,7 +123,6 @@ def philox_words(
 
 
 def dropout(x: NDArr, y: NDArr, n: int, keep: float, drawn: NDArr, stream: int) -> None:
-    """PointwiseOps.dropout."""
     limit = 0xFFFFFFFF if keep >= 1 else int(keep * 4294967296.0)
     seed, step, part = (int(number) for number in drawn)
     kept = philox(n, seed, step, stream + part).reshape(x.shape) < np.uint32(limit)
@@ -138,7 +130,6 @@ def dropout(x: NDArr, y: NDArr, n: int, keep: float, drawn: NDArr, stream: int) 
 
 
 def softmax_forward(x: NDArr, y: NDArr, rows: int, cols: int, logarithm: int) -> None:
-    """PointwiseOps.softmax_forward."""
     if x.size:
         shifted = x - x.max(axis=1, keepdims=True)
         total = np.exp(shifted).sum(axis=1, keepdims=True)
@@ -146,7 +137,6 @@ def softmax_forward(x: NDArr, y: NDArr, rows: int, cols: int, logarithm: int) ->
 
 
 def softmax_backward(dy: NDArr, y: NDArr, dx: NDArr, rows: int, cols: int, logarithm: int) -> None:
-    """PointwiseOps.softmax_backward."""
     if logarithm:
         dx[...] = dy - np.exp(y) * dy.sum(axis=1, keepdims=True)
     else:
@@ -167,14 +157,13 @@ def softmax_cross_entropy(
     scale: float,
     smoothing: float,
 ) -> None:
-    """LossOps.softmax_cross_entropy."""
     real = logits.dtype.type
     counted = labels >= 0
     shifted = logits - logits.max(axis=1, keepdims=True)
     total = np.exp(shifted).sum(axis=1, keepdims=True)
     target = np.full_like(logits, smoothing / classes)
     target[np.arange(rows), np.maximum(labels, 0)] += real(1 - smoothing)
-    # where the target is 0 a class may be ruled out: its logit is -infinity
+    # A masked class has a logit of -inf and a target of 0, whose product must not be NaN.
     parts = np.multiply(target, shifted, out=np.zeros_like(logits), where=target > 0)
     loss[...] = np.where(counted, np.log(total[:, 0]) - parts.sum(axis=1), 0)
     hit[...] = counted & (logits.argmax(axis=1) == labels)
@@ -192,7 +181,6 @@ def softmax_cross_entropy_shares(
     scale: float,
     smoothing: float,
 ) -> None:
-    """LossOps.softmax_cross_entropy_shares."""
     real = logits.dtype.type
     shifted = logits - logits.max(axis=1, keepdims=True)
     total = np.exp(shifted).sum(axis=1, keepdims=True)
@@ -214,7 +202,6 @@ def pair_loss(
     kind: int,
     delta: float,
 ) -> None:
-    """LossOps.pair_loss."""
     error = x - target
     name = _LOSS_NAMES[kind]
     if name == "relative_l2":
@@ -252,7 +239,6 @@ def row_norm_forward(
     eps: float,
     center: int,
 ) -> None:
-    """NormOps.row_norm_forward."""
     mean[...] = x.mean(axis=1) if center else 0
     rstd[...] = 1 / np.sqrt(((x - mean[:, None]) ** 2).mean(axis=1) + eps)
     y[...] = (x - mean[:, None]) * rstd[:, None] * gamma + (0 if beta is None else beta)
@@ -269,7 +255,6 @@ def row_norm_backward(
     cols: int,
     center: int,
 ) -> None:
-    """NormOps.row_norm_backward."""
     w, unit = dy * gamma, (x - mean[:, None]) * rstd[:, None]
     plain = w.mean(axis=1, keepdims=True) if center else 0
     dx[...] = rstd[:, None] * (w - plain - unit * (w * unit).mean(axis=1, keepdims=True))
@@ -285,14 +270,12 @@ def row_norm_parameters(
     rows: int,
     cols: int,
 ) -> None:
-    """NormOps.row_norm_parameters."""
     dgamma[...] = (dy * (x - mean[:, None]) * rstd[:, None]).sum(axis=0)
     if dbeta is not None:
         dbeta[...] = dy.sum(axis=0)
 
 
 def segment_moments(x: NDArr, mean: NDArr, m2: NDArr, segments: int, rows: int, cols: int) -> None:
-    """NormOps.segment_moments."""
     mean[...] = x.sum(axis=1) / max(rows, 1)
     m2[...] = ((x - mean[:, None]) ** 2).sum(axis=1)
 
@@ -308,7 +291,6 @@ def segment_affine(
     cols: int,
     relu: int,
 ) -> None:
-    """NormOps.segment_affine."""
     result = x * scale[:, None] + shift[:, None]
     if residual is not None:
         result = result + residual.reshape(result.shape)
@@ -326,7 +308,6 @@ def segment_dots(
     rows: int,
     cols: int,
 ) -> None:
-    """NormOps.segment_dots."""
     if y is not None:
         dy[...] = np.where(y.reshape(dy.shape) > 0, dy, 0)
     sum_dy[...] = dy.sum(axis=1)
@@ -344,5 +325,4 @@ def segment_dx(
     rows: int,
     cols: int,
 ) -> None:
-    """NormOps.segment_dx."""
     dx[...] = a[:, None] * dy + b[:, None] * x + c[:, None]

@@ -1,4 +1,4 @@
-"""Packing of gradients."""
+"""NumPy kernels for gradient compression."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ def _put(values: NDArr, y: NDArr, sign: int) -> None:
 def int8_pack(
     x: NDArr, scales: NDArr, q: NDArr, n: int, block: int, blocks: int, seed: int
 ) -> None:
-    """CompressOps.int8_pack."""
     rows = _by_block(x, block)
     scales[...] = np.abs(rows).max(1) / 127
     noise = np.random.default_rng(seed).random(rows.shape, np.float32)
@@ -42,14 +41,12 @@ def int8_pack(
 def int8_unpack(
     scales: NDArr, q: NDArr, y: NDArr, n: int, block: int, blocks: int, sign: int
 ) -> None:
-    """CompressOps.int8_unpack."""
     _put(np.repeat(scales, block)[:n] * q.view(np.int8), y, sign)
 
 
 def sign_pack(
     x: NDArr, scales: NDArr, bits: NDArr, n: int, block: int, blocks: int, count: int
 ) -> None:
-    """CompressOps.sign_pack."""
     elements = np.minimum(block, n - block * np.arange(blocks))
     scales[...] = np.abs(_by_block(x, block)).sum(1) / elements
     bits[...] = np.packbits(x >= 0, bitorder="little")
@@ -58,19 +55,16 @@ def sign_pack(
 def sign_unpack(
     scales: NDArr, bits: NDArr, y: NDArr, n: int, block: int, blocks: int, count: int, sign: int
 ) -> None:
-    """CompressOps.sign_unpack."""
     signs = np.unpackbits(bits, count=n, bitorder="little").astype(np.float32) * 2 - 1
     _put(np.repeat(scales, block)[:n] * signs, y, sign)
 
 
 def add_and_keep(values: NDArr, residual: NDArr, n: int) -> None:
-    """CompressOps.add_and_keep."""
     values += residual
     residual[...] = values
 
 
 def topk(x: NDArr, index: NDArr, value: NDArr, n: int, k: int) -> None:
-    """CompressOps.topk."""
     index[...] = np.sort(np.argpartition(np.abs(x), n - k)[n - k :])
     value[...] = x[index]
 
@@ -78,13 +72,11 @@ def topk(x: NDArr, index: NDArr, value: NDArr, n: int, k: int) -> None:
 def topk_feedback(
     x: NDArr, residual: NDArr, hint: NDArr, index: NDArr, value: NDArr, n: int, k: int
 ) -> None:
-    """CompressOps.topk_feedback."""
     add_and_keep(x, residual, n)
     topk(x, index, value, n, k)
 
 
 def topk_pack(index: NDArr, value: NDArr, packet: NDArr, k: int, room: int) -> None:
-    """CompressOps.topk_pack."""
     steps = np.diff(index, prepend=np.int32(-1)) - 1
     places = np.arange(k) + np.cumsum(steps // STEP_LIMIT)
     packet[...] = 0
@@ -94,7 +86,7 @@ def topk_pack(index: NDArr, value: NDArr, packet: NDArr, k: int, room: int) -> N
 
 
 def topk_pairs(packet: NDArr, n: int) -> tuple[NDArr, NDArr, bool]:
-    """Indices below n and values of a packet, and whether all values are finite."""
+    """Decode a packet into indices below n, their values, and whether all values are finite."""
     index = np.cumsum(packet[0].astype(np.int64) + 1) - 1
     value = packet[1].view(ml_dtypes.bfloat16).astype(np.float32)
     used = (value != 0) & (index < n)
@@ -102,18 +94,15 @@ def topk_pairs(packet: NDArr, n: int) -> tuple[NDArr, NDArr, bool]:
 
 
 def topk_unpack(packet: NDArr, y: NDArr, finite: NDArr, room: int, n: int, sign: int) -> None:
-    """CompressOps.topk_unpack."""
     index, value, finite[0] = topk_pairs(packet, n)
     y[index] += sign * value
 
 
 def half_pack(x: NDArr, out: NDArr, n: int, bfloat16: int) -> None:
-    """CompressOps.half_pack."""
     with np.errstate(over="ignore"):
         rounded: NDArr = x.astype(BFLOAT16 if bfloat16 else np.float16)
     out[...] = rounded.view(np.uint16)
 
 
 def half_unpack(x: NDArr, y: NDArr, n: int, bfloat16: int, sign: int) -> None:
-    """CompressOps.half_unpack."""
     _put(x.view(BFLOAT16 if bfloat16 else np.float16).astype(np.float32), y, sign)

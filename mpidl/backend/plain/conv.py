@@ -1,4 +1,4 @@
-"""Convolution, columns and pooling; g is a record of kernels/geometry.h."""
+"""NumPy kernels for convolution, im2col and pooling. `g` is a struct of kernels/geometry.h."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ ALL = slice(None)
 
 
 def _sizes(g: NDArr, names: str) -> tuple[int, ...]:
-    """Fields of a record."""
+    """Return the fields of `g` that are listed in the space-separated string `names`."""
     return tuple(int(g[name]) for name in names.split())
 
 
 def _taps(g: NDArr) -> Iterator[tuple[Any, Any]]:
-    """For each tap of a kernel, its position and the slices of a padded input that it meets."""
+    """Yield each kernel position and the slices of the padded input that it multiplies."""
     stride, dilation, out = (_sizes(g, names) for names in ("sd sh sw", "dd dh dw", "od oh ow"))
     for position in np.ndindex(*_sizes(g, "kd kh kw")):
         starts = [tap * gap for tap, gap in zip(position, dilation, strict=True)]
@@ -33,13 +33,13 @@ def _grid(columns: NDArr, g: NDArr) -> NDArr:
 
 
 def _group(x: NDArr, g: NDArr) -> NDArr:
-    """The channels that are taken, a view."""
+    """Return a view of the input channels of the group that `g` selects."""
     first, c = _sizes(g, "first c")
     return x.reshape(_sizes(g, "n d h w channels"))[..., first : first + c]
 
 
 def im2col(x: NDArr, columns: NDArr, g: NDArr) -> None:
-    """The inputs under each output pixel; 0 outside."""
+    """Copy the zero-padded receptive field of each output pixel into a row of `columns`."""
     pad = _sizes(g, "pd ph pw")
     padded = np.pad(_group(x, g), ((0, 0), *((p, p) for p in pad), (0, 0)))
     grid = _grid(columns, g)
@@ -48,7 +48,7 @@ def im2col(x: NDArr, columns: NDArr, g: NDArr) -> None:
 
 
 def col2im(columns: NDArr, dx: NDArr, g: NDArr) -> None:
-    """The transpose of im2col."""
+    """Apply the transpose of im2col, summing overlapping contributions."""
     size, pad = _sizes(g, "d h w"), _sizes(g, "pd ph pw")
     wide = (s + 2 * p for s, p in zip(size, pad, strict=True))
     padded = np.zeros((int(g["n"]), *wide, int(g["c"])), dx.dtype)
@@ -66,7 +66,7 @@ def _columns(x: NDArr, g: NDArr) -> NDArr:
 
 
 def conv2d_forward(x: NDArr, w: NDArr, b: NDArr | None, out: NDArr, g: NDArr, relu: int) -> None:
-    """A convolution of one group, with bias and ReLU."""
+    """Compute an ungrouped convolution with optional bias and ReLU."""
     outputs = int(g["outputs"])
     flat = out.reshape(-1, outputs)
     np.matmul(_columns(x, g), w.reshape(-1, outputs), out=flat)
@@ -77,13 +77,11 @@ def conv2d_forward(x: NDArr, w: NDArr, b: NDArr | None, out: NDArr, g: NDArr, re
 
 
 def conv2d_backward_input(dy: NDArr, w: NDArr, out: NDArr, g: NDArr) -> None:
-    """Gradient of the input of conv2d_forward."""
     outputs = int(g["outputs"])
     col2im(dy.reshape(-1, outputs) @ w.reshape(-1, outputs).T, out, g)
 
 
 def conv2d_backward_weights(x: NDArr, dy: NDArr, dw: NDArr, db: NDArr | None, g: NDArr) -> None:
-    """Gradients of weights and bias of conv2d_forward."""
     flat = dy.reshape(-1, int(g["outputs"]))
     np.matmul(_columns(x, g).T, flat, out=dw.reshape(-1, flat.shape[1]))
     if db is not None:
@@ -91,19 +89,17 @@ def conv2d_backward_weights(x: NDArr, dy: NDArr, dw: NDArr, db: NDArr | None, g:
 
 
 def _tiles(x: NDArr, g: NDArr) -> NDArr:
-    """(n, oh, ow, c, k * k): a copy with the elements of each window last, row by row."""
+    """Return the pooling windows of x as a copy of shape (n, oh, ow, c, k * k)."""
     n, oh, ow, c, k = _sizes(g, "n oh ow c k")
     cut = x[:, : oh * k, : ow * k].reshape(n, oh, k, ow, k, c)
     return cut.transpose(0, 1, 3, 5, 2, 4).reshape(n, oh, ow, c, k * k)
 
 
 def maxpool2d_forward(x: NDArr, out: NDArr, g: NDArr) -> None:
-    """ConvOps.maxpool2d_forward."""
     _tiles(x, g).max(axis=-1, out=out)
 
 
 def maxpool2d_backward(dy: NDArr, x: NDArr, y: NDArr, out: NDArr, g: NDArr, relu: int) -> None:
-    """ConvOps.maxpool2d_backward."""
     n, oh, ow, c, k = _sizes(g, "n oh ow c k")
     spread = np.zeros((*y.shape, k * k), dy.dtype)
     source = dy * (y > 0) if relu else dy
@@ -123,7 +119,6 @@ def _windows(g: NDArr) -> Iterator[tuple[int, int, slice, slice]]:
 
 
 def maxpool_forward(x: NDArr, y: NDArr, place: NDArr, g: NDArr) -> None:
-    """ConvOps.maxpool_forward."""
     n, width, channels = _sizes(g, "n w c")
     for oy, ox, rows, cols in _windows(g):
         wide = cols.stop - cols.start
@@ -134,7 +129,6 @@ def maxpool_forward(x: NDArr, y: NDArr, place: NDArr, g: NDArr) -> None:
 
 
 def maxpool_backward(dy: NDArr, place: NDArr, dx: NDArr, g: NDArr) -> None:
-    """ConvOps.maxpool_backward."""
     n, height, width, channels = _sizes(g, "n h w c")
     flat = np.zeros((n, height * width, channels), dx.dtype)
     samples, _, _, depths = np.indices(dy.shape)
@@ -143,13 +137,11 @@ def maxpool_backward(dy: NDArr, place: NDArr, dx: NDArr, g: NDArr) -> None:
 
 
 def avgpool_forward(x: NDArr, y: NDArr, g: NDArr) -> None:
-    """ConvOps.avgpool_forward."""
     for oy, ox, rows, cols in _windows(g):
         y[:, oy, ox] = x[:, rows, cols].mean(axis=(1, 2))
 
 
 def avgpool_backward(dy: NDArr, dx: NDArr, g: NDArr) -> None:
-    """ConvOps.avgpool_backward."""
     dx[...] = 0
     for oy, ox, rows, cols in _windows(g):
         count = (rows.stop - rows.start) * (cols.stop - cols.start)
@@ -157,10 +149,8 @@ def avgpool_backward(dy: NDArr, dx: NDArr, g: NDArr) -> None:
 
 
 def pixel_mean(x: NDArr, out: NDArr, n: int, pixels: int, c: int) -> None:
-    """ConvOps.pixel_mean."""
     x.reshape(n, pixels, c).mean(axis=1, out=out.reshape(n, c))
 
 
 def pixel_mean_back(dy: NDArr, out: NDArr, n: int, pixels: int, c: int) -> None:
-    """ConvOps.pixel_mean_back."""
     out.reshape(n, pixels, c)[...] = (dy.reshape(n, c) / pixels)[:, None]

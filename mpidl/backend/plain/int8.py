@@ -1,4 +1,4 @@
-"""Products with int8 weights."""
+"""NumPy kernels for matmul and convolution with int8 weights."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 from mpidl.backend.plain.conv import im2col
 
 NDArr = NDArray[Any]
-SMALLEST = np.float32(1e-36)  # peak that is not taken for 0
+SMALLEST = np.float32(1e-36)  # rows whose largest magnitude is at most this count as zero
 
 
 def quantize_rows(rows: NDArr) -> tuple[NDArr, NDArr]:
-    """Whole numbers of each row, and its scale: NaN where the row is not finite."""
+    """Return the int8 values and scale of each row. Non-finite rows get a NaN scale."""
     peak = np.abs(rows.astype(np.float32)).max(axis=1, initial=0)
     bad = ~np.isfinite(peak)
     used = ~bad & (peak > SMALLEST)
@@ -25,7 +25,7 @@ def quantize_rows(rows: NDArr) -> tuple[NDArr, NDArr]:
 
 
 def _matrix(w: NDArr) -> NDArr:
-    """(inputs, columns) of panels, with the padding."""
+    """Unpack weight panels to a padded (inputs, columns) matrix."""
     panels, groups = w.shape[:2]
     split = w.reshape(panels, groups, 32, 4).transpose(1, 3, 0, 2)
     return split.reshape(groups * 4, panels * 32).astype(np.int64)
@@ -55,7 +55,6 @@ def int8_dense(
     groups: int,
     relu: int,
 ) -> None:
-    """Int8Ops.int8_dense."""
     numbers, scale = quantize_rows(x)
     _finish(numbers @ _matrix(w)[:k, :cols], scale, scales, bias, out, relu)
 
@@ -74,7 +73,6 @@ def int8_conv(
     outs: int,
     relu: int,
 ) -> None:
-    """Int8Ops.int8_conv."""
     n, outputs = int(g["n"]), int(g["outputs"])
     numbers, scale = quantize_rows(x.reshape(n, x[:1].size))
     k = int(g["kd"] * g["kh"] * g["kw"] * g["c"])
@@ -84,9 +82,9 @@ def int8_conv(
     run = int(g["c"] * (g["kw"] if g["dw"] == 1 else 1))
     padded = _matrix(w).reshape(k // run, -1, panels * 32)
     sums = columns @ padded[:, :run, :outputs].reshape(k, outputs)
-    found = np.empty((n * pixels, outputs), out.dtype)
-    _finish(sums, np.repeat(scale, pixels), scales, bias, found, relu)
+    unpooled = np.empty((n * pixels, outputs), out.dtype)
+    _finish(sums, np.repeat(scale, pixels), scales, bias, unpooled, relu)
     height, width = int(g["oh"]) // pool * pool, int(g["ow"]) // pool * pool
-    image = found.reshape(-1, int(g["oh"]), int(g["ow"]), outputs)[:, :height, :width]
+    image = unpooled.reshape(-1, int(g["oh"]), int(g["ow"]), outputs)[:, :height, :width]
     windows = image.reshape(len(image), height // pool, pool, width // pool, pool, outputs)
     out.reshape(n * outs, outputs)[...] = windows.max(axis=(2, 4)).reshape(n * outs, outputs)

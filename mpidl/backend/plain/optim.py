@@ -1,4 +1,4 @@
-"""Optimizer steps and norms of slots."""
+"""NumPy kernels for optimizer steps and per-tensor norms."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ def sgd_step(
     weight_decay: float,
     nesterov: int,
 ) -> None:
-    """OptimOps.sgd_step."""
     real = p.dtype.type
     grad = g + real(weight_decay) * p
     v *= real(momentum)
@@ -43,7 +42,6 @@ def adam_step(
     fix2: float,
     decoupled: int,
 ) -> None:
-    """OptimOps.adam_step."""
     real = p.dtype.type
     grad = g if decoupled else g + real(decay) * p
     m[...] = real(beta1) * m + real(1 - beta1) * grad
@@ -67,7 +65,6 @@ def adam_direction(
     fix1: float,
     fix2: float,
 ) -> None:
-    """OptimOps.adam_direction."""
     real = p.dtype.type
     m[...] = real(beta1) * m + real(1 - beta1) * g
     v[...] = real(beta2) * v + real(1 - beta2) * g * g
@@ -84,7 +81,7 @@ def step_control(
     beta2: float,
     interval: int,
 ) -> None:
-    """DeviceOptimOps.control_step."""
+    """Compute the control array of a step; see `DeviceOptimOps.control_step`."""
     updates, halted, scale, good = held
     missing = float(sums[4]) / float(sums[7]) if sums[7] > 0 else 1.0  # as StepScalars.correction
     norm = np.sqrt(squares[0]) / scale * missing
@@ -112,7 +109,7 @@ def controlled_sgd(
     weight_decay: float,
     nesterov: int,
 ) -> None:
-    """As `sgd_step`, with what the step's control says."""
+    """Run `sgd_step` with the learning rate and gradient scale of a control array."""
     applies, factor, lr = control[:3]
     if applies:
         sgd_step(p, p.dtype.type(factor) * g, v, n, lr, momentum, weight_decay, nesterov)
@@ -131,7 +128,7 @@ def controlled_adam(
     decay: float,
     decoupled: int,
 ) -> None:
-    """As `adam_step`, with what the step's control says."""
+    """Run `adam_step` with the scalars of a control array."""
     applies, factor, lr, fix1, fix2 = control
     if applies:
         grad = p.dtype.type(factor) * g
@@ -151,7 +148,7 @@ def controlled_direction(
     eps: float,
     decay: float,
 ) -> None:
-    """As `adam_direction`, with what the step's control says."""
+    """Run `adam_direction` with the scalars of a control array."""
     applies, factor, _, fix1, fix2 = control
     if applies:
         adam_direction(
@@ -160,31 +157,28 @@ def controlled_direction(
 
 
 def controlled_descent(p: NDArr, u: NDArr, control: NDArr, n: int) -> None:
-    """DeviceOptimOps.descend."""
+    """Compute p -= u, unless the control array skips the update."""
     if control[0]:
         p -= u
 
 
 def slot_join(parts: NDArr, first: NDArr, out: NDArr, slots: int) -> None:
-    """The sums of parts[first[s] : first[s + 1]]."""
+    """Compute out[s] = sum of parts[first[s] : first[s + 1]]."""
     for slot in range(slots):
         out[slot] = parts[first[slot] : first[slot + 1]].sum()
 
 
 def sparse_sgd(p: NDArr, g: NDArr, n: int, lr: float) -> None:
-    """OptimOps.sparse_sgd."""
     places = np.flatnonzero(g)
     p[places] -= p.dtype.type(lr) * g[places]
 
 
 def slot_squares(x: NDArr, starts: NDArr, stops: NDArr, squares: NDArr, slots: int) -> None:
-    """OptimOps.slot_squares."""
     for slot in range(slots):
         part = x[starts[slot] : stops[slot]].astype(np.float64)
         squares[slot] = part @ part
 
 
 def slot_scale(x: NDArr, starts: NDArr, stops: NDArr, factors: NDArr, slots: int) -> None:
-    """OptimOps.slot_scale."""
     for slot in range(slots):
         x[starts[slot] : stops[slot]] *= x.dtype.type(factors[slot])

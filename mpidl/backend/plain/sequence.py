@@ -1,4 +1,4 @@
-"""Embeddings, attention, recurrent cells."""
+"""NumPy kernels for embeddings, attention and recurrent cells."""
 
 from __future__ import annotations
 
@@ -14,12 +14,10 @@ NDArr = NDArray[Any]
 
 
 def embedding_forward(table: NDArr, ids: NDArr, y: NDArr, count: int, width: int) -> None:
-    """SequenceOps.embedding_forward."""
     np.take(table, ids.reshape(-1), axis=0, out=y.reshape(count, width))
 
 
 def embedding_backward(dy: NDArr, ids: NDArr, dtable: NDArr, count: int, width: int) -> None:
-    """SequenceOps.embedding_backward."""
     np.add.at(dtable, ids.reshape(-1), dy.reshape(count, width))
 
 
@@ -32,7 +30,6 @@ def _scores(q: NDArr, k: NDArr, scale: float, causal: int) -> NDArr:
 
 
 def attention_forward(q: NDArr, k: NDArr, v: NDArr, out: NDArr, lse: NDArr, *rest: Any) -> None:
-    """SequenceOps.attention_forward."""
     scores = _scores(q, k, *rest[-2:])
     if scores.size:
         top = scores.max(axis=-1)
@@ -50,7 +47,6 @@ def cached_attention(
     visible: NDArr,
     *rest: Any,
 ) -> None:
-    """SequenceOps.cached_attention."""
     tokens, slots, heads, dim, rows, columns, block, scale = rest
     q, out = q.reshape(tokens, heads, dim), out.reshape(tokens, heads, dim)
     keys, values = (array.reshape(slots, heads, dim) for array in (keys, values))
@@ -75,10 +71,10 @@ def cached_attention_int8(
     value_steps: NDArr,
     *rest: Any,
 ) -> None:
-    """SequenceOps.cached_attention, of int8."""
+    """Dequantize an int8 KV cache and run `cached_attention`."""
     wide = [
-        held.reshape(*steps.shape, -1) * steps.astype(q.dtype)[..., None]
-        for held, steps in ((keys, key_steps), (values, value_steps))
+        quantized.reshape(*steps.shape, -1) * steps.astype(q.dtype)[..., None]
+        for quantized, steps in ((keys, key_steps), (values, value_steps))
     ]
     cached_attention(q, *wide, *rest)
 
@@ -92,12 +88,11 @@ def cache_int8(
     value_steps: NDArr,
     *rest: int,
 ) -> None:
-    """SequenceOps.cache_int8."""
     tokens, slots, heads, dim = rest
     parts = x.reshape(tokens, 3, heads * dim)
-    for part, held, steps in ((1, keys, key_steps), (2, values, value_steps)):
+    for part, quantized, steps in ((1, keys, key_steps), (2, values, value_steps)):
         numbers, scale = quantize_rows(parts[:, part].reshape(tokens * heads, dim))
-        held.reshape(slots, heads, dim)[at] = numbers.reshape(tokens, heads, dim)
+        quantized.reshape(slots, heads, dim)[at] = numbers.reshape(tokens, heads, dim)
         steps.reshape(slots, heads)[at] = scale.reshape(tokens, heads)
 
 
@@ -113,7 +108,6 @@ def attention_backward(
     dv: NDArr,
     *rest: Any,
 ) -> None:
-    """SequenceOps.attention_backward."""
     scale = rest[-2]
     p = np.exp(_scores(q, k, *rest[-2:]) - lse[..., None])
     dv[...] = np.einsum("nhqk,nqhd->nkhd", p, dout)
@@ -124,7 +118,6 @@ def attention_backward(
 
 
 def lstm_forward(gates: NDArr, c_before: NDArr, c: NDArr, h: NDArr, rows: int, hidden: int) -> None:
-    """SequenceOps.lstm_forward."""
     i, f, g, o = (gates[:, k * hidden : (k + 1) * hidden] for k in range(4))
     i[...], f[...], g[...], o[...] = _sigmoid(i), _sigmoid(f), np.tanh(g), _sigmoid(o)
     c[...] = f * c_before + i * g
@@ -134,7 +127,6 @@ def lstm_forward(gates: NDArr, c_before: NDArr, c: NDArr, h: NDArr, rows: int, h
 def lstm_backward(
     gates: NDArr, c_before: NDArr, c: NDArr, dh: NDArr, dc: NDArr, rows: int, hidden: int
 ) -> None:
-    """SequenceOps.lstm_backward."""
     i, f, g, o = (gates[:, k * hidden : (k + 1) * hidden].copy() for k in range(4))
     t = np.tanh(c)
     d = dc + dh * o * (1 - t * t)
@@ -151,7 +143,6 @@ def lstm_backward(
 def gru_forward(
     x_gates: NDArr, h_gates: NDArr, h_before: NDArr, h: NDArr, rows: int, hidden: int
 ) -> None:
-    """SequenceOps.gru_forward."""
     (ar, az, an), (br, bz, bn) = (
         [g[:, k * hidden : (k + 1) * hidden] for k in range(3)] for g in (x_gates, h_gates)
     )
@@ -163,7 +154,6 @@ def gru_forward(
 def gru_backward(
     x_gates: NDArr, h_gates: NDArr, h_before: NDArr, dh: NDArr, rows: int, hidden: int
 ) -> None:
-    """SequenceOps.gru_backward."""
     r, z, new = (x_gates[:, k * hidden : (k + 1) * hidden].copy() for k in range(3))
     dn = dh * (1 - z) * (1 - new * new)
     dr, dz = dn * h_gates[:, 2 * hidden :] * r * (1 - r), dh * (h_before - new) * z * (1 - z)

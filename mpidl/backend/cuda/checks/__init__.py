@@ -1,1 +1,1 @@
-"""What a GPU can be trusted with: its kernels and ways are tried once, and the verdict is kept."""
+"""The GPU self-test, which checks every kernel and fast path once and caches the results."""

@@ -1,4 +1,4 @@
-"""Has a GPU prove itself before it is used: once, in a process of its own (`trials`)."""
+"""Run the GPU self-test (`trials`) in a subprocess before the GPU is first used."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from mpidl.errors import UNDECODABLE, BackendError
 from mpidl.log import logger
 
 COMMAND = (sys.executable, "-m", "mpidl.backend.cuda.checks.trials")
-PATIENCE = 60.0  # seconds for one trial, in which its kernels may have to be compiled
+PATIENCE = 60.0  # timeout of one test in seconds, including kernel compilation
 RESTARTS = 8
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """What `trials` says before and after each trial."""
+    """A record that the `trials` process prints before and after each test."""
 
     begin: str = ""
     end: str = ""
@@ -41,29 +41,31 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def finding(self) -> TrialResult:
-        """What a trial has found, at its end."""
+        """The test result in an end record."""
         numbers = {"gap": self.gap, "seconds": self.seconds, "without": self.without}
         return TrialResult(name=self.end, problem=self.problem, **numbers)
 
 
 def prove(device: int, *, again: bool = False) -> GpuVerdict:
-    """What may be used on a GPU. This process must not have used it yet.
+    """Return the self-test results of a GPU, running the self-test if they are not cached.
+
+    This process must not have used the GPU yet.
 
     Args:
-        again: Try everything, whatever is known from before.
+        again: Rerun the self-test even if results are cached.
 
     Raises:
-        BackendError: The GPU does not answer.
+        BackendError: The GPU does not respond.
     """
     gpu = identity(device)
-    if not again and (held := load_verdict(gpu)) is not None:
-        return held
+    if not again and (cached := load_verdict(gpu)) is not None:
+        return cached
     with alone(gpu):
-        if not again and (held := load_verdict(gpu)) is not None:
-            return held
+        if not again and (cached := load_verdict(gpu)) is not None:
+            return cached
         logger.notice(
-            f"trying the kernels on GPU {device}, once for this machine and these versions; "
-            "with few cores that takes some minutes"
+            f"testing the kernels on GPU {device} (once per machine and software version); "
+            "this can take a few minutes"
         )
         verdict = GpuVerdict(gpu, tuple(_try_all(device)))
         save_verdict(verdict)
@@ -71,7 +73,7 @@ def prove(device: int, *, again: bool = False) -> GpuVerdict:
 
 
 def _try_all(device: int) -> Iterator[TrialResult]:
-    """Run `trials`, and again for the rest where one of them has taken the process with it."""
+    """Run all tests, restarting the subprocess for the remaining tests if one kills it."""
     done: list[str] = []
     for _ in range(RESTARTS):
         process = _Trials(device, done)
@@ -80,11 +82,11 @@ def _try_all(device: int) -> Iterator[TrialResult]:
             yield finding
         if process.complete:
             return
-    yield TrialResult(name="the GPU", problem=f"{RESTARTS} trials have ended their process")
+    yield TrialResult(name="the GPU", problem=f"the self-test process crashed {RESTARTS} times")
 
 
 class _Trials:
-    """One process of `trials`: iterates over its findings."""
+    """One `trials` subprocess. Iterating yields its test results."""
 
     def __init__(self, device: int, done: list[str]) -> None:
         self.complete = False
@@ -125,27 +127,27 @@ class _Trials:
                     now = ""
             status = self._process.wait(PATIENCE)
             self.complete = status == 0
-            problem = "" if status in (0, AGAIN) else self._last_words(status)
+            problem = "" if status in (0, AGAIN) else self._describe_exit(status)
         except (queue.Empty, subprocess.TimeoutExpired):
-            problem = f"no end within {PATIENCE:.0f} s"
+            problem = f"timed out after {PATIENCE:.0f} s"
         finally:
             with suppress(OSError):
                 self._process.kill()
             self._process.wait()
         if problem and now in ("", "start"):
-            raise BackendError(f"the GPU does not answer: {problem}", where="trials of the GPU")
+            raise BackendError(f"the GPU does not respond: {problem}", where="GPU self-test")
         if problem:
             yield TrialResult(name=now, problem=problem)
 
     def _next(self) -> _Line | None:
-        """The next record; None at the end of the process."""
+        """Return the next record, or None when the subprocess has closed its output."""
         while (text := self._lines.get(timeout=PATIENCE)) is not None:
             if text.startswith(MARK):
                 with suppress(*UNDECODABLE):
                     return msgspec.json.decode(text.removeprefix(MARK), type=_Line)
         return None
 
-    def _last_words(self, status: int) -> str:
+    def _describe_exit(self, status: int) -> str:
         words = next((line for line in reversed(self._errors) if line), "")
         how = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
         return f"its process ended ({how}{': ' + words if words else ''})"

@@ -1,9 +1,9 @@
-"""`python -m mpidl.backend.cuda.checks.trials DEVICE [SKIPPED...]`: tries everything on a GPU.
+"""The GPU self-test: `python -m mpidl.backend.cuda.checks.trials DEVICE [SKIPPED...]`.
 
-It is a process of its own: a kernel may crash, or never end, and after an invalid access a process
-cannot use the device any more. So whoever starts this reads one line of JSON before and after each
-trial, and knows which one it was. Every kernel of the table and every operation is compared with
-plain NumPy; ways that have an alternative are timed.
+Every kernel and operation is compared with NumPy, and fast paths are timed against their fallbacks.
+The test runs in a separate process because a kernel may crash or hang, and an invalid memory access
+makes the device unusable for that process. It prints a JSON line before and after each test, so the
+parent knows which test failed.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 
 MARK = "TRIAL "
-AGAIN = 3  # exit status: the device answers no more, the rest needs a new process
+AGAIN = 3  # exit status: the CUDA context is broken, so the remaining tests need a new process
 DRAWS: tuple[Draw, ...] = ((10, 20, 3, 0), (69, 33, 4, 1), (400, 70, 5, 2))
-LARGE = 64  # factor of the size of an operation that is timed
+LARGE = 64  # size multiplier for timed operations
 Trial = Callable[[], dict[str, Any]]
 
 
 def say(**record: Any) -> None:
-    """One line for whoever has started this process."""
+    """Print one JSON record for the parent process."""
     print(MARK + json.dumps(record), flush=True)
 
 
 def compile_all(ops: Any) -> dict[str, Any]:
-    """Compile the families of kernels side by side: one after the other takes half a minute.
+    """Compile all kernel families in parallel, which would take half a minute sequentially.
 
-    CuPy keeps what it has compiled; what fails here fails again in the trial of a kernel.
+    CuPy caches the results. Compile errors are ignored here and reappear in the kernel's test.
     """
     from cupy.cuda import Device
 
@@ -58,12 +58,12 @@ def compile_all(ops: Any) -> dict[str, Any]:
             for dtype in (np.dtype(np.float32), *ops.half_types[-1:])
         ]
         for _ in as_completed(compiled):
-            say(begin=COMPILING)  # it goes on, however few cores there are
+            say(begin=COMPILING)  # heartbeat that resets the parent's timeout
     return {}
 
 
 def trials(ops: Any) -> Iterator[tuple[str, Trial]]:
-    """Every trial with its name, simple ones first."""
+    """Yield the name and function of every test, simplest first."""
     yield COMPILING, lambda: compile_all(ops)
     for name in sorted(CASES):
         if CUDA in KERNELS[name].backends or KERNELS[name].passes:
@@ -76,7 +76,7 @@ def trials(ops: Any) -> Iterator[tuple[str, Trial]]:
 
 
 def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
-    """In float32, and in the best type of 16 bits that the device has."""
+    """Test a kernel in float32 and in the device's preferred 16-bit dtype."""
     halves = ops.half_types[-1:] if stores_halves(name) else ()
     gaps = [
         try_kernel(ops, name, dtype, draw)
@@ -87,14 +87,14 @@ def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
 
 
 def _compare(ops: Any, operation: Operation, dtype: Any) -> float:
-    """The gap between an operation and plain NumPy, which starts from the same numbers."""
+    """Return the error of an operation against NumPy, relative to the rounding tolerance."""
     from mpidl.backend.numpy_ops import NumpyOps
 
     plain = operation(ExampleInputs(NumpyOps(use_c=False), rounded=dtype), 1)()
-    found = operation(ExampleInputs(ops, dtype, dtype), 1)()
+    results = operation(ExampleInputs(ops, dtype, dtype), 1)()
     return max(
         gap(np.asarray(wanted), ops.to_host(got), min(got.dtype, dtype, key=_size))
-        for wanted, got in zip(plain, found, strict=True)
+        for wanted, got in zip(plain, results, strict=True)
     )
 
 
@@ -103,7 +103,7 @@ def _size(dtype: Any) -> int:
 
 
 def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
-    """By the ways that have no alternative."""
+    """Test an operation with all fast paths disabled."""
     ways = dict(ops.ways)
     ops.ways.update(dict.fromkeys(ways, False))
     try:
@@ -114,21 +114,21 @@ def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
 
 
 def _try_way(ops: Any, name: str, way: GpuWay) -> dict[str, Any]:
-    """Compare with plain NumPy, and time it beside the alternative."""
+    """Compare a fast path with NumPy, and time it against its fallback."""
     ops.ways[name] = True
     dtypes = (np.dtype(np.float32), *(() if way.single else ops.half_types[-1:]))
-    found: dict[str, Any] = {"gap": max(_compare(ops, way.trial, dtype) for dtype in dtypes)}
+    result: dict[str, Any] = {"gap": max(_compare(ops, way.trial, dtype) for dtype in dtypes)}
     if not way.timed:
-        return found
+        return result
     seconds = []
     for ops.ways[name] in (True, False):
         seconds.append(measure(ops, way.trial(ExampleInputs(ops, dtypes[-1], dtypes[-1]), LARGE)))
     ops.ways[name] = True
-    return found | {"seconds": seconds[0], "without": seconds[1]}
+    return result | {"seconds": seconds[0], "without": seconds[1]}
 
 
 def measure(ops: Any, work: Callable[[], Any], rounds: int = 7) -> float:
-    """Seconds of some work on the device: the median, after it has run once."""
+    """Return the median run time of `work` on the device in seconds, after one warm-up run."""
     work()
     taken = []
     for _ in range(rounds):
@@ -141,11 +141,7 @@ def measure(ops: Any, work: Callable[[], Any], rounds: int = 7) -> float:
 
 
 def run(device: int, skipped: frozenset[str]) -> int:
-    """Try everything but `skipped` on a device.
-
-    Returns:
-        The exit status.
-    """
+    """Run all tests except `skipped` on a device, and return the exit status."""
     from mpidl.backend.cupy_ops import CupyOps
 
     say(begin="start")
@@ -157,19 +153,19 @@ def run(device: int, skipped: frozenset[str]) -> int:
             continue
         say(begin=name)
         try:
-            found = trial()
+            result = trial()
         except Exception as error:
             lines = str(error).strip().splitlines() or [""]
             say(end=name, problem=f"{type(error).__name__}: {lines[0]}"[:300])
-            if not _answers(ops):
+            if not _is_usable(ops):
                 return AGAIN
         else:
-            say(end=name, **found)
+            say(end=name, **result)
     return 0
 
 
-def _answers(ops: Any) -> bool:
-    """Whether the device still works for this process."""
+def _is_usable(ops: Any) -> bool:
+    """Return whether this process can still use the device."""
     try:
         ops.synchronize()
     except Exception:

@@ -1,7 +1,7 @@
-"""What trials have found on a GPU, kept in the user's cache folder.
+"""Results of the GPU self-test, cached in the user's cache directory.
 
-One file for each machine, GPU, driver, and version of CuPy, mpidl and its kernels. A file that
-cannot be read as such counts as none.
+There is one file per combination of machine, GPU, driver, CuPy version, mpidl version and kernel
+sources. An unreadable file counts as a cache miss.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import hashlib
 import os
 import platform
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -24,20 +24,19 @@ from mpidl.backend.cuda.checks.ways import WAYS
 from mpidl.errors import UNDECODABLE
 from mpidl.files import write_file
 
-COMPILING = "compiling"  # the trial that only saves time: what it cannot compile fails by itself
-PATIENCE = 600  # seconds for which ranks wait for the one that tries their GPU
+COMPILING = "compiling"  # name of the precompilation step, whose failure is ignored
+PATIENCE = 600  # seconds that ranks wait while another rank tests their GPU
 
 
 class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What one trial has found.
+    """The result of one test.
 
     Attributes:
-        name: What was tried.
-        gap: Difference from plain NumPy, as a multiple of what rounding explains.
-        seconds: Duration in seconds of an operation by the way that was tried; 0 where it was not
-            timed.
-        without: The same by its alternative.
-        problem: Why it did not end well; empty where it did.
+        name: The kernel, operation or fast path that was tested.
+        gap: Error against NumPy as a multiple of the rounding tolerance. Above 1 is a failure.
+        seconds: Run time with the fast path, or 0 if it was not timed.
+        without: Run time in seconds with the fallback.
+        problem: Why the test did not complete, or empty if it did.
     """
 
     name: str
@@ -48,21 +47,21 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
     @property
     def reason(self) -> str:
-        """Why it is not to be used; empty where it is."""
+        """Why the tested code must not be used, or empty if it passed."""
         if self.problem:
             return self.problem
         if not self.gap <= 1:
-            return f"its results differ from the CPU's by {self.gap:.3g} times what rounding does"
+            return f"its results differ from the CPU's by {self.gap:.3g} times the tolerance"
         if self.seconds > 1.1 * self.without:
             return f"{self.seconds * 1e3:.3g} ms, {self.without * 1e3:.3g} ms without it"
         return ""
 
 
 class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What may be used on a GPU.
+    """All self-test results of one GPU.
 
     Attributes:
-        gpu: The GPU, its driver, and the versions that were tried.
+        gpu: Description of the GPU, its driver and the tested software versions.
     """
 
     gpu: str
@@ -70,18 +69,18 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def unused(self) -> dict[str, str]:
-        """Ways that are left aside, and why."""
-        found = {}
+        """The fast paths that must be disabled, each with the reason."""
+        disabled = {}
         reasons = {finding.name: finding.reason for finding in self.findings if finding.reason}
         for name, way in WAYS.items():
-            own = [f"way {name}", *(f"kernel {kernel}" for kernel in way.kernels)]
-            if reason := next((reasons[trial] for trial in own if trial in reasons), ""):
-                found[name] = reason
-        return found
+            tests = [f"way {name}", *(f"kernel {kernel}" for kernel in way.kernels)]
+            if reason := next((reasons[trial] for trial in tests if trial in reasons), ""):
+                disabled[name] = reason
+        return disabled
 
     @property
     def problem(self) -> str:
-        """What has no alternative and fails, and why; empty where everything works."""
+        """The first failure of code without a fallback, or empty if the GPU is usable."""
         spared = {f"kernel {kernel}" for way in WAYS.values() for kernel in way.kernels}
         spared |= {f"way {name}" for name in WAYS} | {COMPILING}
         for finding in self.findings:
@@ -91,7 +90,7 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def identity(device: int) -> str:
-    """Names a GPU of this machine, its driver, and the versions of all that runs on it."""
+    """Return a string that identifies a GPU, its driver and all relevant software versions."""
     import cupy
 
     runtime = cupy.cuda.runtime
@@ -112,34 +111,34 @@ def _digest_of_kernels() -> str:
 
 
 def verdict_path(gpu: str) -> Path:
-    """Where the verdict on a GPU is kept."""
+    """Return the cache file for the GPU with identity `gpu`."""
     folder = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser()
     return folder / "mpidl" / "gpu" / f"{hashlib.sha256(gpu.encode()).hexdigest()[:20]}.json"
 
 
 def load_verdict(gpu: str) -> GpuVerdict | None:
-    """The kept verdict on a GPU, if there is a sound one."""
+    """Return the cached results of a GPU, or None if they are missing or invalid."""
     try:
-        held = msgspec.json.decode(verdict_path(gpu).read_bytes(), type=GpuVerdict)
+        cached = msgspec.json.decode(verdict_path(gpu).read_bytes(), type=GpuVerdict)
     except (OSError, *UNDECODABLE):
         return None
-    return held if held.gpu == gpu and held.findings else None
+    return cached if cached.gpu == gpu and cached.findings else None
 
 
 def save_verdict(verdict: GpuVerdict) -> None:
-    """Keep a verdict, where the cache folder can be written."""
+    """Cache the results of a GPU, ignoring an unwritable cache directory."""
     with suppress(OSError):
         write_file(verdict_path(verdict.gpu), msgspec.json.format(msgspec.json.encode(verdict)))
 
 
 @contextmanager
 def alone(gpu: str) -> Iterator[None]:
-    """Let one process of this machine in at a time; the others wait, but not for ever."""
+    """Hold the file lock of a GPU's self-test, or continue without it after a timeout."""
     path = verdict_path(gpu).with_suffix(".lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         handle = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError:  # no place to keep anything: each process tries for itself
+    except OSError:  # no cache directory: every process runs the self-test
         yield
         return
     try:
@@ -160,11 +159,3 @@ def _lock(handle: int) -> None:
             return
         else:
             return
-
-
-def join(verdicts: Sequence[dict[str, str]]) -> dict[str, str]:
-    """The ways that are unused on any rank, and why: all ranks of a job leave them aside."""
-    joined: dict[str, str] = {}
-    for unused in verdicts:
-        joined = unused | joined
-    return joined

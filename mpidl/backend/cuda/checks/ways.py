@@ -1,8 +1,8 @@
-"""The ways to do one thing on a GPU, of which a device takes the one that works and wins there.
+"""Optional GPU fast paths. Each is enabled only if it passes its self-test on the device.
 
-`ops.ways["NAME"]` says whether the way NAME is taken; what it replaces must work without it. A way
-is one line here: what tries it is an operation (`mpidl.backend.examples.operations`), which runs
-once with the way and once without.
+`ops.ways["NAME"]` is True if fast path NAME is enabled. Every fast path needs a fallback, an entry
+in `WAYS`, and an operation in `mpidl.backend.examples.operations` that the self-test runs with and
+without it.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from mpidl.backend.table import KERNELS
 
 @dataclass(frozen=True)
 class GpuWay:
-    """A way that has an alternative.
+    """A GPU fast path that has a fallback.
 
     Attributes:
-        meaning: For people.
-        instead: What is done without it.
-        trial: Runs either.
-        families: Families of kernels that it alone needs: where one fails, the way is not taken.
-        capability: The least compute capability that has it.
-        timed: Whether it is left aside where it is slower. False: others build on it.
-        single: Whether it is for float32, and not for 16-bit numbers where the device has them.
+        meaning: Description shown by `mpidl doctor --gpu`.
+        instead: Description of the fallback.
+        trial: Operation that exercises the fast path or its fallback.
+        families: Kernel families that only this fast path uses. If one fails, the path is disabled.
+        capability: Minimum compute capability.
+        timed: Whether to disable the path if it is slower than its fallback. False if other
+            features depend on it.
+        single: Whether to test it in float32 only, not also in a 16-bit dtype.
     """
 
     meaning: str
@@ -38,50 +39,50 @@ class GpuWay:
 
     @property
     def kernels(self) -> set[str]:
-        """The kernels of these families."""
+        """The names of all kernels in `families`."""
         return {name for name, kernel in KERNELS.items() if kernel.family in self.families}
 
 
 WAYS: dict[str, GpuWay] = {
     "cublaslt": GpuWay(
-        "products by cuBLASLt", "cuBLAS, which no graph can hold", operations.product, timed=False
+        "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
     ),
     "epilogues": GpuWay(
-        "biases and activations within products", "kernels behind products", operations.dense
+        "bias and activation fused into matmuls", "separate kernels", operations.dense
     ),
     "tf32": GpuWay(
-        "float32 products on tensor cores, where backend.tf32 is on",
-        "products in full precision",
+        "float32 matmuls on tensor cores, if backend.tf32 is on",
+        "full-precision matmuls",
         operations.rounded_product,
         capability=(8, 0),
         timed=False,
         single=True,
     ),
     "nccl": GpuWay(
-        "exchange between the GPUs of this machine by NCCL",
-        "messages",
+        "NCCL between the GPUs of this machine",
+        "MPI messages",
         operations.exchange,
         timed=False,
         single=True,
     ),
-    "graphs": GpuWay("CUDA graphs", "single launches", operations.graph),
+    "graphs": GpuWay("CUDA graphs", "eager launches", operations.graph),
     "matrix_modes": GpuWay(
-        "few Fourier modes by products with matrices",
-        "cuFFT, which no graph can hold",
+        "truncated Fourier transforms as matmuls",
+        "cuFFT, without CUDA graphs",
         operations.few_modes,
         timed=False,
         single=True,
     ),
     "implicit_convolution": GpuWay(
-        "16-bit convolutions that read their windows as they go",
-        "columns and a matrix product",
+        "16-bit implicit-GEMM convolutions",
+        "im2col and matmul",
         operations.convolution,
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
     ),
     "exact_convolution": GpuWay(
-        "float32 convolutions on tensor cores, each factor in two parts",
-        "columns and a matrix product",
+        "float32 convolutions on tensor cores (3xTF32)",
+        "im2col and matmul",
         operations.convolution,
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
@@ -89,13 +90,13 @@ WAYS: dict[str, GpuWay] = {
     ),
     "flash_attention": GpuWay(
         "16-bit attention on tensor cores",
-        "one warp for a query",
+        "one warp per query",
         operations.attention,
         ("flash", "flash_back"),
         (8, 0),
     ),
 }
-# What has no alternative on a GPU
+# Operations without a fallback: if one fails its test, the GPU is not used
 OPERATIONS: dict[str, Operation] = {
     "matrix products": operations.product,
     "convolutions": operations.convolution,
@@ -109,14 +110,14 @@ OPERATIONS: dict[str, Operation] = {
     "sums": operations.whole_sum,
     "rounding to 16 bits": operations.rounding,
 }
-_taken: dict[int, dict[str, bool]] = {}  # by device, as trials have found
+_taken: dict[int, dict[str, bool]] = {}  # enabled fast paths, by device
 
 
 def ways_of(device: int) -> dict[str, bool]:
-    """The ways that a device takes: all, unless trials have said otherwise in this process."""
+    """Return which fast paths are enabled on a device. The default is all of them."""
     return dict.fromkeys(WAYS, True) | _taken.get(device, {})
 
 
 def take_ways(device: int, unused: dict[str, str]) -> None:
-    """Leave the ways `unused` aside in this process from now on."""
+    """Disable the fast paths in `unused` on a device in this process, and enable the rest."""
     _taken[device] = {name: name not in unused for name in WAYS}

@@ -1,1 +1,1 @@
-"""Products of matrices on a GPU: by cuBLASLt with epilogues, by cuBLAS, or cut into strips."""
+"""Matmuls (cuBLASLt, with cuBLAS as the fallback) and reductions on a GPU."""

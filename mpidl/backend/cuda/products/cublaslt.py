@@ -1,9 +1,9 @@
-"""cuBLASLt by ctypes, in every version of CuPy: what plans of products need of it.
+"""ctypes bindings for the parts of cuBLASLt that matmul plans need.
 
-CuPy refuses its own cuBLAS while a stream is captured, since a handle of cuBLAS belongs to one
-stream. cuBLASLt takes the stream of each product as an argument. The library is the one that CuPy
-has loaded; calls take about 1.5 us. `tests/contract/test_cublaslt.py` compares this file with the
-header of the library.
+CuPy rejects cuBLAS calls during stream capture, because a cuBLAS handle is bound to one stream.
+cuBLASLt takes the stream as an argument of each matmul. The bindings use the library that CuPy has
+loaded, and a call takes about 1.5 us. `tests/contract/test_cublaslt.py` checks them against the
+library's header.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class DataType(IntEnum):
 
 
 class Compute(IntEnum):
-    """CUBLAS_COMPUTE_...: the type of sums, and whether factors may be rounded before."""
+    """CUBLAS_COMPUTE_...: the accumulation type, and whether operands may be rounded."""
 
     COMPUTE_32F = 68
     COMPUTE_64F = 70
@@ -57,7 +57,7 @@ class Compute(IntEnum):
 
 
 class CublasStatus(IntEnum):
-    """CUBLAS_STATUS_...: those that say that there is no such product."""
+    """CUBLAS_STATUS_...: the statuses that mean a matmul is not supported."""
 
     INVALID_VALUE = 7
     ARCH_MISMATCH = 8
@@ -65,9 +65,9 @@ class CublasStatus(IntEnum):
 
 
 class Epilogue(IntEnum):
-    """CUBLASLT_EPILOGUE_...: what is done to the sums before they are written.
+    """CUBLASLT_EPILOGUE_...: the operation that is fused into the end of a matmul.
 
-    The library reads matrices by columns: its rows are the columns of a C-contiguous array.
+    cuBLASLt is column-major: its rows are the columns of a C-contiguous array.
     """
 
     DEFAULT = 1
@@ -82,22 +82,22 @@ class Epilogue(IntEnum):
 
     @property
     def has_relu(self) -> bool:
-        """Whether it replaces negative numbers by 0."""
+        """Whether the epilogue applies a ReLU."""
         return bool(self & 2)
 
     @property
     def has_matrix(self) -> bool:
-        """Whether it reads or writes a second matrix, with an element for each of the result."""
+        """Whether the epilogue reads or writes an auxiliary matrix shaped like the result."""
         return bool(self & 128)
 
     @property
     def has_bits(self) -> bool:
-        """Whether the elements of that matrix are bits: where a ReLU let numbers through."""
+        """Whether the auxiliary matrix is a ReLU bit mask."""
         return self in (Epilogue.RELU_AUX_BIAS, Epilogue.DRELU)
 
 
 class Descriptor(IntEnum):
-    """CUBLASLT_MATMUL_DESC_...: attributes of a product."""
+    """CUBLASLT_MATMUL_DESC_...: attributes of a matmul descriptor."""
 
     TRANSA = 3
     TRANSB = 4
@@ -108,14 +108,14 @@ class Descriptor(IntEnum):
 
 
 class LayoutAttribute(IntEnum):
-    """CUBLASLT_MATRIX_LAYOUT_...: attributes of a matrix that stands for several."""
+    """CUBLASLT_MATRIX_LAYOUT_...: attributes of a batched matrix layout."""
 
     BATCH_COUNT = 5
     STRIDED_BATCH_OFFSET = 6
 
 
 class Preference(IntEnum):
-    """CUBLASLT_MATMUL_PREF_...: what the choice of an algorithm is limited by."""
+    """CUBLASLT_MATMUL_PREF_...: constraints on the choice of algorithm."""
 
     MAX_WORKSPACE_BYTES = 1
     REDUCTION_SCHEME_MASK = 3
@@ -126,14 +126,14 @@ class Preference(IntEnum):
 
 
 class ReductionScheme(IntEnum):
-    """CUBLASLT_REDUCTION_SCHEME_...: how sums that were divided are joined."""
+    """CUBLASLT_REDUCTION_SCHEME_...: how split-K partial sums are reduced."""
 
     COMPUTE_TYPE = 2
     MASK = 7
 
 
 class HeuristicResult(ctypes.Structure):
-    """cublasLtMatmulHeuristicResult_t: an algorithm, in its first 64 bytes, and what it needs."""
+    """cublasLtMatmulHeuristicResult_t: an algorithm (the first 64 bytes) and its requirements."""
 
     _fields_ = (
         ("algo", ctypes.c_uint64 * 8),
@@ -145,11 +145,11 @@ class HeuristicResult(ctypes.Structure):
 
 
 def open_library() -> Any:
-    """The cuBLASLt that belongs to the cuBLAS of CuPy.
+    """Load the cuBLASLt library that matches CuPy's cuBLAS.
 
     Raises:
         ImportError: CuPy does not find cuBLAS.
-        OSError: There is no cuBLASLt beside it.
+        OSError: cuBLASLt cannot be loaded.
     """
     from cupy.cuda import cublas  # noqa: F401  (loads both)
 
@@ -157,7 +157,7 @@ def open_library() -> Any:
 
 
 class CublasLt:
-    """The library, with a handle for the current device."""
+    """The cuBLASLt library and a handle for the current device."""
 
     def __init__(self) -> None:
         library = open_library()
@@ -170,21 +170,17 @@ class CublasLt:
         self.handle = self.create("cublasLtCreate")
 
     def create(self, name: str, *args: int) -> int:
-        """What a function ...Create makes, as an address."""
-        made = _P()
-        self.call(name, ctypes.byref(made), *args)
-        return made.value or 0
+        """Call a ...Create function and return the address of the new object."""
+        pointer = _P()
+        self.call(name, ctypes.byref(pointer), *args)
+        return pointer.value or 0
 
     def set(self, name: str, target: int, attribute: IntEnum, value: Any) -> None:
-        """Call a function ...SetAttribute with a number of ctypes."""
+        """Call a ...SetAttribute function with a ctypes scalar."""
         self.call(name, target, attribute, ctypes.byref(value), ctypes.sizeof(value))
 
     def call(self, name: str, *args: Any) -> None:
-        """Call a function that returns a status.
-
-        Raises:
-            BackendError: It was not success.
-        """
+        """Call a library function, and raise BackendError unless it returns success."""
         self.check(getattr(self.library, name)(*args), name)
 
     def check(self, status: int, what: str) -> None:
@@ -192,7 +188,7 @@ class CublasLt:
         if status:
             name = self.library.cublasLtGetStatusName(status)
             raise BackendError(
-                f"{what} answers {(name or b'?').decode()}",
+                f"{what} returned {(name or b'?').decode()}",
                 where="cuBLASLt",
-                remedy="update the driver; `mpidl doctor --gpu` tries the parts one by one",
+                remedy="update the driver, and run `mpidl doctor --gpu` to test each operation",
             )

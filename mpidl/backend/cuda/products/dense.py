@@ -1,7 +1,6 @@
-"""Dense layers on a GPU: cuBLASLt adds the bias, applies the activation or its gradient, and sums
-the gradient of the bias in the pass that writes the result.
+"""Dense layers on a GPU, with bias, activation and their gradients fused as cuBLASLt epilogues.
 
-A vector that it adds has the dtype of the result; one of another dtype is added by a kernel.
+A fused bias must have the dtype of the result. Any other bias is added by a separate kernel.
 """
 
 from __future__ import annotations
@@ -23,13 +22,11 @@ GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
 
 
 def make_products(*, tf32: bool) -> Products | None:
-    """What multiplies matrices on the current device; None where cuBLASLt is not found."""
+    """Return the matmul dispatcher of the current device, or None if cuBLASLt is missing."""
     try:
         return Products(tf32=tf32)
     except (ImportError, OSError) as error:
-        logger.notice(
-            f"cuBLASLt is not found ({error}): products go by cuBLAS, and no graphs are captured"
-        )
+        logger.notice(f"cuBLASLt is not found ({error}): using cuBLAS, without CUDA graphs")
         return None
 
 
@@ -37,7 +34,7 @@ class DeviceDenseOps(DenseOps):
     """DenseOps for device arrays.
 
     Attributes:
-        ways: See `mpidl.backend.cuda.checks.ways`.
+        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
     """
 
     fused_activations = ("gelu_tanh",)
@@ -54,7 +51,7 @@ class DeviceDenseOps(DenseOps):
         *epilogue: Any,
         accumulate: bool = False,
     ) -> bool:
-        """As `Products.__call__`; by cuBLAS where that is the way, which has no epilogues."""
+        """Run a matmul with cuBLASLt or cuBLAS. Return False if the epilogue is unsupported."""
         ways, products = self.ways, self._products
         if epilogue and not ways["epilogues"]:
             return False
@@ -119,7 +116,7 @@ class DeviceDenseOps(DenseOps):
 
     @property
     def matrix_modes(self) -> int:  # type: ignore[override]
-        """A matrix of so many modes takes about as long as reading a field a few times."""
+        """The mode limit, at which the matmul costs about a few reads of the field."""
         return 128 if self.ways["matrix_modes"] else 0
 
     def matmul_each(

@@ -1,8 +1,9 @@
-"""Matrix products of arrays: which plan of cuBLASLt serves them, and copies for what it cannot
-read, or cannot read fast.
+"""Dispatch GPU matmuls to cached cuBLASLt plans, copying operands whose layout is unsupported or
+slow.
 
-Row-major out = a @ b is column-major out.T = b.T @ a.T: so b is the left factor of the library, and
-a vector with an element for each column of `out` has one for each of its rows.
+cuBLAS is the fallback, but CuPy does not allow it during stream capture. Both libraries are
+column-major, so row-major out = a @ b is computed as out.T = b.T @ a.T: b is the left operand, and
+a bias has one element per row of the library's result.
 """
 
 from __future__ import annotations
@@ -27,10 +28,9 @@ _CUDA_TYPE = {"float": 0, "double": 1, "f16": 2, "bf16": 14}  # cudaDataType
 
 
 def gemm(a: Array, b: Array, out: Array, accumulate: bool) -> None:
-    """out = a @ b, or out += a @ b.
+    """Compute out = a @ b, or out += a @ b, with cuBLAS.
 
-    By cublasGemmEx, which reads views as they are, adds to `out` in place, and sums 16-bit numbers
-    in float32.
+    cublasGemmEx reads strided views directly and accumulates 16-bit operands in float32.
     """
     if not out.size:
         return
@@ -41,17 +41,17 @@ def gemm(a: Array, b: Array, out: Array, accumulate: bool) -> None:
     if _leading(out)[0] == "N":
         _gemm_ex(a, b, out, accumulate)
         return
-    held: Array = cp.ascontiguousarray(out)
-    _gemm_ex(a, b, held, accumulate)
-    out[...] = held
+    contiguous: Array = cp.ascontiguousarray(out)
+    _gemm_ex(a, b, contiguous, accumulate)
+    out[...] = contiguous
 
 
 def _gemm_ex(a: Array, b: Array, out: Any, accumulate: bool) -> None:
-    """Row-major out = a @ b, as column-major out.T = b.T @ a.T."""
+    """Compute row-major out = a @ b as column-major out.T = b.T @ a.T."""
     left, how_left, ld_left = _operand(b)
     right, how_right, ld_right = _operand(a)
     real = accumulator(out.dtype)
-    one = np.ones(1, real)
+    alpha = np.ones(1, real)
     beta = np.full(1, int(accumulate), real)
     kinds = [_CUDA_TYPE[REAL[array.dtype]] for array in (left, right, out)]
     compute = cublas.CUBLAS_COMPUTE_64F if real == np.float64 else cublas.CUBLAS_COMPUTE_32F
@@ -60,7 +60,7 @@ def _gemm_ex(a: Array, b: Array, out: Any, accumulate: bool) -> None:
         cp.cuda.device.get_cublas_handle(),
         *(operation[how_left], operation[how_right]),
         *(out.shape[1], out.shape[0], a.shape[1]),
-        *(one.ctypes.data, left.data.ptr, kinds[0], ld_left),
+        *(alpha.ctypes.data, left.data.ptr, kinds[0], ld_left),
         *(right.data.ptr, kinds[1], ld_right),
         *(beta.ctypes.data, out.data.ptr, kinds[2], _operand(out)[2]),
         *(compute, cublas.CUBLAS_GEMM_DEFAULT),
@@ -68,11 +68,9 @@ def _gemm_ex(a: Array, b: Array, out: Any, accumulate: bool) -> None:
 
 
 def _leading(array: Array) -> tuple[str, int]:
-    """How cuBLAS can read a row-major matrix without a copy.
+    """Return the cuBLAS operation and leading dimension for reading a matrix without a copy.
 
-    Returns:
-        "N": as its transpose, "T": as itself, "": it cannot; and the distance between its rows or
-        columns in elements.
+    The operation is "N" if rows are contiguous, "T" if columns are, and "" if a copy is needed.
     """
     (rows, cols), (down, across), item = array.shape, array.strides, array.itemsize
     if cols == 1 or across == item:
@@ -94,9 +92,9 @@ def _operand(array: Array) -> tuple[Any, str, int]:
     return array, how, distance
 
 
-KEPT = 4096  # kinds of products
-# Where rows do not begin on 16 bytes, tensor cores are lost: from so many multiplications on, and
-# so many for each element, a copy with longer rows costs less.
+KEPT = 4096  # maximum number of cached matmul configurations
+# Tensor cores need 16-byte aligned rows. A padded copy pays off from this many multiplications in
+# total, and this many per copied element.
 WORTH_COPYING, WORTH_A_COPY = 1 << 30, 256
 TYPES = {
     np.dtype(np.float32): DataType.R_32F,
@@ -109,13 +107,13 @@ Start = Callable[[Any, Any, Any, Any, Any], bool]
 
 
 class Products:
-    """Multiplies matrices on the current device.
+    """Runs matmuls on the current device, with a cached plan for each shape and layout.
 
     Args:
-        tf32: Round float32 factors to TF32 (10 bits behind the point).
+        tf32: Round float32 operands to TF32 (10-bit mantissa).
 
     Attributes:
-        lt: The library.
+        lt: The cuBLASLt bindings.
     """
 
     def __init__(self, *, tf32: bool = False) -> None:
@@ -135,23 +133,23 @@ class Products:
         *,
         accumulate: bool = False,
     ) -> bool:
-        """out = a @ b, or out += a @ b.
+        """Compute out = a @ b, or out += a @ b. All three may be views with any strides.
 
         Args:
-            a: (m, k), a view with any strides, as the next two.
+            a: (m, k).
             b: (k, n).
             out: (m, n).
-            epilogue: What is done with the result before it is written.
-            vector: (n,) in the dtype of `out`, where the epilogue has one.
-            matrix: (m, n), C-contiguous, in that dtype, likewise; where the epilogue has bits
-                (m, bytes_of_bits(n)) bytes.
+            epilogue: Operation to fuse into the matmul.
+            vector: (n,) bias or bias gradient in the dtype of `out`, if the epilogue uses one.
+            matrix: C-contiguous auxiliary matrix, if the epilogue uses one: (m, n) in the dtype of
+                `out`, or (m, bytes_of_bits(n)) bytes for a ReLU mask.
             accumulate: Add to `out`.
 
         Returns:
-            Whether it was done: False where the device has no such epilogue.
+            False if the device does not support the epilogue, otherwise True.
 
         Raises:
-            BackendError: The shapes or dtypes do not fit.
+            BackendError: The shapes or dtypes do not match.
         """
         extra = _address(vector) | _address(matrix)
         low = (a.data.ptr | b.data.ptr | out.data.ptr | extra) & (FAST_ALIGNMENT - 1)
@@ -174,7 +172,7 @@ class Products:
         accumulate: bool,
         low: int,
     ) -> Start:
-        """What serves products of this kind."""
+        """Return the function that runs matmuls with these shapes, layouts and epilogue."""
         _check(a, b, out)
         if not out.size:
             return lambda *_: True
@@ -203,7 +201,7 @@ class Products:
         return lambda *_: False
 
     def starter(self, plan: ProductPlan) -> Start:
-        """What starts a plan on the current stream."""
+        """Return a function that launches `plan` on the current stream."""
 
         def start(a: Any, b: Any, out: Any, vector: Any, matrix: Any) -> bool:
             stream = cp.cuda.get_current_stream().ptr
@@ -215,12 +213,12 @@ class Products:
         return start
 
     def _space(self, stream: int) -> Any:
-        """Memory for the library, for one stream: work of another may run at the same time."""
-        made = self._spaces[stream] = cp.get_default_memory_pool().malloc(WORKSPACE)
-        return made
+        """Allocate a cuBLASLt workspace. Streams run concurrently, so each needs one."""
+        workspace = self._spaces[stream] = cp.get_default_memory_pool().malloc(WORKSPACE)
+        return workspace
 
     def is_worth_copying(self, x: Any, count: int) -> bool:
-        """Whether a product of `count` multiplications is faster with longer rows of `x`."""
+        """Return whether padding the rows of `x` speeds up `count` multiplications."""
         has_tensor_cores = x.itemsize == 2 or (
             x.itemsize == 4 and self._single != Compute.COMPUTE_32F
         )
@@ -233,34 +231,34 @@ class Products:
             a, b = align(a) if copied[0] else a, align(b) if copied[1] else b
             if not copied[2]:
                 return self(a, b, out, epilogue, vector, matrix, accumulate=accumulate)
-            held = align(out, fill=accumulate)
-            done = self(a, b, held, epilogue, vector, matrix, accumulate=accumulate)
+            padded = align(out, fill=accumulate)
+            done = self(a, b, padded, epilogue, vector, matrix, accumulate=accumulate)
             if done:
-                _copy(held, out)
+                _copy(padded, out)
             return done
 
         return start
 
 
 def align(matrix: Array, *, fill: bool = True) -> Any:
-    """A copy of a matrix whose rows begin on 16 bytes; its values only with `fill`."""
+    """Return a matrix of the same shape with 16-byte aligned rows. Copy the values if `fill`."""
     rows, cols = matrix.shape
     unit = FAST_ALIGNMENT // matrix.itemsize
-    held = cp.empty((rows, -(-cols // unit) * unit), matrix.dtype)[:, :cols]
+    padded = cp.empty((rows, -(-cols // unit) * unit), matrix.dtype)[:, :cols]
     if fill:
-        _copy(matrix, held)
-    return held
+        _copy(matrix, padded)
+    return padded
 
 
 def _copy(source: Any, target: Any) -> None:
-    """Copy bits: not every version of CuPy copies all 16-bit types."""
+    """Copy through integer views, because some CuPy versions cannot copy all 16-bit dtypes."""
     bits = np.dtype(f"i{source.itemsize}")
     target.view(bits)[...] = source.view(bits)
 
 
 def _keeps_nan(start: Start, a: Any, b: Any, out: Any, matrix: Any) -> bool:
-    """Whether the ReLU of an algorithm lets NaNs through, as that of mpidl: they show that a model
-    is broken. `out` and `matrix` are overwritten.
+    """Return whether the fused ReLU propagates NaN, which must not be hidden. Overwrites `out` and
+    `matrix`.
     """
     if cp.cuda.get_current_stream().is_capturing():
         return False
@@ -294,22 +292,23 @@ def _check(a: Any, b: Any, out: Any) -> None:
     if a.shape[1:] != b.shape[:1] or out.shape != (*a.shape[:1], *b.shape[1:]):
         raise BackendError(
             f"cannot multiply {a.shape} with {b.shape} into {out.shape}",
-            remedy="check the shapes that go into the operation",
+            remedy="check the shapes of the operation's inputs",
         )
     assert all(len(shape) == 2 for shape in shapes)
     fits = a.dtype == b.dtype and out.dtype in (a.dtype, accumulator(a.dtype))
     if a.dtype not in TYPES or not fits:
         raise BackendError(
             f"cannot multiply {a.dtype} with {b.dtype} into {out.dtype}",
-            remedy=f"use one of {', '.join(map(str, TYPES))}, or float32 for sums of 16 bits",
+            remedy=f"use one of {', '.join(map(str, TYPES))}, or a float32 result for 16-bit "
+            "inputs",
         )
 
 
 def side_of(array: Any) -> Any:
-    """A row-major matrix as the library reads it, or None where it cannot.
+    """Describe a 2-D array as a column-major cuBLASLt operand, or return None if that needs a copy.
 
-    By columns memory has the transposed matrix; where the columns of the array are contiguous, the
-    library takes that transposed.
+    An array with contiguous rows is described as its transpose. An array with contiguous columns is
+    described as itself, with `transposed` set.
     """
     kind = TYPES[array.dtype]
     (rows, cols), (down, across), item = array.shape, array.strides, array.itemsize

@@ -1,4 +1,4 @@
-"""Products of given shapes, made ready for cuBLASLt once and started many times."""
+"""cuBLASLt matmul plans, which are created once per shape and launched many times."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mpidl.backend.cuda.products.cublaslt import (
 )
 
 WORKSPACE = 32 << 20  # bytes, as NVIDIA advises for Hopper
-FAST_ALIGNMENT = 16  # bytes, of addresses and of the distance between rows: for tensor cores
+FAST_ALIGNMENT = 16  # alignment in bytes of addresses and row strides that tensor cores need
 _FLOATS = ctypes.c_float(0), ctypes.c_float(1), ctypes.c_float(-1)
 _DOUBLES = ctypes.c_double(0), ctypes.c_double(1), ctypes.c_double(-1)
 _UNSUPPORTED = (*CublasStatus,)
@@ -28,21 +28,21 @@ PAGE = 1 << 20  # an address that is never read
 
 
 def bytes_of_bits(count: int) -> int:
-    """Bytes for a bit of each element of a row; the library wants rows of whole 128 bits."""
+    """Return the bytes per row of a bit mask. cuBLASLt requires multiples of 128 bits."""
     return -(-count // 128) * 16
 
 
 class Side(NamedTuple):
-    """A matrix in memory, as cuBLASLt reads it: by columns.
+    """The layout of a column-major cuBLASLt operand.
 
     Attributes:
-        kind: Type of its elements.
-        rows: Elements that follow one another.
-        cols: How many such columns.
-        distance: Between the starts of two columns, in elements.
-        transposed: Whether the product takes it transposed.
-        copies: How many such matrices, each with its own product.
-        step: Between the starts of two of them, in elements; 0: all are the same.
+        kind: Element type.
+        rows: Number of rows (the contiguous dimension).
+        cols: Number of columns.
+        distance: Leading dimension, in elements.
+        transposed: Whether the matmul uses the transpose.
+        copies: Batch count.
+        step: Batch stride in elements. 0 broadcasts one matrix.
     """
 
     kind: DataType
@@ -55,12 +55,12 @@ class Side(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """out = left @ right, all read by columns; what the choice of an algorithm depends on.
+    """Everything that determines the algorithm for column-major out = left @ right.
 
     Attributes:
         alignment: Alignment of all addresses, in bytes.
         accumulate: Add to `out`.
-        negate: Take the product times -1.
+        negate: Multiply the product by -1.
     """
 
     left: Side
@@ -74,14 +74,10 @@ class Problem(NamedTuple):
 
 
 class ProductPlan:
-    """Descriptors and algorithm of a problem.
-
-    Args:
-        lt: The library.
-        problem: The product that it computes.
+    """The cuBLASLt descriptors and algorithm of one `Problem`.
 
     Attributes:
-        supported: Whether this device has an algorithm for it.
+        supported: Whether this device has an algorithm for the problem.
     """
 
     def __init__(self, lt: CublasLt, problem: Problem) -> None:
@@ -92,16 +88,16 @@ class ProductPlan:
         self._product = lt.create("cublasLtMatmulDescCreate", problem.compute, scale)
         self._vector = self._matrix = 0
         self._describe(problem)
-        # for the choice only their alignment counts, and that they are there
+        # Dummy epilogue pointers: the heuristic only checks that they are set and aligned.
         self._point(*(PAGE + problem.alignment,) * 2)
         for side in (problem.left, problem.right, problem.out):
             self._layouts.append(self._lay_out(side))
         factors = _DOUBLES if scale == DataType.R_64F else _FLOATS
         self._alpha = addressof(factors[2 if problem.negate else 1])
         self._beta = addressof(factors[problem.accumulate])
-        self._found = HeuristicResult()
+        self._heuristic = HeuristicResult()
         self.supported = self._choose(problem)
-        self._algorithm = addressof(self._found)
+        self._algorithm = addressof(self._heuristic)
 
     def _lay_out(self, side: Side) -> int:
         shape = side.kind, side.rows, side.cols, side.distance
@@ -130,7 +126,7 @@ class ProductPlan:
             self._set(Descriptor.EPILOGUE_AUX_LD, ctypes.c_int64(distance))
 
     def _choose(self, problem: Problem) -> bool:
-        """Ask for the best algorithm; sums that are divided are never joined in 16 bits."""
+        """Query the best algorithm, excluding those that reduce split-K sums in 16 bits."""
         lt, half = self._lt, problem.out.kind in (DataType.R_16F, DataType.R_16BF)
         wanted: dict[Preference, ctypes.c_uint64 | ctypes.c_uint32] = {
             Preference.MAX_WORKSPACE_BYTES: ctypes.c_uint64(WORKSPACE),
@@ -148,10 +144,10 @@ class ProductPlan:
         matrices = *self._layouts, self._layouts[2]
         status = getattr(lt.library, name)(
             *(lt.handle, self._product, *matrices, preference, 1),
-            *(ctypes.byref(self._found), ctypes.byref(count)),
+            *(ctypes.byref(self._heuristic), ctypes.byref(count)),
         )
         lt.call("cublasLtMatmulPreferenceDestroy", preference)
-        return not status and count.value > 0 and not self._found.state
+        return not status and count.value > 0 and not self._heuristic.state
 
     def _point(self, vector: int, matrix: int) -> None:
         if vector != self._vector:
@@ -163,22 +159,18 @@ class ProductPlan:
     def start(
         self, left: int, right: int, out: int, vector: int, matrix: int, space: int, stream: int
     ) -> bool:
-        """Queue the product on a stream.
+        """Enqueue the matmul on a stream. All arguments are device addresses, except `stream`.
 
         Args:
-            left: Addresses, of this and the next four; `vector` and `matrix` are 0 where the
-                epilogue has none.
-            right: See `left`.
-            out: See `left`.
-            vector: See `left`.
-            matrix: See `left`.
-            space: WORKSPACE bytes that nothing else uses in this stream.
+            vector: The epilogue's bias, or 0.
+            matrix: The epilogue's auxiliary matrix, or 0.
+            space: Workspace of WORKSPACE bytes, reserved for this stream.
 
         Returns:
-            False where the library has no such epilogue after all.
+            False if the library rejects the epilogue at launch, otherwise True.
 
         Raises:
-            BackendError: It refuses the product itself.
+            BackendError: The matmul fails for another reason.
         """
         if vector != self._vector or matrix != self._matrix:
             self._point(vector, matrix)

@@ -1,4 +1,4 @@
-"""Stacks of matrices by cuBLASLt: many small products in one call."""
+"""Strided batched matmuls with cuBLASLt."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from mpidl.backend.cuda.products.cublaslt import Compute, DataType, Epilogue
 from mpidl.backend.cuda.products.gemm import KEPT, Products, Start, side_of
 from mpidl.backend.cuda.products.plan import FAST_ALIGNMENT, Problem, ProductPlan, Side
 
-MOST = 63 << 10  # products of one call: cuBLASLt takes less than 2^16, and multiples stay aligned
+MOST = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and preserves alignment
 _LAYOUT = attrgetter("shape", "strides", "dtype")
 
 
 class StackedProducts:
-    """Multiplies stacks of float32 or float64 matrices on the current device, unrounded.
+    """Runs full-precision float32 or float64 batched matmuls on the current device.
 
     Args:
-        products: Products of single matrices: the library and its memory are shared.
+        products: The unbatched dispatcher, whose library handle and workspaces are shared.
     """
 
     def __init__(self, products: Products) -> None:
@@ -25,10 +25,8 @@ class StackedProducts:
         self._starts: dict[Any, Start | None] = {}
 
     def __call__(self, a: Any, b: Any, out: Any, *, accumulate: bool, subtract: bool) -> bool:
-        """See `DenseOps.matmul_each`; at most MOST products.
-
-        Returns:
-            Whether it was done: False where the library cannot read the arrays as they are.
+        """Run `DenseOps.matmul_each` on at most MOST matrices. Return False for unsupported
+        layouts.
         """
         low = (a.data.ptr | b.data.ptr | out.data.ptr) & (FAST_ALIGNMENT - 1)
         key = _LAYOUT(a), _LAYOUT(b), _LAYOUT(out), accumulate, subtract, low
@@ -61,8 +59,8 @@ class StackedProducts:
         return self._products.starter(plan) if plan.supported else None
 
 
-class _One:
-    """The first matrix of a stack, without the microseconds of a view."""
+class _MatrixLayout:
+    """The layout of one matrix of a batch. Cheaper to create than a CuPy view."""
 
     def __init__(self, stack: Any) -> None:
         self.shape, self.strides = stack.shape[-2:], stack.strides[-2:]
@@ -70,8 +68,8 @@ class _One:
 
 
 def _side_of_stack(stack: Any, count: int) -> Side | None:
-    """A stack (count, rows, cols), or one matrix for all products, as the library reads it."""
-    side: Side | None = side_of(_One(stack))
+    """Describe a (count, rows, cols) batch, or one broadcast matrix, for cuBLASLt."""
+    side: Side | None = side_of(_MatrixLayout(stack))
     step = stack.strides[0] if stack.ndim == 3 else 0
     if side is None or step % stack.itemsize:
         return None

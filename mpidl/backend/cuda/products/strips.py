@@ -1,7 +1,8 @@
-"""Sums over the rows of large matrices, which use the whole device.
+"""Deterministic reductions that use the whole GPU.
 
-Rows are cut into strips, and the last block that is done, or a second kernel, adds these up in a
-fixed order. Their number depends on shapes alone, so that results repeat to the bit.
+The rows of a matrix are split into strips. The last block to finish, or a second kernel, adds the
+partial sums in a fixed order. The number of strips depends only on the shapes, so results are
+bitwise reproducible.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import PAIR_LOSSES, PointwiseOps, accumulator
 from mpidl.backend.cuda.launch import KernelLauncher
 
-PART = 1 << 13  # elements of a part, at least
-MOST = 1 << 10  # parts: the second pass takes them in one block
+PART = 1 << 13  # minimum elements per partial sum
+MOST = 1 << 10  # maximum number of partial sums, which one block adds up
 
 
 class DeviceSumOps(PointwiseOps):
-    """PointwiseOps whose sums stay on the device."""
+    """Whole-array sums whose result stays on the device."""
 
     def sum_into(self, x: Array, out: Array, scale: float = 1.0) -> None:
         count = min(max(-(-x.size // PART), 1), MOST)
@@ -32,22 +33,22 @@ class DeviceSumOps(PointwiseOps):
         self.launch("sum_whole", parts, out, count, scale)
 
 
-BLOCKS = 264  # for all strips together: two for each multiprocessor of an H100
-SMALLEST = 1 << 13  # elements of a strip, at least
+BLOCKS = 264  # target block count over all strips: two per multiprocessor of an H100
+SMALLEST = 1 << 13  # minimum elements per strip
 
 Launch = Callable[..., None]
 
 
 @lru_cache(4096)
 def count_strips(rows: int, cols: int, segments: int, itemsize: int) -> int:
-    """Strips to cut the rows of `segments` matrices (rows, cols) into."""
+    """Return how many strips to split each of `segments` (rows, cols) matrices into."""
     groups = -(-cols * itemsize // (32 * 16))  # blocks side by side
     wanted = min(BLOCKS // max(groups * segments, 1), rows * min(cols, 512 // itemsize) // SMALLEST)
     return max(min(wanted, rows), 1)
 
 
 def empty_strips(x: Array, strips: int, count: int) -> tuple[Array, Array]:
-    """Memory for two sums of `count` columns over the strips of x."""
+    """Allocate two (strips, count) buffers for partial sums of x."""
     shape, dtype = (strips, count), accumulator(x.dtype)
     return cp.empty(shape, dtype), cp.empty(shape, dtype)
 
@@ -135,7 +136,7 @@ def _pair_loss(
         launch("add_strips", sums, None, loss, None, rows, slices)
 
 
-# By the names of the table, with the arguments of its lines
+# Launchers of the table entries that need several kernels or scratch memory
 DIVIDED: dict[str, Callable[..., Any]] = {
     "column_sums": _column_sums,
     "row_norm_parameters": _row_norm_parameters,
