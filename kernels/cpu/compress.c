@@ -175,7 +175,7 @@ static int64_t collect(const float *x, int64_t n, int64_t least, int32_t *index,
     return found;
 }
 
-/* Select the k largest candidates, or all if there are fewer. *last receives the class of the
+/* Select the k largest candidates, if there are at least k. *last receives the class of the
  * smallest. index may alias candidate. */
 static int64_t choose(const float *x, const int32_t *candidate, int64_t near, int64_t k,
                       uint32_t *count, int32_t *index, float *value, int64_t *last) {
@@ -258,9 +258,8 @@ static int64_t find_topk(const float *x, int64_t n, int64_t k, int32_t *index, f
     return found;
 }
 
-/* Top-k with error feedback: x += residual, select the top k of x, and leave the rest in residual.
- * Takes one pass if `hint`, a class below the top k, is still valid. The hint is updated; 0 means
- * no hint. */
+/* Top-k with error feedback: x += residual, residual = x, then select the top k of x. Takes one
+ * pass if `hint`, a class below the top k, is still valid. The hint is updated; 0 means no hint. */
 int mpidl_topk_feedback_f32(float *restrict x, float *restrict residual, uint32_t *hint,
                             int32_t *index, float *value, long n, long k) {
     int64_t room = room_for(n, k), last = 0, found = -1;
@@ -272,7 +271,7 @@ int mpidl_topk_feedback_f32(float *restrict x, float *restrict residual, uint32_
     if (found != k) found = find_topk(x, n, k, index, value);
     free(count);
     free(candidate);
-    if (found == k && last == 0) /* fall back to find_topk */
+    if (found == k && last == 0) /* find_topk was used, which does not set `last` */
         for (int64_t i = 0; i < k; i++)
             last = i == 0 || class_of(value[i]) < last ? class_of(value[i]) : last;
     *hint = last > 160 ? (uint32_t)last - 128

@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Any, Protocol, Self
 
 import numpy as np
+from numpy.typing import NDArray
+
+HostArray = NDArray[Any]
 
 
 class Array(Protocol):

@@ -14,13 +14,13 @@ from functools import partial
 from threading import get_ident
 from typing import Any, NoReturn, Self
 
-import ml_dtypes
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 
 from mpidl import environment
 from mpidl.backend import kernels
-from mpidl.backend.array import Array
+from mpidl.backend.array import Array, HostArray
+from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.ops import Ops
 from mpidl.backend.signature import Argument, Binder, C
@@ -28,7 +28,6 @@ from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from mpidl.messages import MessageText, SettingName
 
-BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 FEW_CHANNELS = 32  # with fewer channels, im2col costs more than the matmul
 
 
@@ -142,7 +141,6 @@ try:
 except ImportError:  # built without Python.h
     _multiply = None
 
-NDArr = NDArray[Any]
 _SUFFIX: dict[np.dtype[Any], str] = {np.dtype(np.float32): "f32", np.dtype(np.float64): "f64"}
 _FLOAT32 = np.dtype(np.float32)
 _C_NUMBERS = {
@@ -211,9 +209,7 @@ class NumpyOps(Ops):
         return bound
 
     def launch(self, name: str, *args: Any) -> None:
-        position = KERNELS[name].real_position
-        dtype = _FLOAT32 if position is None else getattr(args[position], "dtype", _FLOAT32)
-        if not self._run(name, dtype, args):
+        if not self._run(name, KERNELS[name].dtype_of(args), args):
             from mpidl.backend.plain import PLAIN  # runs with C kernels rarely need it
 
             self.include(PLAIN[name], *args)
@@ -255,10 +251,10 @@ class NumpyOps(Ops):
         _settings = self._settings
         self._recorder.add(self._configure, ())
 
-    def to_device(self, host: NDArr) -> NDArr:
+    def to_device(self, host: HostArray) -> HostArray:
         return np.ascontiguousarray(host)
 
-    def to_host(self, array: Array) -> NDArr:
+    def to_host(self, array: Array) -> HostArray:
         return np.asarray(array)
 
     def synchronize(self) -> None:

@@ -1,4 +1,4 @@
-"""Select the backend: a GPU if CuPy finds a working one, otherwise the CPU. Explains GPU problems."""
+"""Select the backend: a working GPU, or else the CPU, with an explanation of the GPU problem."""
 
 from __future__ import annotations
 

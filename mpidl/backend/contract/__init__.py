@@ -1,1 +1,1 @@
-"""The backend operations, grouped by family and implemented with the kernels of the kernel table."""
+"""The backend operations by family, implemented on top of the kernel table."""

@@ -106,6 +106,6 @@ class AugmentOps(Launcher):
         self.launch("augment_jitter", x, *drawn, n, pixels, c, black, *spreads)
 
     def augment_noise(self, x: Array, drawn: Drawn, std: float) -> None:
-        """Add Gaussian noise in place to x (n, ...), which has fewer than 2^33 elements per sample."""
+        """Add Gaussian noise in place to x (n, ...). A sample must have under 2^33 elements."""
         n = len(x)
         self.launch("augment_noise", x, *drawn, n, math.prod(x.shape[1:]), std)

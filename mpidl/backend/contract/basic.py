@@ -138,7 +138,7 @@ class PointwiseOps(Launcher):
         self.launch("softmax_forward", x, out, *x.shape, int(log))
 
     def softmax_backward(self, dy: Array, y: Array, out: Array, *, log: bool = False) -> None:
-        """Compute out = gradient of the input of softmax_forward, from its output y. out may be dy."""
+        """Compute the input gradient of `softmax_forward` from its output y. out may be dy."""
         self.launch("softmax_backward", dy, y, out, *y.shape, int(log))
 
 

@@ -8,18 +8,15 @@ except that the NumPy fallback uses other random numbers and breaks ties differe
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import ml_dtypes
 import numpy as np
-from numpy.typing import NDArray
 
-from mpidl.backend.array import Array
+from mpidl.backend.array import Array, HostArray
 from mpidl.backend.contract.basic import Launcher
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 STEP_LIMIT = 1 << 16  # a top-k packet stores indices as 16-bit deltas
-HostArray = NDArray[Any]
 
 
 class CompressOps(Launcher):

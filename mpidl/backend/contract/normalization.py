@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.basic import Launcher, accumulator
+from mpidl.backend.contract.basic import Launcher, Space, accumulator
 
 
 class NormOps(Launcher):
@@ -126,7 +126,7 @@ class ChannelNorm:
     bias: Array
     running_mean: Array
     running_var: Array
-    space: Callable[[str, tuple[int, ...], DTypeLike], Array]
+    space: Space
     reduce: Callable[[Array], None] | None
     relu: bool
     momentum: float
@@ -269,7 +269,7 @@ class GroupNormPass:
     weight: Array
     bias: Array
     groups: int
-    space: Callable[[str, tuple[int, ...], DTypeLike], Array]
+    space: Space
     ranks: int
     total: Callable[[Array], Array] | None
     relu: bool
@@ -286,7 +286,7 @@ class GroupNormOps(NormOps):
     """Group norm (Wu and He, 2018), from sums over the positions of each sample."""
 
     def group_norm_forward(self, norm: GroupNormPass, x: Array, out: Array) -> None:
-        """Normalize each channel group of x (samples, positions, channels); apply weight and bias."""
+        """Normalize each channel group of x (samples, positions, channels), then scale and shift."""
         (mean, m2), rows = self._sample_moments(norm, x)
         xp, size = self.xp, rows * mean.shape[1] // norm.groups
         center = _sum_groups(xp, mean, norm.groups) * (rows / size)

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.array import Array
-from mpidl.backend.contract.compress import CompressOps, HostArray
+from mpidl.backend.array import Array, HostArray
+from mpidl.backend.contract.compress import CompressOps
 from mpidl.backend.plain.compress import topk_pack, topk_pairs
 
 BINS = 1 << 16  # histogram bins: the upper 16 bits of a magnitude

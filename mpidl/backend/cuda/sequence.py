@@ -18,7 +18,7 @@ Launch = Callable[..., None]
 
 
 def _cached(name: str) -> Launch:
-    """Return a launcher that runs kernel `name` on chunks of the KV cache and merges the results."""
+    """Return a launcher that runs kernel `name` on KV-cache chunks and merges the results."""
 
     def attend(launch: Launch, q: Array, *rest: Any) -> None:
         *cache, out, table, owner, visible = rest[:-8]

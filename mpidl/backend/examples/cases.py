@@ -26,6 +26,10 @@ def normal(g: np.random.Generator, *shape: int) -> NDArray[Any]:
     return g.standard_normal(shape)
 
 
+def normals(g: np.random.Generator, *shapes: int | tuple[int, ...]) -> Args:
+    return [g.standard_normal(shape) for shape in shapes]
+
+
 def act(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [normal(g, n, m) * 3, normal(g, n, m), n * m, (n + k) % len(codes("ACT"))]
 
@@ -38,18 +42,8 @@ def act_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 def row_norm(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     beta = normal(g, m) if k % 2 else None
-    return [
-        normal(g, n, m) + 2,
-        normal(g, m),
-        beta,
-        normal(g, n, m),
-        normal(g, n),
-        normal(g, n),
-        n,
-        m,
-        1e-5,
-        k % 2,
-    ]
+    x, gamma, *outputs = normals(g, (n, m), m, (n, m), n, n)
+    return [x + 2, gamma, beta, *outputs, n, m, 1e-5, k % 2]
 
 
 def row_norm_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -65,30 +59,13 @@ def row_norm_parameters(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 def affine(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     residual = normal(g, k, n, m) if k % 2 else None
-    return [
-        normal(g, k, n, m),
-        normal(g, k, m),
-        normal(g, k, m),
-        residual,
-        normal(g, k, n, m),
-        k,
-        n,
-        m,
-        k % 3 == 0,
-    ]
+    *inputs, out = normals(g, (k, n, m), (k, m), (k, m), (k, n, m))
+    return [*inputs, residual, out, k, n, m, k % 3 == 0]
 
 
 def dots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     y = normal(g, k, n, m) if k % 2 else None
-    return [
-        normal(g, k, n, m),
-        normal(g, k, n, m),
-        y,
-        *(normal(g, k, m) for _ in range(3)),
-        k,
-        n,
-        m,
-    ]
+    return [*normals(g, (k, n, m), (k, n, m)), y, *normals(g, *[(k, m)] * 3), k, n, m]
 
 
 def softmax_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -143,14 +120,8 @@ def attention_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     PLAIN["attention_forward"](*args)
     q, key = args[0], args[1]
     both = normal(g, *key.shape[:2], 2, *key.shape[2:])
-    return [
-        normal(g, *q.shape),
-        *args[:5],
-        normal(g, *q.shape),
-        both[:, :, 0],
-        both[:, :, 1],
-        *args[5:],
-    ]
+    dout, dq = normals(g, q.shape, q.shape)
+    return [dout, *args[:5], dq, both[:, :, 0], both[:, :, 1], *args[5:]]
 
 
 def conv_geometry(g: np.random.Generator) -> ConvGeometry:
@@ -277,17 +248,8 @@ def conv2d_weights(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 def cross_entropy(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     labels, hit = g.integers(-1, m, n), np.zeros(n, np.uint8)
-    return [
-        normal(g, n, m) * 3,
-        labels,
-        normal(g, n),
-        normal(g, n, m),
-        hit,
-        n,
-        m,
-        0.5,
-        0.1 * (k % 2),
-    ]
+    logits, *outputs = normals(g, (n, m), n, (n, m))
+    return [logits * 3, labels, *outputs, hit, n, m, 0.5, 0.1 * (k % 2)]
 
 
 def class_shares(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -378,113 +340,95 @@ def parts_of_slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [normal(g, n * m), first, normal(g, k), k]
 
 
+def scale_u8(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [g.integers(0, 256, (n, m)).astype(np.uint8), normal(g, n, m), n * m, 1 / 255, -0.5]
+
+
+def dropout(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    keep, drawn = [0.5, 0.9, 1.0][k % 3], np.array([7 << 33 | 5, n, m])
+    return [*normals(g, (n, m), (n, m)), n * m, keep, drawn, k]
+
+
+def segment_moments(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [normal(g, k, n, m) + 3, *normals(g, (k, m), (k, m)), k, n, m]
+
+
+def segment_dx(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [*normals(g, (k, n, m), (k, n, m), (k, m), (k, m), (k, m), (k, n, m)), k, n, m]
+
+
+def pair_loss(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [normal(g, n, m), g.random((n, m)), *normals(g, n, (n, m)), n, m, 0.5, k % 5, 0.7]
+
+
+def embedding_forward(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [normal(g, 9, m), g.integers(0, 9, n), normal(g, n, m), n, m]
+
+
+def embedding_backward(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [normal(g, n, m), g.integers(0, 9, n), normal(g, 9, m), n, m]
+
+
+def gru_backward(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [g.random((n, 3 * m)), *normals(g, (n, 3 * m), (n, m), (n, m)), n, m]
+
+
+def adam_direction(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    args = adam(g, n, m, k)
+    return [*args[:4], normal(g, n * m), n * m, *args[6:12]]
+
+
+def sparse_sgd(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [normal(g, n * m), normal(g, n * m) * (g.random(n * m) < 0.05), n * m, 0.1]
+
+
+def controlled_sgd(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [*adam(g, n, m, k)[:3], control(k), n * m, 0.9, 0.01, k % 2]
+
+
+def controlled_adam(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    args = adam(g, n, m, k)
+    return [*args[:4], control(k), n * m, *args[6:10], k % 2]
+
+
+def controlled_direction(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    args = adam(g, n, m, k)
+    return [*args[:4], normal(g, n * m), control(k), n * m, *args[6:10]]
+
+
 CASES: dict[str, Case] = {
     "bias_act": lambda g, n, m, k: [normal(g, n, m), normal(g, m), n, m, k % 2],
     "relu_forward": lambda g, n, m, k: [normal(g, n, m), normal(g, n, m), n * m],
     "relu_backward": lambda g, n, m, k: [*(normal(g, n, m) for _ in range(3)), n * m],
     "column_sums": lambda g, n, m, k: [normal(g, n, m), normal(g, m), n, m],
-    "scale_u8": lambda g, n, m, k: [
-        g.integers(0, 256, (n, m)).astype(np.uint8),
-        normal(g, n, m),
-        n * m,
-        1 / 255,
-        -0.5,
-    ],
+    "scale_u8": scale_u8,
     "softmax_cross_entropy": cross_entropy,
     "softmax_cross_entropy_shares": class_shares,
     "sgd_step": lambda g, n, m, k: [*adam(g, n, m, k)[:3], n * m, 0.1, 0.9, 0.01, k % 2],
     "act_forward": act,
     "act_backward": act_back,
-    "dropout": lambda g, n, m, k: [
-        normal(g, n, m),
-        normal(g, n, m),
-        n * m,
-        [0.5, 0.9, 1.0][k % 3],
-        np.array([7 << 33 | 5, n, m]),
-        k,
-    ],
+    "dropout": dropout,
     "row_norm_forward": row_norm,
     "row_norm_backward": row_norm_back,
     "row_norm_parameters": row_norm_parameters,
-    "segment_moments": lambda g, n, m, k: [
-        normal(g, k, n, m) + 3,
-        normal(g, k, m),
-        normal(g, k, m),
-        k,
-        n,
-        m,
-    ],
+    "segment_moments": segment_moments,
     "segment_affine": affine,
     "segment_dots": dots,
-    "segment_dx": lambda g, n, m, k: [
-        normal(g, k, n, m),
-        normal(g, k, n, m),
-        *(normal(g, k, m) for _ in range(3)),
-        normal(g, k, n, m),
-        k,
-        n,
-        m,
-    ],
+    "segment_dx": segment_dx,
     "softmax_forward": lambda g, n, m, k: [normal(g, n, m) * 5, normal(g, n, m), n, m, k % 2],
     "softmax_backward": softmax_back,
-    "pair_loss": lambda g, n, m, k: [
-        normal(g, n, m),
-        g.random((n, m)),
-        normal(g, n),
-        normal(g, n, m),
-        n,
-        m,
-        0.5,
-        k % 5,
-        0.7,
-    ],
-    "embedding_forward": lambda g, n, m, k: [
-        normal(g, 9, m),
-        g.integers(0, 9, n),
-        normal(g, n, m),
-        n,
-        m,
-    ],
-    "embedding_backward": lambda g, n, m, k: [
-        normal(g, n, m),
-        g.integers(0, 9, n),
-        normal(g, 9, m),
-        n,
-        m,
-    ],
+    "pair_loss": pair_loss,
+    "embedding_forward": embedding_forward,
+    "embedding_backward": embedding_backward,
     "attention_forward": attention,
     "attention_backward": attention_back,
     "cached_attention": cached,
     "cached_attention_int8": cached_int8,
     "cache_int8": bytes_of_cache,
-    "lstm_forward": lambda g, n, m, k: [
-        normal(g, n, 4 * m),
-        *(normal(g, n, m) for _ in range(3)),
-        n,
-        m,
-    ],
-    "lstm_backward": lambda g, n, m, k: [
-        g.random((n, 4 * m)),
-        *(normal(g, n, m) for _ in range(4)),
-        n,
-        m,
-    ],
-    "gru_forward": lambda g, n, m, k: [
-        normal(g, n, 3 * m),
-        normal(g, n, 3 * m),
-        normal(g, n, m),
-        normal(g, n, m),
-        n,
-        m,
-    ],
-    "gru_backward": lambda g, n, m, k: [
-        g.random((n, 3 * m)),
-        normal(g, n, 3 * m),
-        normal(g, n, m),
-        normal(g, n, m),
-        n,
-        m,
-    ],
+    "lstm_forward": lambda g, n, m, k: [*normals(g, (n, 4 * m), *[(n, m)] * 3), n, m],
+    "lstm_backward": lambda g, n, m, k: [g.random((n, 4 * m)), *normals(g, *[(n, m)] * 4), n, m],
+    "gru_forward": lambda g, n, m, k: [*normals(g, (n, 3 * m), (n, 3 * m), (n, m), (n, m)), n, m],
+    "gru_backward": gru_backward,
     "im2col": columns,
     "col2im": lambda g, n, m, k: [*reversed((a := columns(g, n, m, k))[:2]), *a[2:]],
     "maxpool_forward": maxpool,
@@ -507,47 +451,13 @@ CASES: dict[str, Case] = {
     "augment_mixup": augment.mixup,
     "augment_cutmix": augment.cutmix,
     "adam_step": adam,
-    "adam_direction": lambda g, n, m, k: [
-        *(a := adam(g, n, m, k))[:4],
-        normal(g, n * m),
-        n * m,
-        *a[6:12],
-    ],
-    "sparse_sgd": lambda g, n, m, k: [
-        normal(g, n * m),
-        normal(g, n * m) * (g.random(n * m) < 0.05),
-        n * m,
-        0.1,
-    ],
+    "adam_direction": adam_direction,
+    "sparse_sgd": sparse_sgd,
     "step_control": step_control,
-    "controlled_sgd": lambda g, n, m, k: [
-        *adam(g, n, m, k)[:3],
-        control(k),
-        n * m,
-        0.9,
-        0.01,
-        k % 2,
-    ],
-    "controlled_adam": lambda g, n, m, k: [
-        *(a := adam(g, n, m, k))[:4],
-        control(k),
-        n * m,
-        *a[6:10],
-        k % 2,
-    ],
-    "controlled_direction": lambda g, n, m, k: [
-        *(a := adam(g, n, m, k))[:4],
-        normal(g, n * m),
-        control(k),
-        n * m,
-        *a[6:10],
-    ],
-    "controlled_descent": lambda g, n, m, k: [
-        normal(g, n * m),
-        normal(g, n * m),
-        control(k),
-        n * m,
-    ],
+    "controlled_sgd": controlled_sgd,
+    "controlled_adam": controlled_adam,
+    "controlled_direction": controlled_direction,
+    "controlled_descent": lambda g, n, m, k: [*normals(g, n * m, n * m), control(k), n * m],
     "slot_join": parts_of_slots,
     "slot_squares": slots,
     "slot_scale": slots,

@@ -261,14 +261,7 @@ def row_norm_backward(
 
 
 def row_norm_parameters(
-    dy: NDArr,
-    x: NDArr,
-    mean: NDArr,
-    rstd: NDArr,
-    dgamma: NDArr,
-    dbeta: NDArr | None,
-    rows: int,
-    cols: int,
+    dy: NDArr, x: NDArr, mean: NDArr, rstd: NDArr, dgamma: NDArr, dbeta: NDArr | None, *sizes: int
 ) -> None:
     dgamma[...] = (dy * (x - mean[:, None]) * rstd[:, None]).sum(axis=0)
     if dbeta is not None:
@@ -298,15 +291,7 @@ def segment_affine(
 
 
 def segment_dots(
-    dy: NDArr,
-    x: NDArr,
-    y: NDArr | None,
-    mean: NDArr,
-    sum_dy: NDArr,
-    sum_dyx: NDArr,
-    segments: int,
-    rows: int,
-    cols: int,
+    dy: NDArr, x: NDArr, y: NDArr | None, mean: NDArr, sum_dy: NDArr, sum_dyx: NDArr, *sizes: int
 ) -> None:
     if y is not None:
         dy[...] = np.where(y.reshape(dy.shape) > 0, dy, 0)
@@ -314,15 +299,5 @@ def segment_dots(
     sum_dyx[...] = (dy * (x - mean[:, None])).sum(axis=1)
 
 
-def segment_dx(
-    dy: NDArr,
-    x: NDArr,
-    a: NDArr,
-    b: NDArr,
-    c: NDArr,
-    dx: NDArr,
-    segments: int,
-    rows: int,
-    cols: int,
-) -> None:
+def segment_dx(dy: NDArr, x: NDArr, a: NDArr, b: NDArr, c: NDArr, dx: NDArr, *sizes: int) -> None:
     dx[...] = a[:, None] * dy + b[:, None] * x + c[:, None]

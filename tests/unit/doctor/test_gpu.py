@@ -33,7 +33,7 @@ def test_a_table_of_what_was_tried(monkeypatch: Any, capsys: pytest.CaptureFixtu
     monkeypatch.setattr(prove, "prove", lambda device, again: GpuVerdict("H100 (9.0)", broken))
     assert main(["doctor", "--gpu"]) == 1
     out = capsys.readouterr().out
-    assert "signal 11" in out and "single launches" in out
+    assert "signal 11" in out and "eager launches" in out
 
 
 def test_without_a_gpu_it_says_what_is_missing(

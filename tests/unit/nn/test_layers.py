@@ -279,7 +279,7 @@ def test_recomputing_keeps_less_and_changes_nothing(ops: Any, rng: np.random.Gen
         results.append((ops.to_host(y).copy(), ops.to_host(model.parameters.gradients).copy()))
         spaces = {id(layer.workspace): layer.workspace for layer in model.walk()}
         held.append(
-            sum(array.nbytes for space in spaces.values() for array in space._held.values())
+            sum(array.nbytes for space in spaces.values() for array in space._buffers.values())
         )
     np.testing.assert_array_equal(results[0][0], results[1][0])
     np.testing.assert_array_equal(results[0][1], results[1][1])
@@ -329,7 +329,7 @@ def test_a_steady_step_allocates_next_to_nothing(ops: Any, rng: np.random.Genera
     step()
     peak = tracemalloc.get_traced_memory()[1] - before - dy.nbytes
     tracemalloc.stop()
-    worked = sum(array.nbytes for layer in model.walk() for array in layer.workspace._held.values())
+    worked = sum(array.nbytes for layer in model.walk() for array in layer.workspace._buffers.values())
     assert peak < 0.01 * worked, (peak, worked)
 
 

@@ -38,7 +38,7 @@ def node(root: Path, **changes: str) -> NodeLoad:
         ("proc/self/status", "VmSwap:\t 4000 kB", "lacks memory"),
         ("sys/devices/system/cpu/cpu1/cpufreq/scaling_cur_freq", "1200000", "40 %"),
         ("sys/devices/system/cpu/cpu1/thermal_throttle/core_throttle_count", "6", "too hot"),
-        ("proc/self/status", "", "nothing odd"),
+        ("proc/self/status", "", "are normal"),
     ],
 )
 def test_reasons(tmp_path: Path, path: str, text: str, words: str) -> None:
@@ -46,7 +46,7 @@ def test_reasons(tmp_path: Path, path: str, text: str, words: str) -> None:
     now = node(tmp_path, **{path: text})
     assert words in now.reason(before)
     if "VmSwap" in text:  # as at the start of the run: that is not what slows it down
-        assert "nothing odd" in now.reason(now)
+        assert "are normal" in now.reason(now)
 
 
 def test_a_machine_that_tells_nothing(tmp_path: Path) -> None:

@@ -19,12 +19,9 @@ from cupy.cuda import cublas
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
-from mpidl.backend.cuda.launch import REAL
 from mpidl.backend.cuda.products.cublaslt import Compute, CublasLt, DataType, Epilogue
 from mpidl.backend.cuda.products.plan import FAST_ALIGNMENT, WORKSPACE, Problem, ProductPlan, Side
 from mpidl.errors import BackendError
-
-_CUDA_TYPE = {"float": 0, "double": 1, "f16": 2, "bf16": 14}  # cudaDataType
 
 
 def gemm(a: Array, b: Array, out: Array, accumulate: bool) -> None:
@@ -38,7 +35,8 @@ def gemm(a: Array, b: Array, out: Array, accumulate: bool) -> None:
         if not accumulate:
             out[...] = 0
         return
-    if _leading(out)[0] == "N":
+    side = side_of(out)
+    if side is not None and not side.transposed:
         _gemm_ex(a, b, out, accumulate)
         return
     contiguous: Array = cp.ascontiguousarray(out)
@@ -48,48 +46,28 @@ def gemm(a: Array, b: Array, out: Array, accumulate: bool) -> None:
 
 def _gemm_ex(a: Array, b: Array, out: Any, accumulate: bool) -> None:
     """Compute row-major out = a @ b as column-major out.T = b.T @ a.T."""
-    left, how_left, ld_left = _operand(b)
-    right, how_right, ld_right = _operand(a)
+    (left, left_side), (right, right_side), out_side = _operand(b), _operand(a), side_of(out)
     real = accumulator(out.dtype)
     alpha = np.ones(1, real)
     beta = np.full(1, int(accumulate), real)
-    kinds = [_CUDA_TYPE[REAL[array.dtype]] for array in (left, right, out)]
     compute = cublas.CUBLAS_COMPUTE_64F if real == np.float64 else cublas.CUBLAS_COMPUTE_32F
-    operation = {"N": cublas.CUBLAS_OP_N, "T": cublas.CUBLAS_OP_T}
+    operation = {False: cublas.CUBLAS_OP_N, True: cublas.CUBLAS_OP_T}
     cublas.gemmEx(
         cp.cuda.device.get_cublas_handle(),
-        *(operation[how_left], operation[how_right]),
+        *(operation[left_side.transposed], operation[right_side.transposed]),
         *(out.shape[1], out.shape[0], a.shape[1]),
-        *(alpha.ctypes.data, left.data.ptr, kinds[0], ld_left),
-        *(right.data.ptr, kinds[1], ld_right),
-        *(beta.ctypes.data, out.data.ptr, kinds[2], _operand(out)[2]),
+        *(alpha.ctypes.data, left.data.ptr, int(left_side.kind), left_side.distance),
+        *(right.data.ptr, int(right_side.kind), right_side.distance),
+        *(beta.ctypes.data, out.data.ptr, int(out_side.kind), out_side.distance),
         *(compute, cublas.CUBLAS_GEMM_DEFAULT),
     )
 
 
-def _leading(array: Array) -> tuple[str, int]:
-    """Return the cuBLAS operation and leading dimension for reading a matrix without a copy.
-
-    The operation is "N" if rows are contiguous, "T" if columns are, and "" if a copy is needed.
-    """
-    (rows, cols), (down, across), item = array.shape, array.strides, array.itemsize
-    if cols == 1 or across == item:
-        distance = down // item if rows > 1 else cols
-        if distance >= cols:
-            return "N", distance
-    if rows == 1 or down == item:
-        distance = across // item if cols > 1 else rows
-        if distance >= rows:
-            return "T", distance
-    return "", 0
-
-
-def _operand(array: Array) -> tuple[Any, str, int]:
-    how, distance = _leading(array)
-    if not how:
+def _operand(array: Array) -> tuple[Any, Side]:
+    """Return the array, or a contiguous copy if cuBLAS cannot read it, and its layout."""
+    if side_of(array) is None:
         array = cp.ascontiguousarray(array)
-        how, distance = _leading(array)
-    return array, how, distance
+    return array, side_of(array)
 
 
 KEPT = 4096  # maximum number of cached matmul configurations
@@ -102,7 +80,7 @@ TYPES = {
     np.dtype(np.float16): DataType.R_16F,
     np.dtype(ml_dtypes.bfloat16): DataType.R_16BF,
 }
-_LAYOUT = attrgetter("shape", "strides", "dtype")
+LAYOUT = attrgetter("shape", "strides", "dtype")
 Start = Callable[[Any, Any, Any, Any, Any], bool]
 
 
@@ -153,7 +131,7 @@ class Products:
         """
         extra = _address(vector) | _address(matrix)
         low = (a.data.ptr | b.data.ptr | out.data.ptr | extra) & (FAST_ALIGNMENT - 1)
-        key = _LAYOUT(a), _LAYOUT(b), _LAYOUT(out), epilogue, accumulate, low
+        key = LAYOUT(a), LAYOUT(b), LAYOUT(out), epilogue, accumulate, low
         start = self._starts.get(key)
         if start is None:
             start = self._prepare(a, b, out, epilogue, matrix, accumulate, low)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
 from typing import Any
 
 from mpidl.backend.cuda.products.cublaslt import Compute, DataType, Epilogue
-from mpidl.backend.cuda.products.gemm import KEPT, Products, Start, side_of
+from mpidl.backend.cuda.products.gemm import KEPT, LAYOUT, Products, Start, side_of
 from mpidl.backend.cuda.products.plan import FAST_ALIGNMENT, Problem, ProductPlan, Side
 
 MOST = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and preserves alignment
-_LAYOUT = attrgetter("shape", "strides", "dtype")
 
 
 class StackedProducts:
@@ -29,7 +27,7 @@ class StackedProducts:
         layouts.
         """
         low = (a.data.ptr | b.data.ptr | out.data.ptr) & (FAST_ALIGNMENT - 1)
-        key = _LAYOUT(a), _LAYOUT(b), _LAYOUT(out), accumulate, subtract, low
+        key = LAYOUT(a), LAYOUT(b), LAYOUT(out), accumulate, subtract, low
         if key not in self._starts:
             if len(self._starts) >= KEPT:
                 self._starts.clear()
