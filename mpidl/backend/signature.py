@@ -60,12 +60,12 @@ class Argument:
 
     @property
     def is_struct(self) -> bool:
-        """Whether the argument is a geometry struct."""
+        """True if the argument is a geometry struct."""
         return self.kind in structs()
 
     @property
     def is_array(self) -> bool:
-        """Whether the argument is an array, as opposed to a scalar or struct."""
+        """True if the argument is an array, as opposed to a scalar or struct."""
         return self.kind not in SCALARS and not self.is_struct
 
 

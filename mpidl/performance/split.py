@@ -282,7 +282,7 @@ class _Plan:
 
     @property
     def _shares_cores(self) -> bool:
-        """Whether there are more ranks than cores on a node."""
+        """True if there are more ranks than cores on a node."""
         ranks = min(self.machine.ranks_per_node, self.mesh.data * self.mesh.model)
         return 0 < self.machine.cores_per_node < ranks
 

@@ -61,13 +61,13 @@ class ConvGeometry:
 
     @property
     def is_product(self) -> bool:
-        """Whether this is an ungrouped 1x1 convolution, which is a plain matmul."""
+        """True if this is an ungrouped 1x1 convolution, which is a plain matmul."""
         ones = (1, 1, 1)
         return self.kernel == self.stride == ones and self.pad == (0, 0, 0) and self.groups == 1
 
     @property
     def is_direct(self) -> bool:
-        """Whether the direct (no im2col) kernels apply: 2-D, one group, square stride and padding.
+        """True if the direct (no im2col) kernels apply: 2-D, one group, square stride and padding.
 
         The direct kernels read all weights once per image, so im2col is faster for tiny images.
         """

@@ -286,7 +286,7 @@ class GroupNormOps(NormOps):
     """Group norm (Wu and He, 2018), from sums over the positions of each sample."""
 
     def group_norm_forward(self, norm: GroupNormPass, x: Array, out: Array) -> None:
-        """Normalize each channel group of x (samples, positions, channels), then scale and shift."""
+        """Normalize each channel group of x (samples, positions, channels); scale and shift."""
         (mean, m2), rows = self._sample_moments(norm, x)
         xp, size = self.xp, rows * mean.shape[1] // norm.groups
         center = _sum_groups(xp, mean, norm.groups) * (rows / size)

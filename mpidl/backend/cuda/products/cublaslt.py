@@ -82,17 +82,17 @@ class Epilogue(IntEnum):
 
     @property
     def has_relu(self) -> bool:
-        """Whether the epilogue applies a ReLU."""
+        """True if the epilogue applies a ReLU."""
         return bool(self & 2)
 
     @property
     def has_matrix(self) -> bool:
-        """Whether the epilogue reads or writes an auxiliary matrix shaped like the result."""
+        """True if the epilogue reads or writes an auxiliary matrix shaped like the result."""
         return bool(self & 128)
 
     @property
     def has_bits(self) -> bool:
-        """Whether the auxiliary matrix is a ReLU bit mask."""
+        """True if the auxiliary matrix is a ReLU bit mask."""
         return self in (Epilogue.RELU_AUX_BIAS, Epilogue.DRELU)
 
 
