@@ -141,7 +141,9 @@ def test_what_tensor_cores_do_not_take_goes_the_other_way(tensor_ops: Any) -> No
     def has(dtype: Any, dim: int, **options: Any) -> bool:
         for name, value in options.items():
             setattr(tensor_ops, name, value)
-        return bool(tensor_ops._can_use_flash(0.2, *Case(tensor_ops, dtype, (1, 3, 3, 1, dim)).arrays))
+        return bool(
+            tensor_ops._can_use_flash(0.2, *Case(tensor_ops, dtype, (1, 3, 3, 1, dim)).arrays)
+        )
 
     assert has(np.float16, 80) and has(np.float32, 96)
     assert not has(np.float16, 72) and not has(np.float16, 144) and not has(np.float64, 64)

@@ -329,7 +329,9 @@ def test_a_steady_step_allocates_next_to_nothing(ops: Any, rng: np.random.Genera
     step()
     peak = tracemalloc.get_traced_memory()[1] - before - dy.nbytes
     tracemalloc.stop()
-    worked = sum(array.nbytes for layer in model.walk() for array in layer.workspace._buffers.values())
+    worked = sum(
+        array.nbytes for layer in model.walk() for array in layer.workspace._buffers.values()
+    )
     assert peak < 0.01 * worked, (peak, worked)
 
 
