@@ -95,7 +95,7 @@ def gpu_ops() -> Any:
 @pytest.fixture
 def many_strips(gpu_ops: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The backend for GPUs, which cuts even small matrices into many strips."""
-    from mpidl.backend.cuda.products import strips
+    from mpidl.backend.cuda.matmul import strips
 
     monkeypatch.setattr(strips, "SMALLEST", 16)
     strips.count_strips.cache_clear()

@@ -20,12 +20,12 @@ from mpidl.backend.cuda.compress import DeviceCompressOps
 from mpidl.backend.cuda.conv import DeviceConvOps
 from mpidl.backend.cuda.graphs import Graphs
 from mpidl.backend.cuda.launch import KernelLauncher
+from mpidl.backend.cuda.matmul import strips
+from mpidl.backend.cuda.matmul.dense import DeviceDenseOps, make_products
+from mpidl.backend.cuda.matmul.stacks import StackedProducts
+from mpidl.backend.cuda.matmul.strips import DeviceSumOps
 from mpidl.backend.cuda.normalization import DeviceBatchNormOps, DeviceGroupNormOps
 from mpidl.backend.cuda.optim import DeviceOptimOps
-from mpidl.backend.cuda.products import strips
-from mpidl.backend.cuda.products.dense import DeviceDenseOps, make_products
-from mpidl.backend.cuda.products.stacks import StackedProducts
-from mpidl.backend.cuda.products.strips import DeviceSumOps
 from mpidl.backend.cuda.sequence import DeviceAttentionOps
 from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops

@@ -27,8 +27,15 @@ mpidl.backend.cuda.batch_norm mpidl.backend.cuda.normalization
 mpidl.backend.cuda.checks.problems mpidl.backend.select
 mpidl.backend.cuda.group_norm mpidl.backend.cuda.normalization
 mpidl.backend.cuda.numbers mpidl.backend.cuda.staging
-mpidl.backend.cuda.products.cublas mpidl.backend.cuda.products.gemm
-mpidl.backend.cuda.products.sums mpidl.backend.cuda.products.strips
+mpidl.backend.cuda.products mpidl.backend.cuda.matmul
+mpidl.backend.cuda.products.cublas mpidl.backend.cuda.matmul.gemm
+mpidl.backend.cuda.products.cublaslt mpidl.backend.cuda.matmul.cublaslt
+mpidl.backend.cuda.products.dense mpidl.backend.cuda.matmul.dense
+mpidl.backend.cuda.products.gemm mpidl.backend.cuda.matmul.gemm
+mpidl.backend.cuda.products.plan mpidl.backend.cuda.matmul.plan
+mpidl.backend.cuda.products.stacks mpidl.backend.cuda.matmul.stacks
+mpidl.backend.cuda.products.strips mpidl.backend.cuda.matmul.strips
+mpidl.backend.cuda.products.sums mpidl.backend.cuda.matmul.strips
 mpidl.backend.examples.arguments mpidl.backend.examples.cases
 mpidl.backend.headers mpidl.backend.kernels
 mpidl.backend.plain.loss mpidl.backend.plain.basic

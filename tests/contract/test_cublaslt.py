@@ -67,8 +67,8 @@ def header_folders() -> list[str]:
 
 
 def declared() -> Iterator[tuple[str, list[int]]]:
-    """The same lines from `mpidl.backend.cuda.products.cublaslt`."""
-    from mpidl.backend.cuda.products import cublaslt
+    """The same lines from `mpidl.backend.cuda.matmul.cublaslt`."""
+    from mpidl.backend.cuda.matmul import cublaslt
 
     result = cublaslt.HeuristicResult
     offsets = result.workspaceSize.offset, result.state.offset
@@ -109,8 +109,8 @@ def test_numbers_and_arguments_are_those_of_the_header(tmp_path: Path) -> None:
 
 def test_the_library_takes_the_description_of_a_product(monkeypatch: pytest.MonkeyPatch) -> None:
     """All but the choice of an algorithm, for which it asks the device."""
-    from mpidl.backend.cuda.products import cublaslt
-    from mpidl.backend.cuda.products.plan import Problem, ProductPlan, Side
+    from mpidl.backend.cuda.matmul import cublaslt
+    from mpidl.backend.cuda.matmul.plan import Problem, ProductPlan, Side
 
     def create(self: Any, name: str, *args: int) -> int:
         return 0 if name == "cublasLtCreate" else make(self, name, *args)

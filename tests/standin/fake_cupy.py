@@ -203,6 +203,6 @@ def install() -> None:
     sys.modules["mpidl.nn.torch.cuda"] = _torch()
     for name in ("runtime", "nccl"):
         sys.modules[f"cupy.cuda.{name}"] = getattr(cupy.cuda, name)
-    from mpidl.backend.cuda.products import cublaslt as binding
+    from mpidl.backend.cuda.matmul import cublaslt as binding
 
     binding.open_library = cublaslt.Library

@@ -23,9 +23,9 @@ import cupy as cp
 import numpy as np
 
 from mpidl.backend.cuda.launch import KernelLauncher
-from mpidl.backend.cuda.products.cublaslt import CublasLt, Epilogue
-from mpidl.backend.cuda.products.gemm import Products
-from mpidl.backend.cuda.products.plan import ProductPlan
+from mpidl.backend.cuda.matmul.cublaslt import CublasLt, Epilogue
+from mpidl.backend.cuda.matmul.gemm import Products
+from mpidl.backend.cuda.matmul.plan import ProductPlan
 from mpidl.backend.kernels import structs
 from mpidl.backend.signature import CUDA, Argument, Binder
 from mpidl.backend.table import KERNELS

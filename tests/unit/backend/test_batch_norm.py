@@ -130,7 +130,7 @@ def test_strips_in_any_order(
     gpu_ops: Any, sizes: tuple[int, int, int], order: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rows shared out over the device, with threads in any order, and a rank without rows."""
-    from mpidl.backend.cuda.products import strips
+    from mpidl.backend.cuda.matmul import strips
 
     monkeypatch.setattr(strips, "SMALLEST", 64)
     monkeypatch.setattr(HostModule, "order", order)

@@ -110,7 +110,7 @@ def test_rows_of_odd_length_do_not_lose_the_tensor_cores(
     gpu_ops: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of large matrices with 16 bits: a vocabulary of 50257, say."""
-    from mpidl.backend.cuda.products import gemm
+    from mpidl.backend.cuda.matmul import gemm
 
     monkeypatch.setattr(gemm, "WORTH_COPYING", 1000)
     monkeypatch.setattr(gemm, "WORTH_A_COPY", 8)
@@ -136,7 +136,7 @@ def test_layers_with_an_odd_number_of_outputs(
     gpu_ops: Any, monkeypatch: pytest.MonkeyPatch, epilogues: bool, is_tied: bool
 ) -> None:
     """Their gradients are the same with copies that have longer rows."""
-    from mpidl.backend.cuda.products import gemm
+    from mpidl.backend.cuda.matmul import gemm
     from mpidl.nn import Dense, Embedding, Model
 
     monkeypatch.setitem(gpu_ops.ways, "epilogues", epilogues)
@@ -173,7 +173,7 @@ def test_stacks_of_any_layout(
     gpu_ops: Any, dtype: Any, how: dict[str, bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also more products than the library takes at once, and one factor for all of them."""
-    monkeypatch.setattr("mpidl.backend.cuda.products.dense.MOST", 4)
+    monkeypatch.setattr("mpidl.backend.cuda.matmul.dense.MOST", 4)
     rng = np.random.default_rng(1)
     # 7 products of (3, 5) and (5, 2), which lie between one another
     shapes = ((3, 7, 5), (5, 2)), ((3, 5), (5, 7, 2)), ((3, 7, 5), (5, 7, 2))

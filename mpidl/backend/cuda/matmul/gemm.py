@@ -19,8 +19,8 @@ from cupy.cuda import cublas
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
-from mpidl.backend.cuda.products.cublaslt import Compute, CublasLt, DataType, Epilogue
-from mpidl.backend.cuda.products.plan import FAST_ALIGNMENT, WORKSPACE, Problem, ProductPlan, Side
+from mpidl.backend.cuda.matmul.cublaslt import Compute, CublasLt, DataType, Epilogue
+from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, WORKSPACE, Problem, ProductPlan, Side
 from mpidl.errors import BackendError
 
 

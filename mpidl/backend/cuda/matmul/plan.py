@@ -6,7 +6,7 @@ import ctypes
 from ctypes import addressof
 from typing import NamedTuple
 
-from mpidl.backend.cuda.products.cublaslt import (
+from mpidl.backend.cuda.matmul.cublaslt import (
     Compute,
     CublasLt,
     CublasStatus,

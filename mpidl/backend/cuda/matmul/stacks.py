@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from mpidl.backend.cuda.products.cublaslt import Compute, DataType, Epilogue
-from mpidl.backend.cuda.products.gemm import KEPT, LAYOUT, Products, Start, side_of
-from mpidl.backend.cuda.products.plan import FAST_ALIGNMENT, Problem, ProductPlan, Side
+from mpidl.backend.cuda.matmul.cublaslt import Compute, DataType, Epilogue
+from mpidl.backend.cuda.matmul.gemm import KEPT, LAYOUT, Products, Start, side_of
+from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, Problem, ProductPlan, Side
 
 MOST = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and preserves alignment
 

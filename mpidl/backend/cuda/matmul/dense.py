@@ -12,10 +12,10 @@ import numpy as np
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import DenseOps, Space, accumulator
-from mpidl.backend.cuda.products.cublaslt import Epilogue
-from mpidl.backend.cuda.products.gemm import Products, align, gemm
-from mpidl.backend.cuda.products.plan import bytes_of_bits
-from mpidl.backend.cuda.products.stacks import MOST, StackedProducts
+from mpidl.backend.cuda.matmul.cublaslt import Epilogue
+from mpidl.backend.cuda.matmul.gemm import Products, align, gemm
+from mpidl.backend.cuda.matmul.plan import bytes_of_bits
+from mpidl.backend.cuda.matmul.stacks import MOST, StackedProducts
 from mpidl.log import logger
 
 GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
