@@ -212,3 +212,11 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
         path: A metrics.jsonl.
     """
     return read_history(path).records
+
+
+def metric_series(
+    records: Iterable[Mapping[str, Any]], name: str, *, percent: bool = False
+) -> tuple[list[int], list[float]]:
+    """Return the steps and the values of a metric, from the records that have it."""
+    selected, scale = [record for record in records if name in record], 100 if percent else 1
+    return [record["step"] for record in selected], [record[name] * scale for record in selected]

@@ -1,4 +1,8 @@
-"""Plots: loss and accuracy of runs, measured collectives, predicted scaling. Needs matplotlib."""
+"""Plots as image files (PNG, PDF and others), which need matplotlib.
+
+The charts of report.html are drawn by `mpidl.report.charts` instead: every run writes a report,
+also where matplotlib is not installed.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Any
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files import check_folder
-from mpidl.observe.metrics import name_split
+from mpidl.observe.metrics import metric_series, name_split
 from mpidl.storage import open_output
 
 MOST_LABELS = 10  # lines with a label of their own
@@ -43,25 +47,13 @@ def plot_run(
     count = max(len(names), 1)
     figure, (axes,) = subplots(count, size=(5 * count, 4))
     for axis, name in zip(axes, names, strict=False):
-        scale = 100 if name == metric != "loss" and percent else 1
-        seen = [r for r in steps if name in r]
-        if seen:
-            axis.plot(
-                [r["step"] for r in seen],
-                [r[name] * scale for r in seen],
-                marker=_marker(seen),
-                color="0.6",
-                lw=1,
-                label="training batches",
-            )
+        is_percent = percent and name == metric != "loss"
+        x, y = metric_series(steps, name, percent=is_percent)
+        if x:
+            axis.plot(x, y, marker=_marker(x), color="0.6", lw=1, label="training batches")
         if tests:
-            axis.plot(
-                [r["step"] for r in tests if name in r],
-                [r[name] * scale for r in tests if name in r],
-                "o-",
-                color="tab:blue",
-                label=f"{name_split(tests)} set",
-            )
+            x, y = metric_series(tests, name, percent=is_percent)
+            axis.plot(x, y, "o-", color="tab:blue", label=f"{name_split(tests)} set")
         axis.set(xlabel="step", ylabel="loss" if name == "loss" else labels[name])
         axis.grid(alpha=0.3)
         axis.legend()
@@ -85,18 +77,16 @@ def plot_runs(
     labeled = min(len(runs), MOST_LABELS)
     figure, (axes,) = subplots(len(names), size=(5 * len(names), 4 + 0.2 * labeled))
     for axis, name in zip(axes, names, strict=True):
-        scale = 100 if percent and name == metric else 1
+        is_percent = percent and name == metric
         for number, (label, records) in enumerate(runs.items()):
-            seen = [r for r in records if r["kind"] == "evaluation" and name in r]
+            tests = [r for r in records if r["kind"] == "evaluation"]
             style: dict[str, Any] = {"label": label, "ms": 3}
             if number >= MOST_LABELS:
                 first = number == MOST_LABELS
                 rest = f"{len(runs) - MOST_LABELS} others" if first else None
                 style = {"label": rest, "color": "0.8", "lw": 0.7, "ms": 1, "zorder": 1}
-            axis.plot(
-                [r["step"] for r in seen], [r[name] * scale for r in seen], marker="o", **style
-            )
-        unit = " (%)" if scale == 100 else ""
+            axis.plot(*metric_series(tests, name, percent=is_percent), marker="o", **style)
+        unit = " (%)" if is_percent else ""
         axis.set(xlabel="step", ylabel=f"{split} {name.replace('_', ' ')}{unit}")
         axis.grid(alpha=0.3)
     set_log(axes[0].yaxis)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from mpidl.observe.metrics import metric_series
 from mpidl.report.charts import Line, Mark, draw_lines
 from mpidl.report.facts import RunFacts, is_plain_number
 from mpidl.report.runs import Record
@@ -47,9 +48,7 @@ def draw(facts: RunFacts) -> Iterator[str]:
 def _line(
     name: str, records: Sequence[Record], value: str, style: str, *, marked: bool = False
 ) -> Line:
-    factor = 100.0 if is_share(value) else 1.0
-    steps = np.array([record["step"] for record in records], np.float64)
-    values = np.array([record[value] for record in records], np.float64) * factor
+    steps, values = np.array(metric_series(records, value, percent=is_share(value)), np.float64)
     return Line(name, steps, values, style, marked)
 
 
