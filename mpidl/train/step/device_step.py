@@ -8,7 +8,7 @@ device, by the kernel `step_control`. From the second step of a kind on, all of 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,30 +25,14 @@ from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, Taken, TrainingStep
-from mpidl.train.step.passes import located
+from mpidl.train.step.passes import GraphCache, located
 
-KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales
 SCALARS = StepScalars.NUMBER
 _HELD = codes("HELD")
 _CONTROL = codes("CONTROL")
 _FACTOR = _CONTROL["factor"]
 _COMPUTED = slice(2), slice(SCALARS - 1, SCALARS)  # scalars of the passes: loss, correct; present
 Staged = Sequence[MicroBatch | None]
-
-
-@dataclass(frozen=True)
-class _Graph:
-    """A captured step.
-
-    Attributes:
-        allocations: Allocations of the backend when it was captured; if there are more now, its
-            addresses may be stale.
-        sent: Bytes that this rank puts on the wire.
-    """
-
-    launch: Callable[[], None]
-    allocations: int
-    sent: int
 
 
 class DeviceStep(TrainingStep):
@@ -84,7 +68,7 @@ class DeviceStep(TrainingStep):
         whole = options.through is None or options.through is model
         replayed = model.capturable and loss.capturable
         self._captures = options.graphs != "off" and replayed and whole
-        self._graphs: dict[tuple[object, ...], _Graph | None] = {}
+        self._graphs = GraphCache(model)
         self._broken: Exception | None = None  # what a step has ended with
         self._unread = 0  # steps whose scalars have not been asked for
         self._known = (-1, 0.0, 0)  # updates, loss scale and good steps, as the device has them
@@ -213,27 +197,22 @@ class DeviceStep(TrainingStep):
             return
         places = tuple(None if one is None else tuple(map(located, one)) for one in staged)
         key = (places, divisor, self.scaler.scale)
-        if key not in self._graphs:
-            if len(self._graphs) > KEPT:
-                self._graphs.clear()
-            self._graphs[key] = None
+        is_new = key not in self._graphs
+        graph = self._graphs.find(key)
+        if is_new:
             self._observed(work, staged)
-            return
-        held, ops = self._graphs[key], self.model.ops
-        if held is not None and held.allocations == ops.allocations:
-            # a pass of somebody else in this memory cannot go back any more
-            self.model.runtime.activations.uses += 1
-            self.strategy.sent += held.sent
-            self._observed(held.launch, staged)
+        elif graph is not None:
+            self.strategy.sent += graph.result
+            self._observed(graph.launch, staged)
             self.strategy.group.launched("training step")
-            return
-        before = self.strategy.report_sent()
-        launch = ops.capture(work)
-        sent = (self.strategy.report_sent() - before) // 2  # once done, once written down
-        self.strategy.sent -= sent
-        if not any(self._graphs.values()):
-            self.strategy.group.captured(self._graphs.clear)
-        self._graphs[key] = _Graph(launch, ops.allocations, sent)
+        else:
+            is_first, before = not any(self._graphs.values()), self.strategy.report_sent()
+            graph = self._graphs.capture(key, work)
+            # The bytes sent in a step; they were counted when it ran and when it was captured.
+            graph.result = (self.strategy.report_sent() - before) // 2
+            self.strategy.sent -= graph.result
+            if is_first:
+                self.strategy.group.captured(self._graphs.clear)
 
     def _observed(self, work: Callable[[], None], staged: Staged) -> None:
         for observer in self.observers:

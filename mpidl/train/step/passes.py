@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,21 +21,44 @@ from mpidl.nn.storage import Storage
 KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales
 
 
-@dataclass(frozen=True)
-class _Captured:
-    """A captured graph.
+@dataclass
+class CapturedGraph:
+    """A CUDA graph.
 
     Attributes:
-        results: The result of the pass that ran, and the one that every launch overwrites.
-        allocations: Allocations of the backend when it was captured; if there are more now, its
-            addresses may be stale.
-        activations: The memory of its pass, which every launch overwrites.
+        allocations: The backend's count at capture; later allocations may make its addresses stale.
+        activations: The memory that every launch overwrites.
+        result: What the owner of the cache keeps with the graph.
     """
 
-    launch: Callable[[], None]
-    results: deque[LossResult]
+    replay: Callable[[], None]
     allocations: int
     activations: Activations
+    result: Any = None
+
+    def launch(self) -> None:
+        self.activations.uses += 1  # invalidates a pending backward pass in the same memory
+        self.replay()
+
+
+class GraphCache(dict[Hashable, CapturedGraph | None]):
+    """The graphs of a model by key; None for a key that has been seen, but not captured."""
+
+    def __init__(self, model: Model) -> None:
+        self._model = model
+
+    def find(self, key: Hashable) -> CapturedGraph | None:
+        """Return the graph of a key if it is still valid, and reserve a place for a new key."""
+        if key not in self and len(self) >= KEPT:
+            self.clear()
+        graph = self.setdefault(key, None)
+        return graph if graph and graph.allocations == self._model.ops.allocations else None
+
+    def capture(self, key: Hashable, work: Callable[[], None]) -> CapturedGraph:
+        """Run `work` once, and capture it as the graph of a key."""
+        ops, runtime = self._model.ops, self._model.runtime
+        self[key] = graph = CapturedGraph(ops.capture(work), ops.allocations, runtime.activations)
+        return graph
 
 
 @dataclass(frozen=True)
@@ -86,7 +109,7 @@ class TrainingPasses:
         graphs &= self.through is model and not model.needs_collective and whole
         self.graphs = graphs and model.ops.captures and model.capturable and loss.capturable
         self.records = graphs and model.ops.records and model.recordable and loss.recordable
-        self._captured: dict[tuple[object, ...], _Captured] = {}
+        self._captured = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
         self._last: weakref.ref[Array] | None = None  # the inputs of the last pass that was not
 
@@ -154,19 +177,15 @@ class TrainingPasses:
         ops = self.model.ops
         self.model.runtime.rng_key(ops)  # random numbers are the only thing in a graph that changes
         key = (located(x), located(targets), count, self.loss.gradient_scale)
-        held = self._captured.get(key)
-        if held is None or held.allocations != ops.allocations:
-            if len(self._captured) >= KEPT:
-                self._captured.clear()
-            held = self._captured[key] = self._capture(x, targets, count)
-            return held.results[0]
-        # a pass of somebody else in this memory cannot go back any more
-        held.activations.uses += 1
-        held.launch()
-        return held.results[-1]
-
-    def _capture(self, x: Array, targets: Array, count: int) -> _Captured:
+        graph = self._captured.find(key)
+        if graph is not None:
+            graph.launch()
+            result: LossResult = graph.result[-1]
+            return result
+        # the result of the pass that runs now, and the one that every launch overwrites
         results: deque[LossResult] = deque(maxlen=2)
-        ops = self.model.ops
-        launch = ops.capture(lambda: results.append(self._eager(x, targets, count, None)))
-        return _Captured(launch, results, ops.allocations, self.model.runtime.activations)
+        graph = self._captured.capture(
+            key, lambda: results.append(self._eager(x, targets, count, None))
+        )
+        graph.result = results
+        return results[0]
