@@ -17,7 +17,7 @@ from mpidl.assembly.python_state import modules_of
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.snapshot.run_arrays import RunArrays, keep_usable, say_dropped
+from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, say_dropped
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.data.admission import Admission
@@ -81,10 +81,7 @@ class LoopCheckpoints:
     # --- saving ---
     def state(self) -> RunState:
         """All but the buffers over the whole model; asked for before the ranks synchronize."""
-        state = RunState()
-        for name, part in self.stateful.items():
-            state.add(name, part.state())
-        return state
+        return collect_state(self.stateful)
 
     def load_state(self, state: RunState) -> None:
         """Go on from what `state` returned."""
@@ -118,8 +115,7 @@ class LoopCheckpoints:
         for part in self.stateful.values():
             if isinstance(part, SharedState):
                 state = part.complete(state)
-        selected = ckpt.select(self._meta(step), self.arrays.collect(), state, self.context)
-        self.arrays.refuse_nonfinite(selected.pieces, step)
+        selected = self.arrays.select(self._meta(step), state)
         on_host = self.model.ops.name == "numpy"
         held = selected if on_host else selected.copy(self.model.ops.to_host)
         single = target.suffix == SUFFIX
@@ -149,19 +145,9 @@ class LoopCheckpoints:
     def _meta(self, step: int) -> ckpt.Meta:
         config, inputs = describe_loop(self.model, self.loss, self.arrays.optimizer, self.sync)
         config["model"] = shorten(config["model"])
-        return ckpt.Meta(
-            version=ckpt.VERSION if modules_of(self.model) else version_for(config),
-            step=step,
-            epoch=0,
-            epoch_step=0,
-            config=config,
-            inputs=inputs,
-            parameters=self.arrays.layout(),
-            **self.arrays.frozen(),
-            metrics={},
-            best_score=None,
-            origins=(self._origin,) if self.context.is_root else (),
-        )
+        version = ckpt.VERSION if modules_of(self.model) else version_for(config)
+        origins = (self._origin,) if self.context.is_root else ()
+        return self.arrays.describe(config, step, version=version, inputs=inputs, origins=origins)
 
     # --- resuming ---
     def read(self, source: Path) -> tuple[Resumed, int] | None:

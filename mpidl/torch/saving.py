@@ -265,17 +265,8 @@ def _configure(model: Any, samples: _Samples, task: str) -> Config:
 
 def _describe_checkpoint(model: Model, task: Task) -> ckpt.Meta:
     slots = model.parameters.whole.slots
-    return ckpt.Meta(
-        version=ckpt.VERSION,
-        step=0,
-        epoch=0,
-        epoch_step=0,
-        config={},
-        inputs=msgspec.to_builtins(task.spec),
-        parameters={name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()},
-        metrics={},
-        best_score=None,
-    )
+    layout = {name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()}
+    return ckpt.Meta.of({}, inputs=msgspec.to_builtins(task.spec), parameters=layout)
 
 
 def _write(path: Path, saved: _Saved, context: job.Context) -> None:

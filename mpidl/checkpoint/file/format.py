@@ -159,6 +159,13 @@ class Meta(msgspec.Struct, frozen=True):
     thawed: dict[str, tuple[int, list[int]]] = {}
     frozen_file: FrozenFile | None = None
 
+    @classmethod
+    def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:
+        """Return metadata of the current version, with empty values for the omitted fields."""
+        empty: dict[str, Any] = {"epoch": 0, "epoch_step": 0, "best_score": None}
+        empty |= {"version": VERSION, "inputs": {}, "parameters": {}, "metrics": {}}
+        return cls(step=step, config=config, **empty | fields)
+
 
 @dataclass(frozen=True)
 class Checkpoint:

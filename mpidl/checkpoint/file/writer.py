@@ -247,9 +247,8 @@ def save(
         CheckpointError: It could not be written; earlier checkpoints are as they were.
     """
     path = checkpoint_path(folder, meta.step)
-    held = select(meta, buffers, state or RunState(), context)
     finish = partial(retain, path, keep=keep, best=best)
-    begin_writing(path, held, context, finish, seal_for=seal_for).finish()
+    save_file(path, meta, buffers, context, seal_for=seal_for, state=state, finish=finish)
     return path
 
 
@@ -261,6 +260,7 @@ def save_file(
     *,
     seal_for: SealFor = (),
     state: RunState | None = None,
+    finish: Callable[[], None] = lambda: None,
 ) -> None:
     """Write buffers under a name of their own. Collective.
 
@@ -274,6 +274,5 @@ def save_file(
     Raises:
         CheckpointError: It could not be written; a former file is as it was.
     """
-    begin_writing(
-        path, select(meta, buffers, state or RunState(), context), context, seal_for=seal_for
-    ).finish()
+    snapshot = select(meta, buffers, state or RunState(), context)
+    begin_writing(path, snapshot, context, finish, seal_for=seal_for).finish()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.checkpoint.file.format import OWN, SHARED, Meta
 from mpidl.checkpoint.snapshot.placement import Placement
-from mpidl.checkpoint.snapshot.selection import Scattered
+from mpidl.checkpoint.snapshot.selection import Scattered, select
 from mpidl.checkpoint.snapshot.snapshot import (
     ArrayPiece,
     Dataset,
@@ -25,7 +25,7 @@ from mpidl.config import SyncConfig
 from mpidl.errors import NumericsError
 from mpidl.log import logger
 from mpidl.nn import Model
-from mpidl.optim import Optimizer, RunState
+from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.options import Place
 from mpidl.parallel.section import ParallelConfig
 from mpidl.sync.strategy import Strategy
@@ -74,16 +74,24 @@ class RunArrays:
         slots = self.model.parameters.whole.slots
         return {name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()}
 
-    def frozen(self) -> dict[str, Any]:
-        """`frozen` and `thawed` of the metadata, where anything is frozen."""
+    def describe(self, config: dict[str, Any], step: int, **fields: Any) -> Meta:
+        """Return the metadata of a checkpoint of these arrays; `fields` are those of `Meta`."""
         whole = self.model.parameters.whole
-        if not whole.frozen:
-            return {}
-        thawed = whole.thaw().slots.items()
-        return {
-            "frozen": {name: slot.start for name, slot in whole.frozen.items()},
-            "thawed": {name: (slot.start, list(slot.spec.shape)) for name, slot in thawed},
-        }
+        if whole.frozen:
+            thawed = whole.thaw().slots.items()
+            fields["frozen"] = {name: slot.start for name, slot in whole.frozen.items()}
+            fields["thawed"] = {name: (slot.start, list(slot.spec.shape)) for name, slot in thawed}
+        return Meta.of(config, step, parameters=self.layout(), **fields)
+
+    def select(self, meta: Meta, state: RunState) -> Snapshot:
+        """Return this rank's part of a checkpoint, as views of the arrays. Collective.
+
+        Raises:
+            NumericsError: A parameter is not finite; on all ranks.
+        """
+        snapshot = select(meta, self.collect(), state, self.context)
+        self.refuse_nonfinite(snapshot.pieces, meta.step)
+        return snapshot
 
     # --- saving ---
     def collect(self) -> dict[str, Array | Scattered]:
@@ -251,3 +259,11 @@ def say_dropped(names: Iterable[str], why: str) -> None:
 def _compressor(sync: SyncConfig) -> str:
     """The name of the compressor; "none" also for strategies without."""
     return getattr(getattr(sync.options, "compression", None), "name", "none")
+
+
+def collect_state(parts: Mapping[str, Stateful]) -> RunState:
+    """Return the states of the parts, each in the section of its name."""
+    state = RunState()
+    for name, part in parts.items():
+        state.add(name, part.state())
+    return state

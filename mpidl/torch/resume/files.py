@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -61,24 +62,10 @@ class Stored:
 
 def write(path: Path, step: int, entries: Entries, keep: int, context: Context) -> None:
     """Write the entries of all ranks and remove old files. Collective."""
-    meta = ckpt.Meta(
-        version=ckpt.VERSION,
-        step=step,
-        epoch=0,
-        epoch_step=0,
-        config={"data": {"train": ""}},  # of no use without mpidl's models
-        inputs={},
-        parameters={},
-        metrics={},
-        best_score=None,
-    )
-
-    def finish() -> None:
-        if keep:
-            ckpt.retain(path, keep=keep)
-
-    selected = ckpt.select(meta, {}, _deduplicate(entries, context), context)
-    ckpt.begin_writing(path, selected, context, finish).finish()
+    meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
+    state = _deduplicate(entries, context)
+    finish = partial(ckpt.retain, path, keep=keep) if keep else lambda: None
+    ckpt.save_file(path, meta, {}, context, state=state, finish=finish)
 
 
 def _deduplicate(entries: Entries, context: Context) -> RunState:

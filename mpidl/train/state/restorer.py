@@ -189,7 +189,7 @@ class Restorer:
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
         """Refuse a checkpoint of another run. Every rank comes to the same result."""
-        if set(meta.frozen) != set(self.arrays.frozen().get("frozen", {})):
+        if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
             what = "other parameters are frozen than in the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
             raise _mismatch(what, "model.frozen", where, remedy)

@@ -18,7 +18,7 @@ from mpidl.assembly.python_state import SECTION, is_python_state, load_python_st
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.file import has_lost_lock
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.snapshot.run_arrays import RunArrays, say_dropped
+from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, say_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
@@ -210,9 +210,7 @@ class Saver:
 
         Asked for before `synchronize` (see `Strategy.state`).
         """
-        state = RunState()
-        for name, part in self.stateful.items():
-            state.add(name, part.state())
+        state = collect_state(self.stateful)
         if self.arrays.division is not None:
             state.keep_apart()
         return state
@@ -240,9 +238,7 @@ class Saver:
             meta = replace_fields(meta, origins=self._all_origins(), privacy=guarantee)
         state = self._parts.step.shared.complete(state)
         self.add_callbacks(state, False)
-        selected = ckpt.select(meta, self.arrays.collect(), state, self.context)
-        self.arrays.refuse_nonfinite(selected.pieces, position.step)
-        return selected
+        return self.arrays.select(meta, state)
 
     def select_replica(self, position: Position, steps: int) -> tuple[ckpt.Snapshot, RunState]:
         """All of the run as this rank has it after the loss of others, which are not asked.
@@ -346,19 +342,17 @@ class Saver:
             metrics = position.last.record() | {"step": position.evaluated}
             metrics |= {"stalled": position.stalled} if position.stalled else {}
         config = _describe(self.config)
-        return ckpt.Meta(
+        return self.arrays.describe(
+            config,
+            position.step,
             version=version_for(config),
-            step=position.step,
             epoch=position.step // steps,
             epoch_step=position.step % steps,
-            config=config,
             inputs=msgspec.to_builtins(self.spec),
-            parameters=self.arrays.layout(),
             metrics=metrics,
             best_score=position.best_score,
             origins=self._origins,
             teacher=self.restorer.teacher,
-            **self.arrays.frozen(),
         )
 
     @cached_property
