@@ -12,8 +12,8 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl import nn as nn
     from mpidl import optim as optim
     from mpidl import step as step
-    from mpidl.api.fitting import fit as fit
     from mpidl.api.run import Run as Run
+    from mpidl.api.run import fit as fit
     from mpidl.api.run import load as load
     from mpidl.backend import create_ops as create_ops
     from mpidl.checkpoint import best_interval as best_interval
@@ -63,7 +63,7 @@ _PUBLIC = {
     "create_ops": "mpidl.backend",
     "describe_onnx": "mpidl.inference.export.onnx_file",
     "distributed": "",
-    "fit": "mpidl.api.fitting",
+    "fit": "mpidl.api.run",
     "fleet": "",
     "init": "mpidl.comm.context",
     "load": "mpidl.api.run",

@@ -15,6 +15,15 @@ from tests.paths import ROOT
 FILE, FUNCTION, PARAMETERS, COLUMNS = 600, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FREE = {"LICENSE"}
+# (importer, imported): imports in functions or for types that may close a cycle
+BACK_REFERENCES = [
+    ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
+    ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
+    ("data.sources.source", "data.sources.series_windows"),  # a source refers to its series
+    ("nn.torch.device", "nn.torch.cuda"),  # a subclass that needs CuPy
+    ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography
+    ("train.callbacks.runner", "train.trainer"),  # callbacks see the whole run
+]
 
 
 def tracked(*suffixes: str) -> list[Path]:
@@ -38,7 +47,7 @@ class Outline(NamedTuple):
 
     Attributes:
         functions: Place and name -> lines of code, and parameters.
-        imports: Modules that are imported when this one is.
+        imports: The modules that it imports anywhere.
     """
 
     functions: dict[str, tuple[int, int]]
@@ -58,7 +67,7 @@ def outline(path: Path) -> Outline:
             for node in statements(tree)
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         },
-        frozenset(imports(tree)),
+        frozenset(imports(tree, is_package=path.name == "__init__.py")),
     )
 
 
@@ -116,9 +125,12 @@ def test_lines_have_at_most_100_columns() -> None:
 
 
 def test_no_module_imports_itself_through_others() -> None:
-    """Imports at the top of modules; those within functions and for type checkers do not run."""
-    graph = {module_name(path): outline(path).imports for path in PYTHON if "mpidl" in path.parts}
-    graph = {module: found & graph.keys() for module, found in graph.items()}
+    """Also through imports in functions and for type checkers, except for `BACK_REFERENCES`."""
+    sources = [path for path in PYTHON if path.relative_to(ROOT).parts[0] == "mpidl"]
+    graph = {module_name(path): set(outline(path).imports) for path in sources}
+    for module, imported in BACK_REFERENCES:
+        graph[f"mpidl.{module}"].remove(f"mpidl.{imported}")
+    graph = {module: found & graph.keys() - {module} for module, found in graph.items()}
     done: set[str] = set()
 
     def visit(module: str, trail: tuple[str, ...]) -> None:
@@ -133,9 +145,10 @@ def test_no_module_imports_itself_through_others() -> None:
         visit(module, ())
 
 
-def imports(tree: ast.Module) -> Iterator[str]:
-    """Modules that are imported when this one is; packages whose names alone are used count too."""
-    for node in tree.body:
+def imports(tree: ast.Module, *, is_package: bool) -> Iterator[str]:
+    """Yield the imported modules, without the names that a package exports lazily."""
+    body = [node for node in tree.body if not (is_package and isinstance(node, ast.If))]
+    for node in statements(ast.Module(body, [])):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:

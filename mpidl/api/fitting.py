@@ -1,4 +1,4 @@
-"""`fit`: from samples to a trained model in one call, on one process or on all ranks alike."""
+"""Implements `mpidl.fit` and `Run.fit`: stores the samples, chooses settings, and trains."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any
 
 from mpidl.api.earlier import Earlier
 from mpidl.api.inputs.datasets import place_lazily
@@ -18,12 +18,10 @@ from mpidl.api.instance import NewFiles, store_instance
 from mpidl.api.lazy import choose_lazy_settings, has_custom_step, scan_training
 from mpidl.api.progress import show_messages
 from mpidl.api.rendering import python_errors
-from mpidl.api.run import Run
 from mpidl.api.saved import look_at
 from mpidl.api.settings import (
     WHERE,
     FitOptions,
-    FitSettings,
     Tree,
     build,
     choose_settings,
@@ -38,6 +36,7 @@ from mpidl.config.moved import make_relative
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
+from mpidl.former import provide_former_names
 from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.own.code import is_code
@@ -101,67 +100,6 @@ class _Plan:
     settings: Callable[[], Tree]
     objects: Mapping[str, Any]
     folders: tuple[Path, ...] = ()
-
-
-def fit(
-    x: Any,
-    y: Any = None,
-    *,
-    model: str | Mapping[str, Any] | Callable[..., Any] | None = None,
-    epochs: int | None = None,
-    test: Any = "auto",
-    output: str | Path | None = None,
-    verbose: bool = True,
-    **settings: Unpack[FitSettings],
-) -> Run:
-    """Train a model on samples. Under mpirun all ranks call it, and share the work.
-
-    What is not said is chosen for the data, as by `mpidl init`; the file run.toml in the folder of
-    the run has all settings.
-
-    Args:
-        x: Samples (n, ...): an array, a list, a pandas DataFrame, or {name: array}; a folder made
-            by `mpidl shard`, or a file with samples; an iterator of (sample, label); a map-style
-            dataset or its code, "data.py:Molecules"; or the length of a job that has no data.
-        y: Their labels: classes as texts, booleans or whole numbers, or amounts as real numbers,
-            also several for each sample; or the names of the columns of x that are the labels.
-        model: "mlp", "cnn", "resnet", "lstm", ..., or {"name": "mlp", "hidden": [64]}; or your own:
-            "net.py:Net", a class or function, or a module of PyTorch with its weights.
-        epochs: Passes over the samples.
-        test: The test set: a fraction of the samples to hold out, or other samples as (x, y). It
-            is evaluated once, on the best checkpoint; without a validation set it serves as one.
-            By default the split "test" of a folder. None: hold out nothing but `validation`.
-        output: Folder of the run (default: a new one below runs/).
-        verbose: Show progress and notes.
-        settings: More arguments.
-            validation: The validation set, in the same forms as `test`. It selects the best
-                checkpoint. By default the split "validation" of a folder, or 0.2 if `test` is not
-                given either.
-            batch_size: Samples of a step, of all ranks together.
-            seed: Seed of the first parameters and the order of the samples.
-            task: "classification", "regression", ...: what the labels are.
-            missing: "mean": missing values in x stand for the mean of their column.
-            partitioned: True: each rank has its own part of the samples, as iterators always give.
-            store: False: read x lazily and keep no copy of it, as for a custom step.
-            overwrite: Delete an earlier run in `output`.
-            resume: Go on with an earlier run in `output`, if there is one.
-            callbacks: A list of callback objects and of entries of `train.callbacks`, such as
-                "mlflow" (docs/reference/callbacks.md).
-            optim, train, sync, data, ...: The sections of a TOML file, as optim={"lr": 0.01}.
-
-    Returns:
-        The trained model with its metrics.
-
-    Raises:
-        MpidlError: The data or a setting cannot be used; says what to do about it.
-        SystemExit: A batch system has asked the job to end; the run is saved.
-    """
-    given = {**settings, "model": model, "epochs": epochs}
-    call = FitCall(x, y, test, None if output is None else str(output), verbose, given)
-    finished = learn(call)
-    run = Run(finished.folder, records=finished.records, stopped=finished.stopped)
-    run._objects = finished.objects
-    return run
 
 
 def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
@@ -414,3 +352,6 @@ def _train(tree: Tree, start: StartingPoint, context: Context, call: FitCall) ->
     if found.ended:  # a script that went on would look as if it were done
         raise SystemExit(STOPPED)
     return FinishedRun(folder, found.records, result.stopped, call.objects)
+
+
+provide_former_names(__name__)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +16,7 @@ from mpidl.api.inputs.samples import Pair
 from mpidl.api.progress import notebook
 from mpidl.api.rendering import python_errors
 from mpidl.api.saved import About, copy_run, look_at, read_records, wait_for_copy
+from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records
 from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm import launcher
@@ -317,6 +318,69 @@ class Run:
         if self.stopped:
             lines.append("interrupted: fit() continues it")
         return "\n  ".join([*lines, f"folder: {self.path}"])
+
+
+def fit(
+    x: Any,
+    y: Any = None,
+    *,
+    model: str | Mapping[str, Any] | Callable[..., Any] | None = None,
+    epochs: int | None = None,
+    test: Any = "auto",
+    output: str | Path | None = None,
+    verbose: bool = True,
+    **settings: Unpack[FitSettings],
+) -> Run:
+    """Train a model on samples. Under mpirun all ranks call it, and share the work.
+
+    What is not said is chosen for the data, as by `mpidl init`; the file run.toml in the folder of
+    the run has all settings.
+
+    Args:
+        x: Samples (n, ...): an array, a list, a pandas DataFrame, or {name: array}; a folder made
+            by `mpidl shard`, or a file with samples; an iterator of (sample, label); a map-style
+            dataset or its code, "data.py:Molecules"; or the length of a job that has no data.
+        y: Their labels: classes as texts, booleans or whole numbers, or amounts as real numbers,
+            also several for each sample; or the names of the columns of x that are the labels.
+        model: "mlp", "cnn", "resnet", "lstm", ..., or {"name": "mlp", "hidden": [64]}; or your own:
+            "net.py:Net", a class or function, or a module of PyTorch with its weights.
+        epochs: Passes over the samples.
+        test: The test set: a fraction of the samples to hold out, or other samples as (x, y). It
+            is evaluated once, on the best checkpoint; without a validation set it serves as one.
+            By default the split "test" of a folder. None: hold out nothing but `validation`.
+        output: Folder of the run (default: a new one below runs/).
+        verbose: Show progress and notes.
+        settings: More arguments.
+            validation: The validation set, in the same forms as `test`. It selects the best
+                checkpoint. By default the split "validation" of a folder, or 0.2 if `test` is not
+                given either.
+            batch_size: Samples of a step, of all ranks together.
+            seed: Seed of the first parameters and the order of the samples.
+            task: "classification", "regression", ...: what the labels are.
+            missing: "mean": missing values in x stand for the mean of their column.
+            partitioned: True: each rank has its own part of the samples, as iterators always give.
+            store: False: read x lazily and keep no copy of it, as for a custom step.
+            overwrite: Delete an earlier run in `output`.
+            resume: Go on with an earlier run in `output`, if there is one.
+            callbacks: A list of callback objects and of entries of `train.callbacks`, such as
+                "mlflow" (docs/reference/callbacks.md).
+            optim, train, sync, data, ...: The sections of a TOML file, as optim={"lr": 0.01}.
+
+    Returns:
+        The trained model with its metrics.
+
+    Raises:
+        MpidlError: The data or a setting cannot be used; says what to do about it.
+        SystemExit: A batch system has asked the job to end; the run is saved.
+    """
+    from mpidl.api.fitting import FitCall, learn
+
+    given = {**settings, "model": model, "epochs": epochs}
+    call = FitCall(x, y, test, None if output is None else str(output), verbose, given)
+    finished = learn(call)
+    run = Run(finished.folder, records=finished.records, stopped=finished.stopped)
+    run._objects = finished.objects
+    return run
 
 
 def load(path: Path | str) -> Run:

@@ -53,7 +53,7 @@ class BenchCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Measure. Collective, but for a server."""
         if self.what == "serve":
-            return bench_serve.run(self)
+            return bench_serve.run(self.load, self.seconds, self.plot, quiet=self.json)
         from mpidl.collectives import get_group
 
         context = init()

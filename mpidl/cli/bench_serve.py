@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import math
 import selectors
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta
@@ -18,7 +19,6 @@ from mpidl.log import logger
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
-    from mpidl.cli.bench import BenchCommand
     from mpidl.serving.client.rest import Address
     from mpidl.serving.load.measure import LoadResult
 
@@ -77,25 +77,24 @@ class LoadOptions(OptionGroup, frozen=True):
     warmup: Annotated[float, Meta(ge=0, le=86400)] = 0.5
 
 
-def run(bench: BenchCommand) -> dict[str, Any]:
+def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) -> dict[str, Any]:
     """Measure each number of clients, then each rate."""
     from mpidl.observe.plot import check_plot, plot_load
     from mpidl.serving.load.client import make_infer, read_address
 
-    args = bench.load
-    address = read_address(_check(bench), args.protocol)
-    if bench.plot:
-        check_plot(bench.plot)
+    address = read_address(_check(args, seconds), args.protocol)
+    if plot:
+        check_plot(plot)
     message = make_infer(args.protocol, address, args.model, args.batch, args.seed, args.timeout)
     # epoll waits whole milliseconds, and a late arrival would count as latency of the server
     selector = selectors.SelectSelector()
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as runner:
-        found = runner.run(_measure(bench, address, message))
+        found = runner.run(_measure(args, seconds, address, message, quiet=quiet))
     results = [row for row, _ in found]
-    if bench.plot:
+    if plot:
         measured = [(row, outcome.latencies) for row, outcome in found]
         title = f"{args.model or 'model'} at {address.text} ({args.protocol})"
-        plot_load(measured, bench.plot, title)
+        plot_load(measured, plot, title)
     return {
         "target": address.text,
         "protocol": args.protocol,
@@ -105,48 +104,48 @@ def run(bench: BenchCommand) -> dict[str, Any]:
     }
 
 
-def _check(bench: BenchCommand) -> str:
+def _check(args: LoadOptions, seconds: float) -> str:
     """The address of the server, if the options make sense."""
-    args, where = bench.load, "mpidl bench serve"
+    where = "mpidl bench serve"
     if not args.target:
         remedy = "name the server: mpidl bench serve 127.0.0.1:8000"
         raise ConfigError("there is no address", where=where, remedy=remedy)
     if launcher.local_size() > 1:
         remedy = "start it without mpirun (srun -n 1): --clients and --rate say how much load"
         raise ConfigError("one process makes all the load", where=where, remedy=remedy)
-    if max(args.rate or (0,)) * max(bench.seconds, args.warmup) > MOST_ARRIVALS:
+    if max(args.rate or (0,)) * max(seconds, args.warmup) > MOST_ARRIVALS:
         what = f"more than {MOST_ARRIVALS:,} requests would arrive"
         raise ConfigError(what, where=where, remedy="lower --rate or --seconds")
     return args.target
 
 
 async def _measure(
-    bench: BenchCommand, address: Address, message: bytes
+    args: LoadOptions, seconds: float, address: Address, message: bytes, *, quiet: bool
 ) -> list[tuple[dict[str, Any], LoadResult]]:
     from mpidl.serving.load.client import PROTOCOLS
     from mpidl.serving.load.measure import arrivals, closed_loop, open_loop
 
-    args, say = bench.load, (lambda line: None) if bench.json else print
+    show = (lambda line: None) if quiet else print
     connect = PROTOCOLS[args.protocol].connect
     connections = [connect(address, message, args.timeout) for _ in range(MOST_CONNECTIONS)]
     sends = [one.send for one in connections]
     found: list[tuple[dict[str, Any], LoadResult]] = []
-    say(HEAD)
+    show(HEAD)
     async with contextlib.AsyncExitStack() as stack:
         for connection in connections:
             stack.push_async_callback(connection.close)
         for clients in args.clients or (() if args.rate else CLIENTS):
             await closed_loop(sends[:clients], args.warmup)
-            outcome = await closed_loop(sends[:clients], bench.seconds)
+            outcome = await closed_loop(sends[:clients], seconds)
             row = {"loop": "closed", "clients": clients} | outcome.summary(args.batch)
             found.append((row, outcome))
-            say(_line(row))
+            show(_line(row))
         for rate in args.rate or ():
             await open_loop(sends, arrivals(rate, args.warmup, args.seed + 1))
-            outcome = await open_loop(sends, arrivals(rate, bench.seconds, args.seed))
+            outcome = await open_loop(sends, arrivals(rate, seconds, args.seed))
             row = {"loop": "open", "rate": rate} | outcome.summary(args.batch)
             found.append((row, outcome))
-            say(_line(row))
+            show(_line(row))
             _warn_late(outcome)
     return found
 

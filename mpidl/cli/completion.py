@@ -6,13 +6,17 @@ eval "$(mpidl --completion bash)"
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+
+from mpidl.cli.command import Command
 
 SHELLS = ("bash", "zsh", "tcsh")
 
 
-def write_completion(commands: Mapping[str, str], shell: str) -> str:
+def write_completion(
+    commands: Mapping[str, str], load_command: Callable[[str], type[Command]], shell: str
+) -> str:
     """What a shell is to run.
 
     Args:
@@ -22,7 +26,6 @@ def write_completion(commands: Mapping[str, str], shell: str) -> str:
     Raises:
         PlatformError: The package is missing that writes it.
     """
-    from mpidl.cli.main import load_command
     from mpidl.extras import load_extra
 
     shtab = load_extra("shtab", "completion in shells")
@@ -44,16 +47,3 @@ def _actions(parser: argparse.ArgumentParser) -> Iterator[Any]:
                 yield from _actions(inner)
         else:
             yield action
-
-
-class PrintCompletion(argparse.Action):
-    """Prints it, and leaves."""
-
-    def __call__(
-        self, parser: argparse.ArgumentParser, namespace: Any, values: Any, option: Any = None
-    ) -> None:
-        """Called by argparse where the option stands."""
-        from mpidl.cli.main import COMMANDS
-
-        print(write_completion(COMMANDS, values))
-        parser.exit()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import mpidl
 from mpidl.cli.command import Command, describe_command
-from mpidl.cli.completion import SHELLS, PrintCompletion
+from mpidl.cli.completion import SHELLS, write_completion
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment
@@ -81,6 +81,17 @@ def load_command(name: str) -> type[Command]:
     module = importlib.import_module(f"mpidl.cli.{name.replace('-', '_')}")
     found: type[Command] = getattr(module, f"{name.title().replace('-', '')}Command")
     return found
+
+
+class _PrintCompletion(argparse.Action):
+    """Prints the completion script and exits."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: Any, values: Any, option: Any = None
+    ) -> None:
+        """Called by argparse where the option stands."""
+        print(write_completion(COMMANDS, load_command, values))
+        parser.exit()
 
 
 class _Parser(argparse.ArgumentParser):
@@ -162,7 +173,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--completion",
         choices=SHELLS,
-        action=PrintCompletion,
+        action=_PrintCompletion,
         help='completion for a shell, as in: eval "$(mpidl --completion bash)"',
     )
     later: Any = _Later

@@ -25,7 +25,7 @@ from mpidl.cluster.script import Script, check_mpirun, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, size_job
 from mpidl.cluster.sweep import overrides
 from mpidl.config import Config, load_config
-from mpidl.config.beside import check_inputs
+from mpidl.config.load import check_inputs
 from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.injection import parse

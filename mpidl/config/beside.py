@@ -6,17 +6,15 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from mpidl.config.data import DataConfig
 from mpidl.data.custom.names import is_custom_dataset, names_dataset
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError
 from mpidl.own.code import SUFFIX
 from mpidl.paths import map_settings
 from mpidl.storage import SECURITY_PATHS
-
-if TYPE_CHECKING:
-    from mpidl.config.load import Config
 
 # Settings that name what a run reads
 INPUTS = (
@@ -67,7 +65,7 @@ def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -
     return tree
 
 
-def check_inputs(config: Config, path: Path | str) -> None:
+def check_input_paths(data: DataConfig, weights: str, teacher: str, path: Path | str) -> None:
     """Refuse to begin a run whose data or models are neither here nor beside its configuration.
 
     Args:
@@ -78,11 +76,10 @@ def check_inputs(config: Config, path: Path | str) -> None:
     """
     if _is_here(Path(path)):
         return  # who opens them has more to say
-    data, weights = config.data, config.model.weights or ""
     named = [("data.train", one) for one in data.folders]
     named += [(f"data.{split}", folder) for split, folder in data.held_out.items()]
     named = [(setting, text) for setting, text in named if not is_custom_dataset(text)]
-    named += [("task.distill.run", config.task.distill.run)]
+    named += [("task.distill.run", teacher)]
     named += [("model.weights", weights)] if weights.endswith(".h5") else []
     for setting, text in named:
         if _is_relative(text) and not _exists(text):

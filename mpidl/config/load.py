@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
-from mpidl.config.beside import EXPANDED, check_inputs, find_beside
+from mpidl.config.beside import EXPANDED, check_input_paths, find_beside
 from mpidl.config.moved import WRITER as WRITER
 from mpidl.config.moved import follow_run_settings
 from mpidl.config.sections import (
@@ -350,6 +350,11 @@ def _follow_parts(tree: dict[str, Any]) -> None:
     given, augment = tree.get("model"), tree.get("augment")
     if isinstance(given, dict) and isinstance(augment, dict) and "patch" in augment:
         tree["model"] = add_former_defaults(given)
+
+
+def check_inputs(config: Config, path: Path | str) -> None:
+    """Check that the relative input paths of the settings file at `path` exist."""
+    check_input_paths(config.data, config.model.weights or "", config.task.distill.run, path)
 
 
 def load_on_root(

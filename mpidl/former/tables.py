@@ -58,6 +58,7 @@ _GRAPH = {"period": "options.period"}
 _SCALARS = {"own": "scalars", "apply": "update"}
 
 NAMES: dict[str, Names] = {
+    "mpidl.api.fitting": {"fit": Name("mpidl.fit", by="mpidl:fit", since=FOURTH)},
     "mpidl.checkpoint": {
         "PartnerCopies": Name("PartnerStore", since=THIRD),
         "Part": Name("PartChecksum", since=THIRD),

@@ -2,29 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError
-from mpidl.former.warning import warn
-from mpidl.migrations import parameters_1
 from mpidl.nn.losses.base import Loss, LossResult
 from mpidl.nn.losses.builtin import BCEWithLogitsLoss, CrossEntropy, HuberLoss, MSELoss
-
-
-def rename_parameter(name: str, known: Collection[str]) -> str:
-    """What a parameter is called now.
-
-    Raises:
-        KeyError: There is none of that name, nor was there one.
-    """
-    new = parameters_1.rename(name)
-    if new == name or new not in known:
-        raise KeyError(name)
-    warn(f"parameter {name!r} is outdated since mpidl 0.2.0: use {new!r}")
-    return new
 
 
 class _FormerLoss:

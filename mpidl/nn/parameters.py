@@ -15,6 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
 from mpidl.former import with_former_names
+from mpidl.former.warning import warn
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, layers_of
 from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.nn.tied import TiedCopy, Ties
@@ -189,9 +190,13 @@ class FlatParameters:
 
     def _renamed(self, name: str) -> str:
         """What a parameter is called now that 0.1.0 called `name`."""
-        from mpidl.nn.former import rename_parameter
+        from mpidl.migrations import parameters_1
 
-        return rename_parameter(name, {*self.slots, *self.state_slots})
+        new = parameters_1.rename(name)
+        if new == name or new not in {*self.slots, *self.state_slots}:
+            raise KeyError(name)
+        warn(f"parameter {name!r} is outdated since mpidl 0.2.0: use {new!r}")
+        return new
 
     def compute_value(self, name: str) -> Array:
         """The parameter or state `name` as layers compute with it."""

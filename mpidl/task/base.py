@@ -28,28 +28,8 @@ from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
+from mpidl.task.metrics import Scored as Scored
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
-
-
-@dataclass(frozen=True)
-class Scored:
-    """A batch whose outputs are compared with its targets.
-
-    Attributes:
-        outputs: (n, ...) float64 on the host, in the units of the targets.
-        targets: (n, ...) on the host, classes or float64.
-        result: Losses.
-    """
-
-    outputs: NDArray[Any]
-    targets: NDArray[Any]
-    result: LossResult
-    arrays: Arrays
-
-    @property
-    def count(self) -> int:
-        """Samples."""
-        return len(self.outputs)
 
 
 @dataclass(frozen=True)

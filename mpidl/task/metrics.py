@@ -10,15 +10,14 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.field import Arrays
 from mpidl.former import provide_former_names
-
-if TYPE_CHECKING:
-    from mpidl.task.base import Scored
+from mpidl.nn import LossResult
 
 Sums = NDArray[np.float64]
 LISTED = 32  # channels with metrics of their own
@@ -41,6 +40,27 @@ MEANINGS = {
     "perplexity": "exponential of the mean loss of a token: as if drawn from so many equal choices",
     "bits_per_byte": "loss in bits for each byte of text; compares models with other tokenizers",
 }
+
+
+@dataclass(frozen=True)
+class Scored:
+    """A batch whose outputs are compared with its targets.
+
+    Attributes:
+        outputs: (n, ...) float64 on the host, in the units of the targets.
+        targets: (n, ...) on the host, classes or float64.
+        result: Losses.
+    """
+
+    outputs: NDArray[Any]
+    targets: NDArray[Any]
+    result: LossResult
+    arrays: Arrays
+
+    @property
+    def count(self) -> int:
+        """Samples."""
+        return len(self.outputs)
 
 
 @dataclass(frozen=True)

@@ -110,7 +110,7 @@ class Trainer:
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
 
-            self.observers.append(NodeSnapshots(self))
+            self.observers.append(NodeSnapshots(config, context, self.take_snapshot))
         self._started = time.monotonic()
         self._first = 0  # finished steps when this job began
 

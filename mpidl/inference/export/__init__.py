@@ -1,5 +1,32 @@
 """Trained models as files for other programs: the suffix chooses the format."""
 
-from mpidl.inference.export.formats import EXPORTERS, Exporter, choose_exporter
+from pathlib import Path
+
+from mpidl.errors import ConfigError
+from mpidl.inference.export.formats import AUTO, EXPORTERS, Exporter
 
 __all__ = ["EXPORTERS", "Exporter", "choose_exporter"]
+
+
+def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
+    """Return the exporter for a file, or for a folder if the name has no suffix.
+
+    Args:
+        path: The file to write.
+        input_dtype: See `Exporter`.
+
+    Raises:
+        ConfigError: There is none for its suffix.
+    """
+    if not path.suffix:
+        from mpidl.inference.export.adapter import PeftAdapter
+
+        return PeftAdapter(path, input_dtype)
+    if path.suffix not in EXPORTERS:
+        raise ConfigError(
+            f"unknown kind of file {path.suffix!r}",
+            file=path,
+            remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}, or a folder name "
+            "without a suffix for a PEFT adapter",
+        )
+    return EXPORTERS[path.suffix](path, input_dtype)

@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mpidl.errors import ConfigError
 from mpidl.files import check_folder
 from mpidl.registry import Registry
 
@@ -76,27 +75,3 @@ EXPORTERS: Registry[type[Exporter]] = Registry(
         ".safetensors": "mpidl.inference.export.safetensors_file:Safetensors",
     },
 )
-
-
-def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
-    """Return the exporter for a file, or for a folder if the name has no suffix.
-
-    Args:
-        path: The file to write.
-        input_dtype: See `Exporter`.
-
-    Raises:
-        ConfigError: There is none for its suffix.
-    """
-    if not path.suffix:
-        from mpidl.inference.export.adapter import PeftAdapter
-
-        return PeftAdapter(path, input_dtype)
-    if path.suffix not in EXPORTERS:
-        raise ConfigError(
-            f"unknown kind of file {path.suffix!r}",
-            file=path,
-            remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}, or a folder name "
-            "without a suffix for a PEFT adapter",
-        )
-    return EXPORTERS[path.suffix](path, input_dtype)

@@ -25,6 +25,7 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fault.limits import start_watchdog
 from mpidl.log import logger, route_messages
 from mpidl.optim import RunState
+from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
 from mpidl.train.trainer import Trainer
@@ -211,7 +212,9 @@ class TrainingJob(Generic[T]):
         else:
             from mpidl.train.recovery.snapshots import PartnerSnapshots
 
-            trainer.observers.append(PartnerSnapshots(trainer, store))
+            is_asynchronous = isinstance(trainer.parts.strategy, AsynchronousStrategy)
+            every = 0 if is_asynchronous else trainer.config.fault.copy_steps
+            trainer.observers.append(PartnerSnapshots(store, every, trainer.take_snapshot))
         try:
             return self._finish(trainer, trainer.run())
         except Exception:

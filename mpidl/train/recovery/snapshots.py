@@ -3,41 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from mpidl.backend import Array
+from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.checkpoint.stores.partner import PartnerStore
-from mpidl.sync import AsynchronousStrategy
+from mpidl.comm.context import Context
+from mpidl.config import Config
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
-
-if TYPE_CHECKING:
-    from mpidl.train.trainer import Trainer
 
 
 class NodeSnapshots(Observer):
     """Keeps the newest states in the memory of the nodes. All ranks make one.
 
     Args:
-        trainer: Whose run it is; `checkpoint.memory_steps` says how often.
+        config: `checkpoint.memory_steps` is the interval.
+        take_snapshot: Returns a copy of the state of this rank. Collective.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
-        self._trainer = trainer
-        self._every = trainer.config.checkpoint.memory_steps
+    def __init__(
+        self, config: Config, context: Context, take_snapshot: Callable[[], Snapshot]
+    ) -> None:
+        self._config = config
+        self._context = context
+        self._take_snapshot = take_snapshot
+        self._every = config.checkpoint.memory_steps
         self._store: NodeStore | None = None
 
     def run_started(self, start: RunStart) -> None:
         """Delete what nobody goes on from."""
-        trainer = self._trainer
-        local = trainer.config.checkpoint.local
-        self._store = NodeStore(trainer.output, trainer.context, local)
+        output, local = Path(self._config.train.output), self._config.checkpoint.local
+        self._store = NodeStore(output, self._context, local)
         self._store.start(start.step)
 
     def step_finished(self, record: StepRecord) -> None:
         """Write a state, where it is time."""
         if self._store is not None and record.step % self._every == 0 and self._store.is_ready():
-            self._store.save(self._trainer.take_snapshot())
+            self._store.save(self._take_snapshot())
 
     def run_finished(self, result: RunResult) -> None:
         """Delete the states: the last checkpoint has everything."""
@@ -56,27 +59,29 @@ class PartnerSnapshots(Observer):
     Ranks of asynchronous strategies have a common state only when they meet: then these are made.
 
     Args:
-        trainer: Whose run it is; all ranks make one.
+        every: Interval in steps; 0: only when the ranks synchronize.
+        take_snapshot: Returns a copy of the state of this rank. Collective.
     """
 
-    def __init__(self, trainer: Trainer, store: PartnerStore) -> None:
-        self._trainer = trainer
+    def __init__(
+        self, store: PartnerStore, every: int, take_snapshot: Callable[[], Snapshot]
+    ) -> None:
         self._store = store
-        apart = isinstance(trainer.parts.strategy, AsynchronousStrategy)
-        self._every = 0 if apart else trainer.config.fault.copy_steps
+        self._every = every
+        self._take_snapshot = take_snapshot
 
     def run_started(self, start: RunStart) -> None:
         """From here on there is something to go back to."""
-        self._store.save(self._trainer.take_snapshot())
+        self._store.save(self._take_snapshot())
 
     def step_finished(self, record: StepRecord) -> None:
         """Exchange copies, where it is time."""
         if self._every and record.step % self._every == 0:
-            self._store.save(self._trainer.take_snapshot())
+            self._store.save(self._take_snapshot())
 
     def ranks_met(self) -> None:
         """The only time when there is a state to copy."""
-        self._store.save(self._trainer.take_snapshot())
+        self._store.save(self._take_snapshot())
 
 
 class LayerState(Observer):

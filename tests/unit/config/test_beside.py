@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.config import Config, load_config
-from mpidl.config.beside import check_inputs
+from mpidl.config.load import check_inputs
 from mpidl.errors import ConfigError
 
 NET = """
