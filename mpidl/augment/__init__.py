@@ -46,28 +46,28 @@ AUGMENTATIONS: Registry[type[Augmentation]] = Registry(
 
 
 class AugmentConfig(Selection, frozen=True):
-    """Random changes of the training samples, each with its options (docs/reference/models.md)."""
+    """Data augmentations for training, each with its options (docs/reference/models.md)."""
 
     REGISTRY: ClassVar[Registry[Any]] = AUGMENTATIONS
 
     @property
     def pairs(self) -> bool:
-        """Whether samples are mixed with partners."""
+        """Whether an augmentation mixes pairs of samples."""
         return not self.entries.keys().isdisjoint(("mixup", "cutmix"))
 
     def check(self, place: Place) -> None:
-        """Refuse what cannot be together."""
+        """Reject incompatible combinations of augmentations."""
         if "crop" in self.entries and "patch" in self.entries:
             raise place.error(
                 f"{place.name('crop')} and {place.name('patch')} both choose a window",
                 "crop",
-                remedy="use patch where images are larger than what a step can take, else crop",
+                remedy="use patch if whole images are too large for a step, else crop",
             )
         if "crop" in self.entries and "roll" in self.entries:
             raise place.error(
                 f"{place.name('crop')} and {place.name('roll')} both shift the samples",
                 "crop",
-                remedy="use roll where fields are periodic, else crop",
+                remedy="use roll if fields are periodic, else crop",
             )
         if "mixup" in self.entries and "cutmix" in self.entries:
             raise place.error(

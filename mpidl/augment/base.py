@@ -1,4 +1,4 @@
-"""What augmentations have in common: what they know of the samples, and the two kinds."""
+"""Base classes of augmentations, and the description of the samples that they apply to."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from mpidl.errors import ConfigError
 from mpidl.options import Section
 
 Shape = tuple[int, ...]
-CHANCE = 1 << 32  # a probability of 1, as kernels take them
+CHANCE = 1 << 32  # fixed-point value of probability 1 in the kernels
 AXES = "dhw"
 
 
 @dataclass(frozen=True)
 class Samples:
-    """What the samples of a run are.
+    """Shapes and normalization of a run's samples.
 
     Attributes:
-        shape: Shape of an input, its channels last: (size, channels) to (depth, height, width,
-            channels); one axis for a vector.
-        layout: Whether the axes before the channels are those of an image (or a field), or steps.
-        target_shape: Shape of the real values, or of the classes, of a sample.
-        scale: Inputs are normalized as raw * scale + shift.
-        shift: What is added to normalized inputs, see `scale`.
-        classes: Number of classes; 0: targets are values.
-        window: Size of the part of a sample that is taken; none: the whole.
+        shape: Channels-last input shape, from (size, channels) to (depth, height, width, channels);
+            a single axis for a vector.
+        layout: "image" if the leading axes are spatial, "series" if they are time steps.
+        target_shape: Shape of one sample's target.
+        scale: Normalization factor: inputs become raw * scale + shift.
+        shift: Normalization offset: inputs become raw * scale + shift.
+        classes: Number of classes; 0 for continuous targets.
+        window: Spatial size of the patch cut from each sample; empty for the whole sample.
     """
 
     shape: Shape
@@ -43,12 +43,12 @@ class Samples:
 
     @property
     def space(self) -> Shape:
-        """Axes along which samples can be moved."""
+        """Spatial shape of an input; empty for series."""
         return self.shape[:-1] if self.layout == "image" else ()
 
     @property
     def taken(self) -> Shape:
-        """The same of what is taken of a sample."""
+        """Spatial shape of an augmented input."""
         return self.window or self.space
 
     @property
@@ -57,44 +57,44 @@ class Samples:
         return (*self.window, self.channels) if self.window else self.shape
 
     def taken_target(self, shape: Shape) -> Shape:
-        """Shape of targets (n, ...) once they have been moved."""
+        """Return the shape that a batch of targets (n, ...) has after augmentation."""
         return (shape[0], *self.taken, *shape[1 + len(self.space) :])
 
     @property
     def channels(self) -> int:
-        """Channels of an input."""
+        """Number of input channels."""
         return self.shape[-1]
 
     @property
     def has_field_targets(self) -> bool:
-        """Whether a target has a value, or a class, for every place of the input."""
+        """Whether targets are dense, with a value or class at every input position."""
         return bool(self.space) and self.target_shape[: len(self.space)] == self.space
 
     @property
     def target_elements(self) -> int:
-        """Values, or classes, of a target."""
+        """Number of elements in one target."""
         return math.prod(self.target_shape)
 
     @property
     def target_channels(self) -> int:
-        """Values of a field target at each place."""
+        """Number of values per position in a dense target."""
         return math.prod(self.target_shape[len(self.space) :])
 
 
 class Augmentation(ABC):
-    """One augmentation, chosen by its name in the section `[augment]`.
+    """Base class of the augmentations that `[augment]` selects by name.
 
     Args:
-        samples: What it will be applied to.
+        samples: Description of the samples to augment.
 
     Raises:
-        ConfigError: It cannot be applied to such samples.
+        ConfigError: The augmentation cannot be applied to these samples.
     """
 
     name: str
 
     class Options(Section, frozen=True):
-        """Options of every augmentation: none."""
+        """Base class of augmentation options."""
 
     def __init__(self, options: Any, samples: Samples) -> None:
         self.options = options
@@ -102,14 +102,10 @@ class Augmentation(ABC):
         self.check()
 
     def check(self) -> None:
-        """Refuse samples that it cannot be applied to.
-
-        Raises:
-            ConfigError: It cannot.
-        """
+        """Raise ConfigError if the augmentation cannot be applied to the samples."""
 
     def error(self, what: str, remedy: str = "") -> ConfigError:
-        """An error that names the setting."""
+        """Return a ConfigError that refers to this augmentation's setting."""
         remedy = remedy or f"remove augment.{self.name}"
         return ConfigError(
             f"augment.{self.name} {what}",
@@ -119,7 +115,7 @@ class Augmentation(ABC):
         )
 
     def needs_space(self, axes: tuple[int, ...], what: str) -> None:
-        """Refuse samples without `axes` axes before their channels."""
+        """Raise ConfigError unless the number of spatial axes is in `axes`."""
         if len(self.samples.space) not in axes:
             raise self.error(
                 f"needs {what}, but samples have the shape {self.samples.shape} "
@@ -128,9 +124,9 @@ class Augmentation(ABC):
 
 
 class Moving(Augmentation):
-    """Moves, mirrors or turns samples: all that do share one pass over the batch.
+    """Base class of geometric augmentations, which are fused into one kernel call.
 
-    Where targets are fields, they are moved alike.
+    Dense targets are transformed together with their inputs.
     """
 
     def check(self) -> None:
@@ -143,12 +139,12 @@ class Moving(Augmentation):
 
     @abstractmethod
     def place(self, record: Any) -> None:
-        """Write what may be drawn into a record `augment_geometry`."""
+        """Write this augmentation's parameters into an `augment_geometry` kernel record."""
 
 
 class Pointwise(Augmentation):
-    """Changes the values of inputs, not where they are."""
+    """Base class of augmentations that change input values but not their positions."""
 
     @abstractmethod
     def apply(self, ops: Ops, x: Array, drawn: Drawn) -> None:
-        """Change x (n, *shape), normalized, in place."""
+        """Augment the normalized batch `x` (n, *shape) in place."""

@@ -1,4 +1,4 @@
-"""Mirrored images."""
+"""Geometric augmentations: patch, crop, roll, rotate and flip."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from mpidl.options import Fraction, NotNegative, Place, Positive, Section
 
 
 class Patch(Moving):
-    """A part of a sample at a random place, and the same part of targets that are fields.
+    """Cuts a random patch from each sample, and the same patch from dense targets.
 
-    A model that is convolutional throughout is trained on parts and evaluated on whole samples.
+    Use it to train a fully convolutional model on patches and evaluate it on whole samples.
     """
 
     name = "patch"
@@ -21,7 +21,7 @@ class Patch(Moving):
         """Options of patch.
 
         Attributes:
-            size: Size of the part along each axis, such as [64, 64].
+            size: Patch size along each spatial axis, such as [64, 64].
         """
 
         size: tuple[Positive, ...] = (64, 64)
@@ -34,7 +34,7 @@ class Patch(Moving):
         size, space = self.options.size, self.samples.space
         if len(size) != len(space) or any(a > b for a, b in zip(size, space, strict=True)):
             raise self.error(
-                f"takes parts of {list(size)}, but samples have the shape {self.samples.shape}",
+                f"takes patches of {list(size)}, but samples have the shape {self.samples.shape}",
                 f"give {len(space)} number(s) up to {list(space)} as augment.patch.size",
             )
 
@@ -48,7 +48,7 @@ _EDGES = {"zero": "fill", "mean": "fill", "reflect": "reflect", "edge": "nearest
 
 
 class Crop(Moving):
-    """A window of the image's size out of the image with padding around it."""
+    """Pads an image and takes a random crop of the original size."""
 
     name = "crop"
 
@@ -56,9 +56,9 @@ class Crop(Moving):
         """Options of crop.
 
         Attributes:
-            padding: Pixels on each side.
-            mode: What is beyond the edge: "zero", before normalization; "mean", of all inputs;
-                "reflect", the image mirrored; "edge", its outermost pixels.
+            padding: Padding in pixels on each side.
+            mode: Padding mode: "zero" (before normalization), "mean" (of all inputs), "reflect"
+                (mirror the image) or "edge" (repeat the border pixels).
         """
 
         padding: Positive = 4
@@ -97,7 +97,7 @@ class Crop(Moving):
 
 
 class Roll(Moving):
-    """Shifts periodic fields by a random distance; what leaves on one side enters on the other."""
+    """Shifts periodic fields cyclically by a random distance."""
 
     name = "roll"
 
@@ -105,7 +105,7 @@ class Roll(Moving):
         """Options of roll.
 
         Attributes:
-            axes: Numbers of the periodic axes of a sample; none given: all of them.
+            axes: Indices of the periodic spatial axes. Empty means all spatial axes.
         """
 
         axes: tuple[NotNegative, ...] = ()
@@ -135,10 +135,10 @@ Pairs = tuple[tuple[NotNegative, NotNegative], ...]
 
 
 class Rotate(Moving):
-    """Turns and mirrors fields in the plane of their last two axes.
+    """Randomly rotates and reflects fields in the plane of their last two spatial axes.
 
-    Components of vectors are exchanged, and change their sign, as the axes do; so the laws of an
-    isotropic system hold for the results too.
+    Vector components are transformed with the axes, so the results still obey the laws of an
+    isotropic system.
     """
 
     name = "rotate"
@@ -147,11 +147,12 @@ class Rotate(Moving):
         """Options of rotate.
 
         Attributes:
-            turns: By 0, 90, 180 or 270 degrees; fields must be square.
-            reflect: Mirrored along each axis.
-            vectors: Pairs of channels of the input: components of a vector along the last axis but
-                one and along the last axis.
-            target_vectors: Pairs of channels of targets that are fields, as in `vectors`.
+            turns: Rotate by a random multiple of 90 degrees. Requires square fields.
+            reflect: Randomly reflect along each of the two axes.
+            vectors: Pairs of input channels that hold a vector's components along the
+                second-to-last and last spatial axes.
+            target_vectors: Pairs of channels of dense targets that hold a vector's components along
+                the second-to-last and last spatial axes.
         """
 
         turns: bool = True
@@ -160,7 +161,7 @@ class Rotate(Moving):
         target_vectors: Pairs = ()
 
         def check(self, place: Place) -> None:
-            """One of the two must be wanted."""
+            """Require at least one of `turns` and `reflect`."""
             if not (self.turns or self.reflect):
                 raise place.error(
                     f"{place.name('turns')} and {place.name('reflect')} are both false",
@@ -202,7 +203,7 @@ class Rotate(Moving):
 
 
 class Flip(Moving):
-    """Mirrors an image. For fields with vectors see rotate, which changes their signs too."""
+    """Randomly flips images. For vector fields use rotate, which also flips their signs."""
 
     name = "flip"
 
@@ -210,8 +211,8 @@ class Flip(Moving):
         """Options of flip.
 
         Attributes:
-            horizontal: Probability that left and right change places.
-            vertical: Probability that top and bottom change places.
+            horizontal: Probability of a horizontal flip.
+            vertical: Probability of a vertical flip.
         """
 
         horizontal: Fraction = 0.5

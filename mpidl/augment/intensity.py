@@ -1,4 +1,4 @@
-"""Squares left out of images."""
+"""Augmentations of input values: color jitter, Gaussian noise and cutout."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mpidl.options import Fraction, Place, Positive, Section
 
 
 class Jitter(Pointwise):
-    """Changes brightness, contrast and saturation; values are not clipped to those of bytes."""
+    """Color jitter: randomly changes brightness, contrast and saturation, without clipping."""
 
     name = "jitter"
 
@@ -21,11 +21,11 @@ class Jitter(Pointwise):
         """Options of jitter.
 
         Attributes:
-            brightness: Values are multiplied by a factor within 1 - brightness and 1 + brightness,
-                before normalization.
-            contrast: Distances to the mean gray of the image are multiplied by such a factor.
-            saturation: Distances to the gray of each pixel are multiplied by such a factor; for
-                images with 3 channels.
+            brightness: Unnormalized pixel values are multiplied by a random factor between 1 -
+                brightness and 1 + brightness.
+            contrast: Contrast is scaled by a random factor between 1 - contrast and 1 + contrast.
+            saturation: Saturation is scaled by a random factor between 1 - saturation and 1 +
+                saturation. Requires 3 channels.
         """
 
         brightness: Fraction = 0.2
@@ -33,7 +33,7 @@ class Jitter(Pointwise):
         saturation: Fraction = 0.0
 
         def check(self, place: Place) -> None:
-            """One of them must be wanted."""
+            """Require at least one nonzero option."""
             if not (self.brightness or self.contrast or self.saturation):
                 raise place.error(
                     f"{place.name('brightness')}, contrast and saturation are all 0",
@@ -61,7 +61,7 @@ Std = Annotated[float, Meta(gt=0, le=100)]
 
 
 class Noise(Pointwise):
-    """Adds independent normal numbers to all inputs."""
+    """Adds independent Gaussian noise to all input values."""
 
     name = "noise"
 
@@ -69,7 +69,7 @@ class Noise(Pointwise):
         """Options of noise.
 
         Attributes:
-            std: Standard deviation, of inputs after normalization: 0.1 is a tenth of theirs.
+            std: Standard deviation of the noise, relative to the normalized inputs.
         """
 
         std: Std = 0.1
@@ -89,8 +89,8 @@ class Cutout(Pointwise):
         """Options of cutout.
 
         Attributes:
-            size: Side of the square in pixels; what lies beyond the edge of the image is left out.
-            probability: Probability that an image gets a square.
+            size: Side length of the square in pixels. The square is clipped at the image border.
+            probability: Probability of applying cutout to an image.
         """
 
         size: Positive = 8

@@ -1,4 +1,4 @@
-"""Boxes of other images."""
+"""Augmentations that mix two samples: mixup and cutmix."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _STEPS = 1 << 16  # of the integral
 
 
 class Mixing(Augmentation):
-    """Mixes each sample with its partner, the next of its lane."""
+    """Base class of augmentations that mix each sample with the next sample of its data lane."""
 
     class Options(Section, frozen=True):
         """Options of mixing.
 
         Attributes:
-            alpha: The share of a sample is drawn from Beta(alpha, alpha).
+            alpha: The mixing weight is drawn from Beta(alpha, alpha).
             probability: Probability that a sample is mixed.
         """
 
@@ -37,16 +37,16 @@ class Mixing(Augmentation):
 
     @property
     def chance(self) -> int:
-        """The probability, as kernels take it."""
+        """The probability in the kernels' fixed-point format."""
         return round(self.options.probability * CHANCE)
 
     @property
     def one_class(self) -> bool:
-        """Whether a target is one class."""
+        """Whether each target is a single class label."""
         return self.samples.targets == "classes" and self.samples.target_elements == 1
 
     def refuse_many_classes(self) -> None:
-        """Refuse targets with several classes, which have no mean."""
+        """Reject targets with several class labels, which cannot be averaged."""
         if self.samples.targets == "classes" and not self.one_class:
             raise self.error(
                 f"mixes targets, but these are classes of the shape {self.samples.target_shape}"
@@ -55,35 +55,35 @@ class Mixing(Augmentation):
     @property
     @abstractmethod
     def quantiles(self) -> NDArray[np.int64]:
-        """The table that the kernel draws from."""
+        """Quantile table from which the kernel samples the mixing weight."""
 
     @abstractmethod
     def apply(
         self, ops: Ops, x: Array, other: Array, share: Array, table: Array, drawn: Drawn
     ) -> None:
-        """Mix in place.
+        """Mix each sample of `x` with its partner, in place.
 
         Args:
-            x: (n, *shape), normalized.
-            other: (n, *shape), the partners of the samples, normalized.
-            share: (n,), written: the part of each sample that is its own.
-            table: The quantiles, on the device.
-            drawn: What decides the random numbers of the batch.
+            x: (n, *shape) normalized inputs.
+            other: (n, *shape) normalized partner inputs.
+            share: (n,) array that receives the weight of each original sample.
+            table: `quantiles` on the device.
+            drawn: Random seed and sample indices of the batch.
         """
 
     def mix_fields(self, ops: Ops, y: Array, other: Array, table: Array, drawn: Drawn) -> bool:
-        """Mix targets that are fields in place, as `apply` does; False: they are mixed linearly."""
+        """Mix dense targets in place like their inputs, or return False to mix linearly."""
         return False
 
 
 def mix_targets(ops: Ops, share: Array, own: Array, other: Array, out: Array) -> None:
-    """Targets of mixed samples.
+    """Compute the targets of mixed samples.
 
     Args:
-        share: (n,) of a sample's own target.
-        own: (n, ...) real values; or one class for each sample, int64.
-        other: Targets of the partners, as `own`.
-        out: (n, ...) real values; or (n, classes), the shares of all classes.
+        share: (n,) weight of each sample's original target.
+        own: (n, ...) continuous targets, or one int64 class label per sample.
+        other: The partners' targets, in the same form as `own`.
+        out: Receives (n, ...) continuous targets, or (n, classes) soft labels.
     """
     count = len(share)
     if own.dtype.kind == "f":
@@ -97,12 +97,12 @@ def mix_targets(ops: Ops, share: Array, own: Array, other: Array, out: Array) ->
 
 
 def fixed(values: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Numbers in [0, 1] as kernels take them."""
+    """Convert values in [0, 1] to the kernels' fixed-point format."""
     return np.asarray(np.rint(values * (1 << 30)), np.int64)
 
 
 def beta_quantiles(alpha: float) -> NDArray[np.float64]:
-    """Quantiles of Beta(alpha, alpha) at CELLS + 1 equal distances.
+    """Return CELLS + 1 evenly spaced quantiles of Beta(alpha, alpha).
 
     Below 1/2 the density x^(alpha - 1) (1 - x)^(alpha - 1) dx is (1 - x)^(alpha - 1) dt / alpha
     with t = x^alpha: bounded, so that the trapezoidal rule works. It is symmetric around 1/2.
@@ -115,7 +115,7 @@ def beta_quantiles(alpha: float) -> NDArray[np.float64]:
 
 
 class Mixup(Mixing):
-    """Weighted means of two samples and of their targets (Zhang et al., 2018)."""
+    """Mixup: takes a random weighted mean of two samples and their targets (Zhang et al., 2018)."""
 
     name = "mixup"
 
@@ -133,9 +133,9 @@ class Mixup(Mixing):
 
 
 class Cutmix(Mixing):
-    """A box of an image becomes that of another; targets are mixed by area (Yun et al., 2019).
+    """CutMix: pastes a box from another image, and mixes the labels by area (Yun et al., 2019).
 
-    Targets that are fields or masks get the same box instead.
+    For dense targets such as masks, the same box is pasted instead.
     """
 
     name = "cutmix"
@@ -144,9 +144,9 @@ class Cutmix(Mixing):
         """Options of cutmix.
 
         Attributes:
-            alpha: The area of the box is drawn from Beta(alpha, alpha); what lies beyond the edge
-                of the image is left out.
-            probability: Probability that an image gets a box.
+            alpha: The box's relative area is drawn from Beta(alpha, alpha). The box is clipped at
+                the image border.
+            probability: Probability of applying cutmix to an image.
         """
 
         alpha: Alpha = 1.0

@@ -1,4 +1,4 @@
-"""The augmentations of a run, applied to a micro-batch on the device."""
+"""Applies a run's augmentations to a micro-batch on the device."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from mpidl.options import Section
 
 
 class Pipeline:
-    """Augments inputs, and targets that are fields.
+    """Applies a set of augmentations to inputs and dense targets.
 
     Args:
-        chosen: Options by name.
+        chosen: Options of each selected augmentation, by name.
 
     Attributes:
-        moves_targets: Whether targets are moved too.
-        mixing: What mixes samples with partners; None: nothing does.
+        moves_targets: Whether geometric augmentations also transform the targets.
+        mixing: The mixup or cutmix augmentation, if any.
 
     Raises:
         ConfigError: An augmentation cannot be applied to such samples.
@@ -36,14 +36,14 @@ class Pipeline:
         patch = chosen.get("patch")
         if isinstance(patch, Patch.Options):
             samples = replace(samples, window=patch.size)
-        made = [
+        augmentations = [
             AUGMENTATIONS[name](chosen[name], samples) for name in AUGMENTATIONS if name in chosen
         ]
         self.samples = samples
         self.ops = ops
-        self._moving = [each for each in made if isinstance(each, Moving)]
-        self.mixing = next((each for each in made if isinstance(each, Mixing)), None)
-        self._pointwise = [each for each in made if isinstance(each, Pointwise)]
+        self._moving = [each for each in augmentations if isinstance(each, Moving)]
+        self.mixing = next((each for each in augmentations if isinstance(each, Mixing)), None)
+        self._pointwise = [each for each in augmentations if isinstance(each, Pointwise)]
         self.moves_targets = bool(self._moving) and samples.has_field_targets
         crops = [each for each in self._moving if isinstance(each, Crop)]
         self._fill = crops[0].fill if crops else 0.0
@@ -56,7 +56,7 @@ class Pipeline:
         return self.ops.to_device(np.array(pairs, np.int64)) if pairs else None
 
     def _record(self, count: int, channels: int) -> Any:
-        """What is drawn for `count` samples with so many channels; few batches have another size.
+        """Return the `augment_geometry` kernel record for a batch size and channel count.
 
         One record is kept for each size of a batch: CUDA kernels may still read it.
         """
@@ -74,13 +74,13 @@ class Pipeline:
         return record
 
     def inputs(self, raw: Array, out: Array, drawn: Drawn, *, normalized: bool = False) -> None:
-        """Augment inputs.
+        """Normalize and augment a batch of inputs.
 
         Args:
-            raw: (n, ...), as they are stored, uint8 or of the dtype of `out`.
-            out: (n, *taken_shape), normalized.
-            drawn: What decides the random numbers of the batch.
-            normalized: Whether `raw` is so already.
+            raw: (n, ...) stored inputs, of dtype uint8 or `out.dtype`.
+            out: (n, *taken_shape) array that receives the normalized result.
+            drawn: Random seed and sample indices of the batch.
+            normalized: Whether `raw` is already normalized.
         """
         samples, ops = self.samples, self.ops
         scale, shift = (1.0, 0.0) if normalized else (samples.scale, samples.shift)
@@ -99,12 +99,12 @@ class Pipeline:
             each.apply(ops, out, drawn)
 
     def targets(self, given: Array, out: Array, drawn: Drawn) -> None:
-        """Move targets that are fields as their inputs were moved.
+        """Apply the inputs' geometric transform to a batch of dense targets.
 
         Args:
-            given: (n, *target_shape), floating.
-            out: `taken_target` of its shape, the same dtype.
-            drawn: What decides the random numbers of the batch.
+            given: (n, *target_shape) floating-point targets.
+            out: Output array of shape `taken_target(given.shape)` and the same dtype.
+            drawn: Random seed and sample indices of the batch.
         """
         record = self._record(len(out), self.samples.target_channels)
         self.ops.augment_gather(given, out, drawn, record, 1.0, 0.0, -1.0)

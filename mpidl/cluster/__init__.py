@@ -1,1 +1,1 @@
-"""Batch systems: submits runs, follows their jobs, and examines clusters."""
+"""Batch scheduler support: submitting jobs, tracking them, and probing clusters."""

@@ -1,4 +1,4 @@
-"""Checks a run on the login node, so that no job waits for hours to fail in seconds."""
+"""Validates a run on the login node, so that a job does not queue for hours and then fail."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def check_run(
     on_gpus: bool = False,
     reads_data: bool = True,
 ) -> int:
-    """Check data sets, model and strategy for a number of ranks, as the run will.
+    """Validate the datasets, model and strategy for `ranks` ranks, as the run itself will.
 
     Args:
-        on_gpus: The ranks will have GPUs, which compute in every precision.
-        reads_data: Construct custom datasets, and read two samples of each.
+        on_gpus: Whether the ranks will have GPUs, which support every precision.
+        reads_data: Whether to construct custom datasets and read two samples of each.
 
     Returns:
-        Bytes of a checkpoint.
+        The estimated size of a checkpoint in bytes.
 
     Raises:
-        MpidlError: The run would end at once; the message is the one that it would end with.
+        MpidlError: The error with which the run would fail at start-up.
     """
     has_step, data = is_custom(config), config.data
     precision = "float32" if on_gpus else config.train.precision
@@ -93,7 +93,7 @@ def _check_custom(config: Config, split: str, *, has_step: bool) -> None:
 
 
 def _check_data(place: str) -> Manifest:
-    """The manifest of a data set, in a folder or at a URL, whose files are all there."""
+    """Return the manifest of a local or remote dataset, checking that local shards exist."""
     if is_remote(place):
         return parse_small(place, describe_original(place).small)
     manifest = load_manifest(place)
@@ -108,11 +108,11 @@ def _check_data(place: str) -> Manifest:
 
 
 def check_space(config: Config, checkpoint: int, runs: int) -> None:
-    """Refuse an output folder that cannot be written, or has no room for the checkpoints.
+    """Check that the output folder is writable and has space for the checkpoints.
 
     Args:
-        checkpoint: Bytes of one.
-        runs: Tasks that write there.
+        checkpoint: Size of one checkpoint in bytes.
+        runs: Number of tasks that write to the folder.
     """
     output = Path(config.train.output).absolute()
     existing = next(path for path in (output, *output.parents) if path.exists())
@@ -140,19 +140,15 @@ def check_space(config: Config, checkpoint: int, runs: int) -> None:
 
 
 def check_fault(configs: Sequence[Config], launcher: str) -> None:
-    """Refuse `[fault]` where the job could not go on without lost ranks.
-
-    Args:
-        configs: Configurations of all tasks.
-        launcher: The words that start the ranks.
-    """
+    """Check that the tasks have the same `[fault]` settings and that `launcher` supports them."""
     fault = configs[0].fault
     if any(config.fault != fault for config in configs):
         remedy = "give all tasks the same section [fault], or submit them one by one"
-        raise ConfigError("tasks of one array share their launcher", setting="fault", remedy=remedy)
+        what = "all tasks of a job array must have the same [fault] settings"
+        raise ConfigError(what, setting="fault", remedy=remedy)
     if fault.mode != "off" and "--with-ft" not in launcher:
         raise ConfigError(
-            f"jobs start with {launcher.split()[0]!r}, which does not tell ranks of lost ones",
+            f"jobs start with {launcher.split()[0]!r}, which does not report rank failures",
             where=f'fault.mode = "{fault.mode}"',
             remedy="set cluster.launcher in cluster.toml to 'mpirun --with-ft ulfm ...' "
             '(Open MPI 5), or fault.mode = "off"',
@@ -161,13 +157,13 @@ def check_fault(configs: Sequence[Config], launcher: str) -> None:
 
 
 def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
-    """Refuse what the partition does not have; what is not known of it is not checked.
+    """Check a job request against the known limits of its partition.
 
     Args:
-        name: The partition; empty: the default one.
+        name: Partition name; empty for the default partition.
 
     Raises:
-        ConfigError: The job would wait forever, or be refused.
+        ConfigError: The scheduler would reject the job or never start it.
     """
     cores = request.ranks * max(1, request.cores)
     spare = (

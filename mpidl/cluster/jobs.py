@@ -1,4 +1,4 @@
-"""What became of submitted jobs: the batch system's word, the run folder, the end of the log."""
+"""Determines the status of submitted jobs from the scheduler, the run folder and the log."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ SILENT = JobState("unknown", "the batch system does not answer here")
 
 @dataclass(frozen=True)
 class RunProgress:
-    """How far a run came.
+    """Training progress of a run.
 
     Attributes:
-        epochs: Finished epochs, of `total`.
-        total: Epochs of the whole run.
-        metric: The last evaluation in words.
-        most: Steps after which the run ends at the latest; 0: none.
+        epochs: Number of completed epochs.
+        total: Total number of epochs.
+        metric: Summary of the last evaluation.
+        most: Maximum number of steps; 0 if unlimited.
     """
 
     step: int = 0
@@ -50,18 +50,18 @@ class RunProgress:
 
 @dataclass(frozen=True)
 class Status:
-    """A job, or a task of an array.
+    """Status of a job, or of one task of a job array.
 
     Attributes:
-        scheduler: Name of its batch system.
-        state: What the batch system says of it.
-        progress: How far the run came, by its folder.
-        folder: The run folder; empty: none is known of a Python script.
-        reason: Why it ended before its end, if the log says.
-        stopped: Whether it has ended before its end, and can be continued.
-        task: Number of the task, empty if it is none.
-        last: The job that a later one has to wait for: the last of a chain, a whole array.
-        later: The job of a later submission that went on in its folder; empty: none.
+        scheduler: Name of the scheduler.
+        state: State reported by the scheduler.
+        progress: Progress according to the run folder.
+        folder: Run folder; empty if unknown, as for a Python script without checkpoints.
+        reason: Last error in the log, if the job stopped early.
+        stopped: Whether the job stopped early and can be resumed.
+        task: Array index; empty if the job is not an array task.
+        last: Job ID that a dependent job must wait for: the last of a chain, or the whole array.
+        later: ID of a later job that continued in the same folder; empty if none.
     """
 
     job: str
@@ -80,38 +80,38 @@ class Status:
 
 
 def find_statuses(submissions: Iterable[Submission]) -> Iterator[Status]:
-    """What became of jobs. Each batch system is asked once."""
+    """Yield the status of each submitted job, querying each scheduler once."""
     listed = list(submissions)
-    states = {name: _ask(name, listed) for name in {one.scheduler for one in listed}}
+    states = {name: _ask(name, listed) for name in {record.scheduler for record in listed}}
     newest = cache(_newest)  # read only where a job has stopped
     for submission in listed:
         for status in _statuses(submission, states[submission.scheduler]):
             script, job = newest().get(status.folder, ("", "")) if status.stopped else ("", "")
-            gone_on = script not in ("", submission.script)
-            yield replace(status, stopped=False, later=job) if gone_on else status
+            continued = script not in ("", submission.script)
+            yield replace(status, stopped=False, later=job) if continued else status
 
 
 def _newest() -> dict[str, tuple[str, str]]:
-    """Folder of a run -> the script and the job of the newest submission for it."""
-    found: dict[str, tuple[str, str]] = {}
-    for record in sorted(load_records(), key=lambda one: one.submitted, reverse=True):
+    """Map each run folder to the script and job ID of its latest submission."""
+    latest: dict[str, tuple[str, str]] = {}
+    for record in sorted(load_records(), key=lambda entry: entry.submitted, reverse=True):
         jobs = record.numbers()
         for folder in record.run_folders() if jobs else ():
-            found.setdefault(str(folder), (record.script, jobs[-1][0]))
-    return found
+            latest.setdefault(str(folder), (record.script, jobs[-1][0]))
+    return latest
 
 
 def check_alone(submission: Submission, after: str = "") -> None:
-    """Refuse a run into a folder that a job of an earlier submission still writes to.
+    """Check that no earlier job is still writing to the submission's run folders.
 
     Args:
-        after: The job that it waits for.
+        after: ID of the job that this submission waits for, which is exempt.
 
     Raises:
-        ConfigError: There is another one, running or waiting.
+        ConfigError: Another job for one of these folders is running or queued.
     """
     wanted = submission.run_folders()
-    others = [one for one in load_records() if wanted & one.run_folders()]
+    others = [record for record in load_records() if wanted & record.run_folders()]
     split = SCHEDULERS[submission.scheduler]().split
     for status in find_statuses(others):
         phase, silent = status.state.phase, status.state is SILENT and not status.progress.finished
@@ -128,7 +128,7 @@ def check_alone(submission: Submission, after: str = "") -> None:
 
 
 def resubmit(status: Status) -> str:
-    """Submit a job again that has stopped; its number. It goes on from its latest checkpoint."""
+    """Resubmit a stopped job, which resumes from its latest checkpoint. Return the new job ID."""
     Path(f"{status.script}{status.task and f'.{status.task}'}.status").unlink(missing_ok=True)
     tasks = [int(status.task)] if status.task else []
     scheduler, folder = SCHEDULERS[status.scheduler](), Path(status.log).parent
@@ -136,19 +136,28 @@ def resubmit(status: Status) -> str:
 
 
 def find_twin(submission: Submission) -> str:
-    """A job that runs the same Python script now, in the same folder; empty if there is none."""
+    """Return the ID of an active job with the same script, arguments and folder, or ""."""
 
-    def key(one: Submission) -> tuple[object, ...]:
-        return one.folder, one.config, one.arguments, one.tasks
+    def key(other: Submission) -> tuple[object, ...]:
+        return other.folder, other.config, other.arguments, other.tasks
 
-    others = [one for one in load_records() if one.is_program and key(one) == key(submission)]
-    alive = (one.job for one in find_statuses(others) if one.state.phase in ("running", "waiting"))
+    others = [
+        other for other in load_records() if other.is_program and key(other) == key(submission)
+    ]
+    alive = (
+        other.job for other in find_statuses(others) if other.state.phase in ("running", "waiting")
+    )
     return next(alive, "")
 
 
 def _ask(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | None:
-    """The states of all jobs of one batch system; None where it does not answer."""
-    jobs = [job for one in submissions if one.scheduler == name for job, _ in one.numbers()]
+    """Query one scheduler for the states of its jobs. Return None if it does not respond."""
+    jobs = [
+        job
+        for submission in submissions
+        if submission.scheduler == name
+        for job, _ in submission.numbers()
+    ]
     try:
         return SCHEDULERS[name]().states(jobs) if jobs else {}
     except PlatformError:
@@ -156,12 +165,12 @@ def _ask(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | 
 
 
 def _statuses(submission: Submission, states: Mapping[str, JobState] | None) -> Iterator[Status]:
-    """One for each task; of jobs that follow each other the one that counts now."""
+    """Yield one status per task, using the current job of a chain."""
     scheduler = SCHEDULERS[submission.scheduler]()
     for task in submission.all_tasks():
-        found = [(job, _state(states, job, task)) for job in submission.jobs(task)]
-        if found:
-            job, state = _current(found)
+        chain = [(job, _state(states, job, task)) for job in submission.jobs(task)]
+        if chain:
+            job, state = _current(chain)
             yield _status(submission, scheduler, task, job, state)
 
 
@@ -171,13 +180,13 @@ def _state(states: Mapping[str, JobState] | None, job: str, task: str) -> JobSta
     return states.get(f"{job}_{task}" if task else job) or states.get(job) or UNKNOWN
 
 
-def _current(found: list[tuple[str, JobState]]) -> tuple[str, JobState]:
-    """The job of a chain that runs, else the next that waits, else the last."""
+def _current(chain: list[tuple[str, JobState]]) -> tuple[str, JobState]:
+    """Return the running job of a chain, else the next queued job, else the last job."""
     for phase in ("running", "waiting"):
-        for job, state in found:
+        for job, state in chain:
             if state.phase == phase:
                 return job, state
-    return found[-1]
+    return chain[-1]
 
 
 def _status(
@@ -212,9 +221,10 @@ def _status(
 def _look_at_program(
     submission: Submission, task: str, state: JobState
 ) -> tuple[str, RunProgress, JobState, bool]:
-    """The run folder of a Python script, its progress, its state, and whether it is done.
+    """Return the run folder, progress, state and completion of a Python script job.
 
-    The last two by what the job has noted: the last one of a chain only sees that all is done.
+    The recorded exit status overrides the scheduler's state, because the last job of a chain exits
+    successfully if an earlier job has already ended the script.
     """
     status = _tail(submission.notes(task, "status")).strip()
     if state.phase in ("done", "unknown") and status:
@@ -235,7 +245,7 @@ def _look_at_program(
 
 
 def read_progress(folder: Path) -> RunProgress:
-    """From the last records in metrics.jsonl, and from config.json."""
+    """Read a run's progress from config.json and the end of metrics.jsonl."""
     step, epochs, metric = 0, 0, ""
     for line in _tail(folder / "metrics.jsonl").splitlines():
         record = _record(line)
@@ -249,17 +259,17 @@ def read_progress(folder: Path) -> RunProgress:
 
 
 def _describe(record: Mapping[str, Any]) -> str:
-    """The loss and the first metric of an evaluation."""
+    """Format the accuracy and loss of an evaluation record."""
     names = [name for name in ("accuracy", "loss") if isinstance(record.get(name), float)]
     return ", ".join(f"{name} {record[name]:.4g}" for name in names)
 
 
 def read_reason(log: Path) -> str:
-    """The last error in a log, in one line; empty if there is none."""
+    """Return the last error line in a log, or "" if there is none."""
     text = _tail(log)
-    found = ERROR.findall(text) or [a or b for a, b in KILLS.findall(text)]
-    found = found or EXCEPTION.findall(text)
-    return found[-1].strip() if found else ""
+    errors = ERROR.findall(text) or [a or b for a, b in KILLS.findall(text)]
+    errors = errors or EXCEPTION.findall(text)
+    return errors[-1].strip() if errors else ""
 
 
 def _tail(path: Path) -> str:
@@ -272,9 +282,9 @@ def _tail(path: Path) -> str:
 
 
 def _record(line: str) -> dict[str, Any]:
-    """A JSON object; empty for lines that are cut off."""
+    """Parse a JSON object; return {} for a truncated or invalid line."""
     try:
-        found = json.loads(line)
+        value = json.loads(line)
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return value if isinstance(value, dict) else {}

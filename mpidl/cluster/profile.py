@@ -1,4 +1,4 @@
-"""cluster.toml: how jobs are submitted here. `mpidl doctor --cluster` writes it."""
+"""Reads and writes cluster.toml, the site settings that `mpidl doctor --cluster` generates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mpidl.files import read_toml, write_file
 from mpidl.options import NotNegative, OneOf, Place, Section, documented
 from mpidl.toml import write_comment, write_value
 
-# Lines of a script: nothing in them may begin another one
+# These values are inserted into job scripts, so they must not contain line breaks
 Line = Annotated[str, Meta(pattern=r"\A[^\n\r\0]*\Z", max_length=1000)]
 Lines = Annotated[tuple[Line, ...], Meta(max_length=1000)]
 REMEDY = "correct that value, or move the file away: 'mpidl doctor --cluster' writes a new one"
@@ -28,17 +28,18 @@ EXAMPLE = 'the line cluster.scheduler = "slurm", or another batch system'
 
 
 class ClusterConfig(Section, frozen=True):
-    """How jobs are submitted.
+    """Site settings for submitting jobs.
 
     Attributes:
-        scheduler: The batch system: "slurm", "pbs", "lsf" or "flux"; empty: the one that is found.
-        partition: Where jobs go (partition or queue); empty: the default one of the batch system.
-        account: Account that pays for jobs; empty: the default one.
-        setup: Lines of a job before everything else, that load modules and activate Python.
-        options: More options of the batch system, as "--constraint=ib".
-        launcher: The words that start all ranks, in place of those of the batch system, as
-            "srun --mpi=pmix --cpu-bind=none".
-        ranks_per_node: 0: one for each GPU, or for each 4 cores where there is none.
+        scheduler: Batch scheduler: "slurm", "pbs", "lsf" or "flux". Empty detects it automatically.
+        partition: Partition or queue to submit to. Empty uses the scheduler's default.
+        account: Account to charge. Empty uses the default account.
+        setup: Shell lines that run at the start of each job, to load modules and activate Python.
+        options: Additional scheduler options, such as "--constraint=ib".
+        launcher: Command that starts the ranks, such as "srun --mpi=pmix --cpu-bind=none". Empty
+            uses mpidl's default for the scheduler.
+        ranks_per_node: Number of ranks per node. 0 uses one rank per GPU, or one per 4 cores on
+            nodes without GPUs.
     """
 
     scheduler: Annotated[str, OneOf(SCHEDULERS, "")] = ""
@@ -51,63 +52,67 @@ class ClusterConfig(Section, frozen=True):
 
 
 class ClusterProfile(msgspec.Struct, frozen=True):
-    """A whole cluster.toml."""
+    """Contents of cluster.toml."""
 
     cluster: ClusterConfig = ClusterConfig()
     partitions: dict[str, Partition] = {}
 
     @property
     def default(self) -> str:
-        """The partition of jobs that name none: the default or the only one; empty: unknown."""
+        """Name of the default or only partition; empty if unknown."""
         alone = len(self.partitions) == 1
-        return next((name for name, one in self.partitions.items() if one.default or alone), "")
+        return next(
+            (name for name, limits in self.partitions.items() if limits.default or alone), ""
+        )
 
     def partition(self, name: str) -> tuple[str, Partition]:
-        """The partition `name`, or the one that jobs go to; without known limits if need be.
+        """Return the name and limits of partition `name`, or of the default partition if it is
+        empty.
 
-        Of several, as SLURM takes them ("a,b"), the limits are those of the first.
+        For a comma-separated list, as SLURM accepts, the limits of the first partition are
+        returned.
 
         Raises:
-            ConfigError: There is no such partition.
+            ConfigError: The partition does not exist.
         """
         wanted = name or self.cluster.partition
         names = wanted.split(",") if wanted else []
-        for one in names:
-            if self.partitions and one not in self.partitions:
-                remedy = nearest(one, self.partitions)
-                what = f"there is no partition {one!r}"
+        for entry in names:
+            if self.partitions and entry not in self.partitions:
+                remedy = nearest(entry, self.partitions)
+                what = f"there is no partition {entry!r}"
                 raise ConfigError(what, option="--partition", remedy=remedy)
         return wanted, self.partitions.get(names[0] if names else self.default, Partition())
 
 
 def profile_path() -> Path:
-    """Where cluster.toml is: MPIDL_CLUSTER, or the user's configuration folder."""
+    """Return the path of cluster.toml: MPIDL_CLUSTER, or a file in the user's config folder."""
     config = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     return Path(CLUSTER.value or f"{config}/mpidl/cluster.toml").expanduser()
 
 
 def load_profile(path: Path | None = None) -> ClusterProfile:
-    """Read a cluster.toml.
+    """Load a cluster.toml.
 
     Args:
-        path: None: the user's; where there is none, what the batch system says now.
+        path: File to load. None loads the user's file, or queries the scheduler if that is missing.
 
     Raises:
-        ConfigError: It cannot be read, or a value is unknown or impossible.
-        PlatformError: There is neither a file nor a batch system.
+        ConfigError: The file cannot be read, or has an unknown or invalid value.
+        PlatformError: There is neither a file nor a scheduler.
     """
-    found = path or profile_path()
-    if path is None and not found.exists():
+    file = path or profile_path()
+    if path is None and not file.exists():
         try:
-            return detect_profile(found)
+            return detect_profile(file)
         except PlatformError as error:
-            away = f"a script for --dry-run alone needs {found} with {EXAMPLE}"
+            away = f"a script for --dry-run alone needs {file} with {EXAMPLE}"
             raise error.replace(remedy="; ".join(filter(None, (error.remedy, away)))) from error
-    return read_profile(read_toml(found), str(found))
+    return read_profile(read_toml(file), str(file))
 
 
 def detect_profile(path: Path) -> ClusterProfile:
-    """What the batch system says now, with the [cluster] of a file that is there already.
+    """Query the scheduler for its partitions, keeping the [cluster] section of `path` if any.
 
     Raises:
         ConfigError: The file cannot be used.
@@ -122,27 +127,27 @@ def detect_profile(path: Path) -> ClusterProfile:
 
 
 def read_profile(tree: Mapping[str, Any], where: str) -> ClusterProfile:
-    """The content of a parsed cluster.toml.
+    """Validate a parsed cluster.toml.
 
     Raises:
-        ConfigError: A value is unknown or impossible.
+        ConfigError: A value is unknown or invalid.
     """
     place = Place(origin=lambda name: where, remedy=REMEDY)
     cluster, given = tree.get("cluster", {}), tree.get("partitions", {})
     unknown = [key for key in tree if key not in ("cluster", "partitions")]
     tables = [cluster, given, *(given.values() if isinstance(given, Mapping) else [])]
     if unknown or not all(isinstance(table, Mapping) for table in tables):
-        what = f"unknown section {unknown[0]!r}" if unknown else "a section is a value"
+        what = f"unknown section {unknown[0]!r}" if unknown else "sections must be tables"
         raise ConfigError(what, file=where, remedy="write [cluster] and [partitions.NAME]")
     inner = place.inside("partitions")
     return ClusterProfile(
         ClusterConfig.read(cluster, place.inside("cluster")),
-        {name: Partition.read(own, inner.inside(name)) for name, own in given.items()},
+        {name: Partition.read(limits, inner.inside(name)) for name, limits in given.items()},
     )
 
 
 def current_setup() -> tuple[str, ...]:
-    """Lines that give a job what this process has: loaded modules, and this Python."""
+    """Return shell lines that reproduce this process's modules and Python environment."""
     modules = [name for name in os.environ.get("LOADEDMODULES", "").split(":") if name]
     return (*(f"module load {name}" for name in modules), f'export PATH="{sys.prefix}/bin:$PATH"')
 

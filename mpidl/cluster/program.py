@@ -1,4 +1,4 @@
-"""Python scripts as jobs: checked on the login node, as far as that goes without running them."""
+"""Submits Python scripts as jobs, after static checks on the login node."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from mpidl.files import meant
 from mpidl.log import logger
 
 SCRIPT, NOTEBOOK = ".py", ".ipynb"
-# Packages by which the ranks of a job can work on one thing together
+# Packages that can distribute work across ranks
 TOGETHER = frozenset({"mpidl", "mpi4py", "torch", "jax", "tensorflow", "horovod", "petsc4py"})
 
 
 def is_program(path: str) -> bool:
-    """Whether a job of this file is a Python script, and not a run of a configuration.
+    """Return whether `path` is a Python script rather than a TOML configuration.
 
     Raises:
-        ConfigError: It is a script of another language.
+        ConfigError: The file is a script in another language.
     """
     if Path(path).suffix in (SCRIPT, NOTEBOOK):
         return True
@@ -49,7 +49,7 @@ def is_program(path: str) -> bool:
 
 
 def plan_program(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
-    """Check a Python script and write the script of its job.
+    """Check a Python script and generate its job script.
 
     Raises:
         MpidlError: The job could not start, or would end at once.
@@ -61,12 +61,14 @@ def plan_program(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     launcher = profile.cluster.launcher or scheduler.launch(request)
     check_mpirun(launcher, profile.cluster.setup)
     submission = new_submission(wish, scheduler, ())
-    arguments = set_arguments([wish.config, *wish.arguments], [words_of(own) for own in wish.sweep])
+    arguments = set_arguments(
+        [wish.config, *wish.arguments], [words_of(task) for task in wish.sweep]
+    )
     return write_job(scheduler, request, submission, arguments, profile.cluster)
 
 
 def _check_options(wish: JobOptions) -> None:
-    """Refuse options that only a run of a configuration has."""
+    """Reject options that apply only to TOML configurations."""
     given = {"--set": bool(wish.overrides), "--simulate": wish.simulate is not None}
     for option, is_given in given.items():
         if is_given:
@@ -79,9 +81,10 @@ def _check_options(wish: JobOptions) -> None:
 
 
 def words_of(settings: Settings) -> list[str]:
-    """The settings of a task of a sweep as arguments of a script.
+    """Convert the settings of a sweep task to command-line arguments.
 
-    `lr = 0.1` becomes `--lr 0.1`, a list several words; of true and false `--name` or nothing.
+    `lr = 0.1` becomes `--lr 0.1`, and a list becomes several values. True becomes a bare flag, and
+    False is omitted.
     """
     words: list[str] = []
     for name, value in settings.items():
@@ -93,10 +96,10 @@ def words_of(settings: Settings) -> list[str]:
 
 
 def check_program(path: str) -> None:
-    """Refuse what Python could not start; name packages that are not installed here.
+    """Check a script's syntax, and warn about imports that are not installed.
 
     Raises:
-        ConfigError: It is no Python script, or has a syntax error.
+        ConfigError: The file is not a Python script, or has a syntax error.
     """
     source = _read_source(Path(path))
     try:
@@ -114,23 +117,22 @@ def check_program(path: str) -> None:
     folder = Path(path).absolute().parent
     names = dict.fromkeys(_imported(tree))
     local = [name for name in names if PathFinder.find_spec(name, [str(folder)])]
-    if missing := [name for name in names if not _is_there(name) and name not in local]:
+    if missing := [name for name in names if not _is_installed(name) and name not in local]:
         logger.info(
             f"{path} imports {', '.join(missing)}, which this Python ({sys.executable}) does not "
             "have: the job ends at once, unless cluster.setup gives it another one"
         )
     if not local and not TOGETHER & names.keys():
         logger.info(
-            f"{path} imports nothing by which ranks work together, as mpidl or mpi4py do: each "
-            "rank runs all of it; with --ranks-per-node 1 there is one on a node"
+            f"{path} imports no distributed package, such as mpidl or mpi4py, so each "
+            "rank runs all of it; use --ranks-per-node 1 for one process per node"
         )
 
 
 def _read_source(path: Path) -> bytes:
-    """The bytes of a script."""
     if path.suffix == NOTEBOOK:
-        made = path.with_suffix(SCRIPT).name
-        remedy = f"jupyter nbconvert --to script {path}, then submit {made}"
+        converted = path.with_suffix(SCRIPT).name
+        remedy = f"jupyter nbconvert --to script {path}, then submit {converted}"
         raise ConfigError("is a notebook, which jobs cannot run", file=path, remedy=remedy)
     try:
         with io.open_code(str(path.absolute())) as file:
@@ -142,7 +144,7 @@ def _read_source(path: Path) -> bytes:
 
 
 def _imported(tree: ast.Module) -> Iterator[str]:
-    """Packages that a script imports whatever happens: not within functions, `if` or `try`."""
+    """Yield the packages that a script imports unconditionally at the top level."""
     for node in tree.body:
         if isinstance(node, ast.Import):
             yield from (alias.name.partition(".")[0] for alias in node.names)
@@ -150,8 +152,8 @@ def _imported(tree: ast.Module) -> Iterator[str]:
             yield node.module.partition(".")[0]
 
 
-def _is_there(name: str) -> bool:
-    """Whether a package can be imported; it is not."""
+def _is_installed(name: str) -> bool:
+    """Return whether a package is installed, without importing it."""
     try:
         return name in sys.stdlib_module_names or find_spec(name) is not None
     except ValueError:  # a module that was made by hand

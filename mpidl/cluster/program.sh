@@ -1,5 +1,5 @@
 
-# Beside this script: a name for what later starts and `mpidl jobs` need to know of this task.
+# Path prefix of this task's status files, which restarts and `mpidl jobs` read.
 notes=@PATH@${task:+.$task}
 arguments=("$@")
 if [ -n "$task" ]; then arguments=("${arguments[@]//%a/$task}"); fi
@@ -7,7 +7,7 @@ if [ -n "$task" ]; then arguments=("${arguments[@]//%a/$task}"); fi
 
 @COMMON@
 
-# Ranks start unbound, as those of `mpidl train` do: mpidl divides the cores of a node among them.
+# Ranks start unbound, because mpidl partitions each node's cores among them.
 @TIMER@
 while
     before=$(cat "$notes.saved" 2>/dev/null)
@@ -17,11 +17,11 @@ while
     job=$!
     while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job
     wait $job; status=$(status_of $?)
-    ls "${notes%/*}" >/dev/null # else NFS may not show yet what another node has written
+    ls "${notes%/*}" >/dev/null # refresh the NFS cache to see other nodes' files
 @LOST@
-    further='' # whether the ranks have saved a later checkpoint than all starts before
+    further='' # whether this attempt saved a new checkpoint
     [ "$(cat "$notes.saved" 2>/dev/null)" = "$before" ] || further=yes
-    # As in a training: a rank or a node was lost.
+    # Exit statuses that indicate a failed rank or node, as in train.sh.
     case $status in 14 | 16 | 17 | 76 | 134 | 135 | 137 | 139) lost=yes ;; *) lost='' ;; esac
     [ -n "$lost" ] && [ -n "$further" ]
 do

@@ -1,4 +1,4 @@
-"""What was submitted: a script and a record for each call of `mpidl submit`, in one folder."""
+"""Stores the job script and a JSON record for each `mpidl submit` call."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ LONGEST = 1 << 20  # bytes of a record
 
 
 class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One call of `mpidl submit`.
+    """Record of one `mpidl submit` call.
 
     Attributes:
-        config: The configuration of the run, or a Python script.
-        outputs: Its output folder, that of each task of an array; none: a Python script chooses.
-        tasks: Tasks of the array; 0: it is none.
-        folder: The folder where it was submitted; relative paths start there.
-        submitted: When, in seconds since 1970.
+        config: Path of the run configuration or Python script.
+        outputs: Output folder of the run, or of each array task. Empty for a Python script.
+        tasks: Number of array tasks; 0 if the job is not an array.
+        folder: Working directory at submission, against which relative paths are resolved.
+        submitted: Submission time in seconds since 1970.
         arguments: Arguments of the Python script.
     """
 
@@ -41,60 +41,61 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_program(self) -> bool:
-        """Whether it is a Python script, and not a run of a configuration."""
+        """Whether the job runs a Python script rather than a TOML configuration."""
         return not self.outputs
 
     def run_folder(self, task: str) -> Path:
-        """The output folder of a task; of the run, where there is none."""
+        """Return the output folder of an array task, or of the run if `task` is empty."""
         output = Path(self.folder) / self.outputs[int(task or 0)]
         return output / f"task-{task}" if task else output
 
     def run_folders(self) -> set[Path]:
-        """The output folders of all tasks, as far as they are known before they begin."""
+        """Return the output folders of all tasks; none are known for a Python script."""
         return set() if self.is_program else {self.run_folder(task) for task in self.all_tasks()}
 
     def all_tasks(self) -> list[str]:
-        """The numbers of its tasks; an empty one, where it is no array."""
+        """Return the array indices as strings, or [""] if the job is not an array."""
         return [str(task) for task in range(self.tasks)] or [""]
 
     def notes(self, task: str, kind: str) -> Path:
-        """A file that the job of a Python script leaves.
+        """Return the path of a status file that a Python script job writes.
 
         Args:
-            task: Number of the task, or nothing.
-            kind: "saved": the path of its latest checkpoint; "status": its exit status.
+            task: Array index, or "".
+            kind: "saved" for the path of the latest checkpoint, or "status" for the exit status.
         """
         return Path(f"{self.script}{task and f'.{task}'}.{kind}")
 
     def numbers(self) -> list[tuple[str, str]]:
-        """The jobs that it became, in order: number, and the task that it is for, if it is one.
+        """Return (job ID, task) for each job of this submission, oldest first.
 
-        Scripts add a line for each job that they submit themselves.
+        The task is "" if the job covers all tasks. Jobs that resubmit themselves append to this
+        list.
         """
         try:
             text = jobs_file(self.script).read_text(errors="replace")
         except OSError:
             return []
-        found = [line.split() for line in text.splitlines() if line.strip()]
-        return [(words[0], words[1] if len(words) > 1 else "") for words in found]
+        rows = [line.split() for line in text.splitlines() if line.strip()]
+        return [(words[0], words[1] if len(words) > 1 else "") for words in rows]
 
     def jobs(self, task: str) -> list[str]:
-        """The numbers of the jobs that are for a task; of the run, where there is none."""
+        """Return the IDs of the jobs that cover `task`."""
         return [job for job, only in self.numbers() if only in ("", task)]
 
 
 def jobs_file(script: str) -> Path:
-    """The file with the numbers of the jobs of a script."""
+    """Return the path of the file that lists a script's job IDs."""
     return Path(f"{script}.jobs")
 
 
 def records_folder() -> Path:
-    """Where records are, see `MPIDL_JOBS`."""
+    """Return the folder that holds the records (MPIDL_JOBS)."""
     return Path(JOBS.value).expanduser().absolute()
 
 
 def new_script_path(name: str) -> Path:
-    """A path for a script that no other submission has."""
+    """Return an unused path for a job script."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
     folder = records_folder()
     paths = (
@@ -114,20 +115,20 @@ def save_script(submission: Submission, text: str) -> None:
 
 
 def add_number(script: str, number: str, task: str = "") -> None:
-    """Note the number of a job."""
+    """Append a job ID to the script's list of jobs."""
     with open(jobs_file(script), "a") as file:
         file.write(f"{number} {task}".rstrip() + "\n")
 
 
 def forget(submission: Submission) -> None:
-    """Remove what belongs to a submission that was refused."""
+    """Delete the files of a submission that the scheduler rejected."""
     script = Path(submission.script)
     for path in (script, script.with_suffix(".json"), jobs_file(submission.script)):
         path.unlink(missing_ok=True)
 
 
 def load_records() -> Iterator[Submission]:
-    """All submissions, the newest first; damaged records are named and left out."""
+    """Yield all submissions, newest first. Corrupt records are logged and skipped."""
     for path in sorted(records_folder().glob("*.json"), reverse=True):
         try:
             with open(path, "rb") as file:
@@ -137,6 +138,6 @@ def load_records() -> Iterator[Submission]:
 
 
 def job_name(config: str) -> str:
-    """A name for the job of a configuration that every batch system takes."""
+    """Derive a job name that every scheduler accepts from a file name."""
     plain = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(config).stem).strip("-")[:40]
     return plain if plain[:1].isalpha() else f"run-{plain}".rstrip("-")

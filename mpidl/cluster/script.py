@@ -1,4 +1,7 @@
-"""Renders batch scripts; scripts/slurm/train.sbatch is made here too (scripts/document.py)."""
+"""Generates batch scripts, and checks the mpirun that they will use.
+
+scripts/document.py also generates scripts/slurm/train.sbatch with this module.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,14 @@ LOAD = "add a line that loads an MPI to cluster.setup in cluster.toml, as 'modul
 
 
 def check_mpirun(launcher: str, setup: Sequence[str]) -> None:
-    """Refuse an mpirun that is missing, belongs to another MPI, or lacks an option of the job.
+    """Check that the job's mpirun exists, matches mpi4py's MPI and supports the job's options.
 
     Args:
-        launcher: The words that start the ranks of the job.
-        setup: Lines of the job before them, which load modules and activate Python.
+        launcher: Command that starts the job's ranks.
+        setup: Shell lines that run before it, to load modules and activate Python.
 
     Raises:
-        ConfigError: The job would fail at its start.
+        ConfigError: The job would fail at start-up.
     """
     program = launcher.split()[0]
     if not re.search(r"mpirun|mpiexec", program):
@@ -44,44 +47,39 @@ def check_mpirun(launcher: str, setup: Sequence[str]) -> None:
         what = f"jobs would not find {program!r}: this node has none after the lines of the setup"
         remedy = f"{LOAD}; where only compute nodes have it, load it there as well"
         raise ConfigError(what, setting="cluster.setup", remedy=remedy)
-    found = vendor.read_launcher(text)
-    _check_survival(launcher, found, text)
-    if found is not None and Path(python).parent == Path(sys.executable).parent:
-        _check_library(found)
-    if found is not None and found.crashes:
+    version = vendor.read_launcher(text)
+    _check_survival(launcher, version, text)
+    if version is not None and Path(python).parent == Path(sys.executable).parent:
+        _check_library(version)
+    if version is not None and version.crashes:
         raise ConfigError(
-            f"ranks are known to crash with {found}",
+            f"ranks are known to crash with {version}",
             setting="cluster.setup",
             remedy=f"load a newer MPI (tested: {vendor.list_tested()})",
         )
-    if advice := vendor.advise(found):
-        logger.info(f"{found or f'the MPI of {program!r}'} is {advice}")
+    if advice := vendor.advise(version):
+        logger.info(f"{version or f'the MPI of {program!r}'} is {advice}")
 
 
-def _check_survival(launcher: str, found: vendor.MpiVersion | None, text: str) -> None:
-    """Refuse `--with-ft` where mpirun does not know it."""
-    if "--with-ft" not in launcher or (found is not None and found.survives):
+def _check_survival(launcher: str, version: vendor.MpiVersion | None, text: str) -> None:
+    """Reject `--with-ft` if mpirun does not support it."""
+    if "--with-ft" not in launcher or (version is not None and version.survives):
         return
-    shown = found or text.strip().partition("\n")[0] or "unknown"
+    shown = version or text.strip().partition("\n")[0] or "unknown"
     raise ConfigError(
-        f"the mpirun of jobs ({shown}) ends them when a rank is lost: only that of Open MPI 5 does "
-        "not",
+        f"fault tolerance requires Open MPI 5, but the job's mpirun is {shown}",
         setting="fault.mode",
         remedy='load Open MPI 5 in cluster.setup, or set fault.mode = "off": the job then starts '
         "again from its last checkpoint",
     )
 
 
-def _check_library(found: vendor.MpiVersion) -> None:
-    """Refuse an mpirun whose ranks would not find each other.
-
-    Raises:
-        ConfigError: mpi4py uses another MPI.
-    """
+def _check_library(version: vendor.MpiVersion) -> None:
+    """Raise ConfigError if mpirun cannot connect ranks that use mpi4py's MPI library."""
     library = vendor.MpiVersion(*mpi.load().get_vendor())
-    if not found.starts(library):
+    if not version.starts(library):
         raise ConfigError(
-            f"the mpirun of jobs is that of {found}, but mpi4py uses {library}: each rank would be "
+            f"the job's mpirun belongs to {version}, but mpi4py uses {library}: each rank would be "
             "a job of its own",
             setting="cluster.setup",
             remedy=f"load one MPI only; 'mpidl doctor' shows both (tested: {vendor.list_tested()})",
@@ -90,7 +88,7 @@ def _check_library(found: vendor.MpiVersion) -> None:
 
 CHAINED = 'echo "time limit: saved; the next job of the chain continues"\nexit 0'
 RESTARTED = """\
-# Stopped while it started (SIGUSR1), but an earlier start has trained: as if it had saved again.
+# SIGUSR1 arrived during start-up, but an earlier attempt has trained: treat it as a clean stop.
 if [ "$status" = 138 ] && {{ {}; }}; then
     status=75
 fi
@@ -107,22 +105,23 @@ LOST = """\
     if [ "$status" = 0 ] && [ ! -e "$notes.end" ]; then status=76; fi
 """
 TIMER = """\
-# The batch system does not signal this shell {notice} s before the time limit: this does.
+# The batch system does not signal this shell {notice} s before the time limit, so use a timer.
 (trap 'kill $!' TERM; sleep {seconds} & wait $! && kill -USR1 $$) & timer=$!
 trap 'kill $timer 2>/dev/null' EXIT"""
 
 
 @dataclass(frozen=True)
 class Script:
-    """What a script does besides asking for nodes.
+    """The parts of a job script other than the resource request.
 
     Attributes:
-        path: Where it will be; jobs that submit themselves again need it.
-        intro: Lines of comment at its head.
-        setup: Lines that make mpidl and MPI available.
-        arguments: Lines that set the arguments of `mpidl train`, or a program with its own, "$@".
-        launcher: The words that start all ranks; empty: those of the batch system.
-        body: The text that starts them: "train.sh", or "program.sh" for a Python script.
+        path: Path of the script, needed by jobs that resubmit themselves.
+        intro: Comment lines at the top.
+        setup: Shell lines that make mpidl and MPI available.
+        arguments: Shell lines that set "$@" to the arguments of `mpidl train` or of a Python
+            script.
+        launcher: Command that starts the ranks; empty for the scheduler's default.
+        body: Template that launches the ranks: "train.sh", or "program.sh" for a Python script.
     """
 
     path: str
@@ -134,20 +133,20 @@ class Script:
 
 
 def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
-    """The script of a job."""
+    """Return the text of a job script."""
     again = scheduler.again(shlex.quote(script.path)) if request.resubmits else CHAINED
     timer = TIMER.format(
         notice=request.notice,
         seconds=max(1, request.seconds - request.notice),
     )
-    texts = files("mpidl.cluster")
-    body = texts.joinpath(script.body).read_text()
-    common = texts.joinpath("common.sh").read_text()
+    templates = files("mpidl.cluster")
+    body = templates.joinpath(script.body).read_text()
+    common = templates.joinpath("common.sh").read_text()
     text = body.replace("@COMMON@\n", common)
     # Flux signals only ranks that it has started itself
-    own = not script.launcher or scheduler.COMMAND in script.launcher.split()
+    uses_scheduler = not script.launcher or scheduler.COMMAND in script.launcher.split()
     pieces = {
-        "@SIGNAL@": scheduler.SIGNAL if own else Scheduler.SIGNAL,
+        "@SIGNAL@": scheduler.SIGNAL if uses_scheduler else Scheduler.SIGNAL,
         "@LAUNCH@": script.launcher or scheduler.launch(request),
         "@PATH@": shlex.quote(script.path),
         "@OVER@\n": "" if request.resubmits else OVER,
@@ -162,7 +161,7 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
 
 
 def render_head(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
-    """A script up to the point where it starts ranks."""
+    """Return the part of a job script that precedes launching the ranks."""
     prepare = scheduler.prepare(script.launcher)
     blocks = (
         ["#!/bin/bash", *(f"# {line}" for line in script.intro), *scheduler.directives(request)],
@@ -173,11 +172,11 @@ def render_head(scheduler: Scheduler, request: JobRequest, script: Script) -> st
 
 
 def set_arguments(arguments: Sequence[str], tasks: Sequence[Sequence[str]] = ()) -> list[str]:
-    """Lines that set the arguments of a run, and those of each task of an array.
+    """Return shell lines that set "$@" for a run or for each task of an array.
 
     Args:
-        arguments: Arguments that all tasks have.
-        tasks: More arguments of task 0, 1, ...
+        arguments: Arguments common to all tasks.
+        tasks: Additional arguments for each task.
     """
     lines = [f"set -- {shlex.join(arguments)}"]
     if not tasks:
@@ -187,7 +186,7 @@ def set_arguments(arguments: Sequence[str], tasks: Sequence[Sequence[str]] = ())
 
 
 def sample_script(scheduler: Scheduler) -> str:
-    """scripts/slurm/train.sbatch: any run, given on the command line of sbatch."""
+    """Return scripts/slurm/train.sbatch, which trains the run given on its command line."""
     intro = (
         "Trains as `make train` does, under SLURM. Submit from the project's folder:",
         "  sbatch scripts/slurm/train.sbatch",

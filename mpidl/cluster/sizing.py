@@ -1,4 +1,4 @@
-"""What a run asks the batch system for, where the user leaves it open."""
+"""Chooses default resources (ranks, cores, GPUs, time) for a job."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from mpidl.extras import pip_install
 from mpidl.log import logger
 
 RANK_CORES = 4  # cores of a rank on nodes without GPUs
-SAMPLES_A_RANK = 8  # of a step: with fewer, ranks wait for each other more than they compute
+SAMPLES_A_RANK = 8  # minimum per step; with fewer, communication dominates
 
 
 @dataclass(frozen=True)
 class JobOptions:
-    """What a user asks for; 0 and empty: to be chosen.
+    """The user's options for `mpidl submit`. Zero or empty values select a default.
 
     Attributes:
-        config: Path of the configuration.
-        overrides: Settings that win over it, as "key=value".
-        sweep: The settings of each task of an array.
-        ranks: Ranks on each node.
-        cores: Cores of each rank.
-        gpus: GPUs of each node; None: all that the run can use.
+        config: Path of the configuration or Python script.
+        overrides: Settings that override the configuration, as "key=value".
+        sweep: Settings of each task of a job array.
+        ranks: Ranks per node.
+        cores: Cores per rank.
+        gpus: GPUs per node; None for all that the run can use.
         seconds: Time limit.
         partition: Partition or queue.
-        account: Account that pays for the job.
-        chain: Jobs one after the other, in place of one that runs again.
-        after: A job that must have ended before.
-        simulate: Faults that are to happen, as of `mpidl train --simulate`; None: none.
-        arguments: Arguments of a Python script, whose path `config` then is.
-        reads_data: Check custom datasets by constructing them and reading two samples.
+        account: Account to charge.
+        chain: Number of dependent jobs to submit instead of one job that requeues itself.
+        after: ID of a job that must end first.
+        simulate: Faults to inject, as in `mpidl train --simulate`, or None.
+        arguments: Arguments of the Python script.
+        reads_data: Whether to check custom datasets by constructing them and reading two samples.
     """
 
     config: str
@@ -60,13 +60,13 @@ class JobOptions:
 
 @dataclass(frozen=True)
 class JobWorkload:
-    """What is known of the work of a job; of a Python script nothing.
+    """Properties of a run that affect resource sizing. Python scripts use the defaults.
 
     Attributes:
         backend: `backend.name` of a run; empty: unknown.
-        batch: Samples of a step; 0: unknown.
-        survives: Whether it goes on without lost ranks.
-        spares: Ranks that wait to replace lost ones.
+        batch: Global batch size; 0 if unknown.
+        survives: Whether fault tolerance is enabled.
+        spares: Number of spare ranks.
     """
 
     backend: str = ""
@@ -76,7 +76,6 @@ class JobWorkload:
 
     @classmethod
     def of(cls, config: Config) -> JobWorkload:
-        """That of a run."""
         fault = config.fault
         return cls(
             config.backend.name, config.train.global_batch, fault.mode != "off", fault.spares
@@ -84,12 +83,12 @@ class JobWorkload:
 
 
 def has_cupy() -> bool:
-    """Whether CuPy is installed; it is not imported, which takes seconds."""
+    """Return whether CuPy is installed, without its slow import."""
     return "cupy" in sys.modules or find_spec("cupy") is not None
 
 
 def wanted_gpus(wish: JobOptions, work: JobWorkload) -> int | None:
-    """GPUs of each node that a job is to have; None: all."""
+    """Return the number of GPUs per node to request, or None for all."""
     if wish.gpus is not None:
         return wish.gpus
     unused = work.backend == "numpy" or (work.backend == "auto" and not has_cupy())
@@ -97,7 +96,7 @@ def wanted_gpus(wish: JobOptions, work: JobWorkload) -> int | None:
 
 
 def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Partition:
-    """The limits of a partition for the kind of its nodes that suits a job."""
+    """Return a partition's limits for the node type that best suits a job."""
     gpus = wanted_gpus(wish, work)
     if limits.gpus and gpus == 0 and wish.gpus is None and work.backend == "auto":
         logger.info(
@@ -116,11 +115,7 @@ def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Part
 def size_job(
     wish: JobOptions, profile: ClusterProfile, name: str, limits: Partition, work: JobWorkload
 ) -> JobRequest:
-    """What the job asks for.
-
-    Args:
-        name: The partition; empty: the default one.
-    """
+    """Return the resource request for a job on partition `name` (empty for the default)."""
     wanted = wanted_gpus(wish, work)
     gpus = limits.gpus if wanted is None else wanted
     most = max(1, work.batch // SAMPLES_A_RANK // wish.nodes) if work.batch else limits.cores or 1
@@ -145,7 +140,7 @@ def size_job(
 
 
 def _ranks(cores: int, gpus: int, most: int) -> int:
-    """Ranks of a node: one for each GPU, else a power of two for the cores, at most `most`."""
+    """Return the ranks per node: one per GPU, else a power of two up to `most` based on `cores`."""
     if gpus:
         return gpus
     wanted = min(max(1, cores // RANK_CORES), most)

@@ -1,9 +1,9 @@
-"""`python -m mpidl.cluster.start NOTES SCRIPT ARGUMENT...`: one rank of a job that runs a script.
+"""`python -m mpidl.cluster.start NOTES SCRIPT ARGUMENT...`: runs a user's script on one rank.
 
-The script runs as under `python SCRIPT ARGUMENT...`, with three differences. SIGUSR1, which comes
-before the time limit, does not end a script that knows nothing of it. Where it has stopped a
-training of mpidl, and the script then ends as if all was done, the exit status is 75 all the same.
-And rank 0 leaves the file NOTES.end when it comes to the end of the script.
+This behaves like `python SCRIPT ARGUMENT...`, with three differences. SIGUSR1, which announces the
+time limit, is ignored unless the script handles it. If that signal stopped mpidl training, the exit
+status is 75 even if the script then finishes normally. Rank 0 creates the file NOTES.end when the
+script completes.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from mpidl.errors import STOPPED
 
 
 def main(notes: str, script: str, arguments: Sequence[str]) -> None:
-    """Run a script; its exceptions and its exit status are those of this process.
+    """Run a script, propagating its exceptions and exit status.
 
     Args:
-        notes: Path of the notes on the job, to which suffixes are added.
+        notes: Path prefix of the job's status files.
     """
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     os.environ[SAVED.name] = f"{notes}.saved"
@@ -43,7 +43,7 @@ def main(notes: str, script: str, arguments: Sequence[str]) -> None:
 
 
 def was_stopped() -> bool:
-    """Whether a training of this process was stopped before its end; imports nothing for that."""
+    """Return whether training in this process was stopped early, without importing modules."""
     runs, loops = map(sys.modules.get, ("mpidl.comm.signals", "mpidl.fleet.stopping"))
     return bool(runs and runs.StopRequest.ended_early) or bool(loops and loops.stops.agreed)
 

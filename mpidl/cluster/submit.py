@@ -1,4 +1,4 @@
-"""Turns a run into a job: its script, checked before it waits in the queue."""
+"""Validates a run, generates its job script and submits it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ REQUIRE_GPUS = (
 
 @dataclass(frozen=True)
 class PlannedJob:
-    """A job that can be submitted.
+    """A validated job that is ready to submit.
 
     Attributes:
         text: Script of the job.
@@ -56,7 +56,7 @@ class PlannedJob:
 
 
 def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
-    """Check a run and write the script of its job.
+    """Validate a run and generate its job script.
 
     Raises:
         MpidlError: The job could not start, or would end at once.
@@ -84,7 +84,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     request = replace(request, notice=min(margin, request.seconds // 4))
     arguments = set_arguments(
         [wish.config, *_set(wish.overrides), *faults],
-        [_set(overrides(own)) for own in wish.sweep],
+        [_set(overrides(task)) for task in wish.sweep],
     )
     if on_gpus and any(backend_name(config.backend.name) == "auto" for config in configs):
         arguments = [*REQUIRE_GPUS, *arguments]
@@ -96,10 +96,10 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
 def plan_request(
     scheduler: Scheduler, wish: JobOptions, profile: ClusterProfile, work: JobWorkload
 ) -> JobRequest:
-    """What a job asks for, within the limits of its partition.
+    """Return a job's resource request, checked against its partition's limits.
 
     Raises:
-        ConfigError: The partition has less.
+        ConfigError: The request exceeds the limits.
     """
     if gap := scheduler.find_gap():
         logger.info(gap)
@@ -112,7 +112,7 @@ def plan_request(
 
 
 def new_submission(wish: JobOptions, scheduler: Scheduler, outputs: tuple[str, ...]) -> Submission:
-    """The record of a job that is submitted from the working directory."""
+    """Create the record of a job that is submitted from the working directory."""
     name = job_name(wish.config)
     return Submission(
         name,
@@ -134,7 +134,7 @@ def write_job(
     arguments: Sequence[str],
     cluster: ClusterConfig,
 ) -> PlannedJob:
-    """A job with its script; `arguments` are lines of it, as of `Script`."""
+    """Render the job script. `arguments` are the shell lines of `Script.arguments`."""
     script = Script(
         submission.script,
         [f"{submission.config!r}, by mpidl submit; the same script continues what has stopped"],
@@ -147,36 +147,35 @@ def write_job(
 
 
 def _set(texts: Sequence[str]) -> list[str]:
-    """Settings as arguments of `mpidl train`."""
+    """Convert "key=value" strings to `--set` arguments."""
     return [word for text in texts for word in ("--set", text)]
 
 
 def _read_configs(wish: JobOptions) -> list[Config]:
-    """The configuration of each task, with its number in place of %a as in the script."""
+    """Load each task's configuration, replacing %a with its index as the job script does."""
     if not wish.sweep:
         return [_read_config(wish.config, wish.overrides)]
-    found = []
-    for task, own in enumerate(wish.sweep):
-        texts = [text.replace("%a", str(task)) for text in (*wish.overrides, *overrides(own))]
-        found.append(_read_config(wish.config, texts))
-    return found
+    configs = []
+    for task, settings in enumerate(wish.sweep):
+        assignments = [
+            text.replace("%a", str(task)) for text in (*wish.overrides, *overrides(settings))
+        ]
+        configs.append(_read_config(wish.config, assignments))
+    return configs
 
 
 def _read_config(path: str, texts: Sequence[str]) -> Config:
-    """A configuration whose inputs are there."""
+    """Load a configuration and check that its inputs exist."""
     config = load_config(path, texts, note=logger.info)
     check_inputs(config, path)
     return config
 
 
 def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
-    """Submit a job, or the jobs of a chain.
-
-    Returns:
-        Their numbers.
+    """Submit a job or a chain of jobs, and return their IDs.
 
     Raises:
-        PlatformError: The batch system refuses; nothing is left behind if it refuses the first.
+        PlatformError: The scheduler rejects a job. If it rejects the first, the record is deleted.
     """
     save_script(plan.submission, plan.text)
     numbers: list[str] = []
@@ -193,7 +192,7 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
 
 
 def _submit_once(plan: PlannedJob, before: Sequence[str], after: str) -> list[str]:
-    """One job; where there are no job arrays, one for each task, after its own one in `before`."""
+    """Submit one link of a chain: one job, or one per task if the scheduler has no arrays."""
     scheduler, script = plan.scheduler, plan.submission.script
     tasks = range(plan.submission.tasks)
     groups: list[Sequence[int]] = [[task] for task in tasks] or [()]
@@ -214,16 +213,16 @@ def submit_script(
     task: str = "",
     folder: Path | None = None,
 ) -> str:
-    """Submit a script and note the number of its job, which is returned.
+    """Submit a script, record the job ID and return it.
 
     Args:
-        tasks: Numbers of the tasks of an array; none: it is no array.
-        after: A job that must have ended before.
-        task: The only task that the job is for, if it is for one of several.
-        folder: Folder of its log file; None: the working directory.
+        tasks: Array indices; empty if the job is not an array.
+        after: ID of a job that must end first.
+        task: Array index to record, if the job covers only one of several tasks.
+        folder: Folder for the log file; None for the working directory.
 
     Raises:
-        PlatformError: The batch system refuses.
+        PlatformError: The scheduler rejects the job.
     """
     command = scheduler.submit(script, tasks, after)
     output = ask(command, script if scheduler.READS else "", folder, remedy=REFUSED)

@@ -1,4 +1,4 @@
-"""The settings of the tasks of a job array, from a TOML file."""
+"""Reads hyperparameter sweeps, which become job arrays, from TOML files."""
 
 from __future__ import annotations
 
@@ -18,28 +18,23 @@ Settings = dict[str, Any]  # by full name: "optim.lr"
 
 
 def load_sweep(path: Path) -> list[Settings]:
-    """Read a sweep: lists of values, of which all combinations are tasks; or `[[task]]` tables.
+    """Load a sweep and return the settings of each task.
 
-    Returns:
-        The settings of task 0, 1, ...
+    The file contains either lists of values, which form a grid, or one `[[task]]` table per task.
 
     Raises:
-        ConfigError: It cannot be read, or is neither of both.
+        ConfigError: The file cannot be read or has neither form.
     """
     return read_sweep(read_toml(path), str(path))
 
 
 def read_sweep(tree: Mapping[str, Any], where: str) -> list[Settings]:
-    """The tasks of a parsed sweep; see `load_sweep`.
-
-    Raises:
-        ConfigError: It is none.
-    """
+    """Return the settings of each task of a parsed sweep file; see `load_sweep`."""
     listed = tree.get("task")
-    if isinstance(listed, list) and listed and all(isinstance(one, Mapping) for one in listed):
+    if isinstance(listed, list) and listed and all(isinstance(task, Mapping) for task in listed):
         if len(tree) > 1:
             raise _wrong("has both [[task]] and lists of values", where)
-        tasks = [dict(full_names(one)) for one in listed]
+        tasks = [dict(full_names(task)) for task in listed]
     else:
         lists = dict(full_names(tree))
         for name, values in lists.items():
@@ -49,14 +44,14 @@ def read_sweep(tree: Mapping[str, Any], where: str) -> list[Settings]:
             raise _wrong("is empty", where)
         if math.prod(map(len, lists.values())) > MOST:
             raise _wrong(f"has more than {MOST:,} combinations", where)
-        tasks = [dict(zip(lists, one, strict=True)) for one in itertools.product(*lists.values())]
+        tasks = [dict(zip(lists, task, strict=True)) for task in itertools.product(*lists.values())]
     if len(tasks) > MOST:
         raise _wrong(f"has more than {MOST:,} tasks", where)
     return tasks
 
 
 def overrides(settings: Settings) -> list[str]:
-    """Settings as the values of `--set`."""
+    """Format settings as "key=value" strings for `--set`."""
     return [f"{name}={write_value(value)}" for name, value in settings.items()]
 
 

@@ -6,8 +6,8 @@ fi
 
 @COMMON@
 
-# Ranks start unbound (mpirun would bind each to one core): mpidl divides all cores of the job on a
-# node among its ranks there.
+# Ranks start unbound (mpirun would bind each to one core), because mpidl partitions each node's
+# cores among them.
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
 @TIMER@
 file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file" # for results
@@ -17,18 +17,18 @@ while
     job=$!
     while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job
     wait $job; status=$(status_of $?)
-    # Open MPI 5 may end with exit status 0 when a node is lost: a run that is done has a result.
+    # Open MPI 5 may end with exit status 0 when a node is lost, so also require a result.
     if result=$(grep . <&4); then echo "$result"; elif [ "$status" = 0 ]; then status=76; fi
-    # A rank was killed, crashed, or waited in vain for another one (76); or MPI has lost one on
-    # another node (14, 16, 17).
+    # Restart if a rank was killed, crashed or timed out (76), or if MPI lost a rank on another
+    # node (14, 16, 17).
     case $status in 14 | 16 | 17 | 76 | 134 | 135 | 137 | 139) ;; *) false ;; esac
 do
     if [ -n "${limit:-}" ]; then # a new job has more time
         status=75
         break
     fi
-    # From the last state in memory or in a file. mpidl refuses, with another status, once several
-    # starts in a row have come no further.
+    # Resume from the latest state in memory or on disk. After several restarts without progress,
+    # mpidl exits with a different status, which ends this loop.
     echo "a rank was lost (exit status $status): starting again" >&2
     again=yes
 done

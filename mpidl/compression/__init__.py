@@ -1,8 +1,7 @@
-"""Compressed gradient exchange: a bucket goes in, its sum over all ranks comes out, fewer bytes
-travel.
+"""Gradient compression: approximate all-reduces that send fewer bytes.
 
-A compressor is not "compress, then all-reduce": sums of compressed values are no compressed values,
-and PowerSGD reduces two factors. So each one brings its own exchange, over the collectives.
+Compressed values generally cannot be summed, and PowerSGD reduces two factors, so each compressor
+implements its own communication on top of the collectives.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class Compressor(ABC):
         seed: Seed of stochastic rounding and random factors.
 
     Attributes:
-        on_device: Takes a bucket in GPU memory as it is, else a copy on the host.
+        on_device: Whether the compressor accepts GPU buffers. If not, it is given a host copy.
         sent: Bytes that this rank has put on the wire.
     """
 
@@ -39,7 +38,7 @@ class Compressor(ABC):
         """Options of every compressor.
 
         Attributes:
-            error_feedback: Add what compression leaves out of a step to the next one.
+            error_feedback: Add each step's compression error to the next step's gradient.
         """
 
         error_feedback: bool = True
@@ -56,21 +55,21 @@ class Compressor(ABC):
         """Replace a bucket by its approximate sum over the ranks. Collective.
 
         Args:
-            values: (n,) float32, on the host or a GPU; afterwards the same bits on all ranks.
-            key: Names the bucket from step to step.
+            values: (n,) float32 array on the host or GPU. The result is bitwise identical on all
+                ranks.
+            key: Identifier of the bucket, the same in every step.
             layout: Tensors of the buffer, for compressors that use their shapes.
         """
 
     def state(self) -> RunState:
-        """What later sums depend on besides their values, copied to the host.
+        """Return a host copy of the compressor's state: residuals, factors and counters.
 
-        Returns:
-            Residuals by bucket, factors, counters. Arrays of a bucket are named "kind:bucket".
+        Per-bucket arrays are named "kind:bucket".
         """
         return RunState()
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned; takes out of it what is used."""
+        """Restore the state returned by `state`, removing the entries that are used."""
 
 
 COMPRESSORS: Registry[type[Compressor]] = Registry(
@@ -88,10 +87,10 @@ COMPRESSORS: Registry[type[Compressor]] = Registry(
 
 
 class CompressionChoice(Choice, frozen=True):
-    """How gradients are compressed.
+    """Gradient compression settings.
 
     Attributes:
-        name: The compressor, or "none".
+        name: Gradient compressor to use, or "none".
     """
 
     REGISTRY: ClassVar[Registry[Any]] = COMPRESSORS
@@ -100,7 +99,7 @@ class CompressionChoice(Choice, frozen=True):
     name: Annotated[str, OneOf(COMPRESSORS, "none")] = "none"
 
     def create(self, seed: int) -> Compressor | None:
-        """The compressor, or None.
+        """Create the selected compressor, or return None for "none".
 
         Args:
             seed: Seed of stochastic rounding and random factors.
@@ -111,15 +110,15 @@ class CompressionChoice(Choice, frozen=True):
 
 
 def create(name: str, *, seed: int = 0, **options: Any) -> Compressor:
-    """Make a compressor.
+    """Create a gradient compressor by name.
 
     Args:
-        name: See `COMPRESSORS`.
+        name: A name in `COMPRESSORS`.
         seed: Seed of stochastic rounding and random factors.
         options: Fields of its `Options`.
 
     Raises:
-        ConfigError: The name or an option is unknown or impossible.
+        ConfigError: The name or an option is unknown or invalid.
     """
     where = f"compression.create({name!r})"
     COMPRESSORS.check(name, where)

@@ -1,11 +1,11 @@
-"""Error feedback: what compression leaves out of a bucket is added to it in the next step.
+"""Error feedback: a bucket's compression error is added to its gradient in the next step.
 
 Without it biased compressors (sign, top-k, PowerSGD) need not converge; with it they do, at nearly
 the rate of plain SGD (Seide et al., 2014; Karimireddy et al., 2019).
 
 Each compressor keeps its own `Residuals` instead of a wrapper doing it for all: top-k adds the
-residual in the same pass that finds the threshold, and the quantized ones add it part by part while
-the part before it travels. A wrapper would read and write the whole bucket once more.
+residual in the same pass that finds the threshold, and quantizers add it chunk by chunk while
+the previous chunk is sent. A wrapper would read and write the whole bucket once more.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from mpidl.optim import RunState
 
 
 def add_error_feedback(inner: Compressor) -> Compressor:
-    """A compressor that adds what it leaves out of a step to the next one."""
+    """Return a copy of a compressor with error feedback, as earlier releases did."""
     return type(inner)(replace(inner.options, error_feedback=True), seed=inner.seed)
 
 
 class Residuals:
-    """What a compressor keeps of each bucket from step to step.
+    """Per-bucket residual arrays that persist between steps.
 
     Args:
-        kind: Names them in checkpoints, as "kind:bucket".
+        kind: Prefix of the arrays' names in checkpoints ("kind:bucket").
     """
 
     def __init__(self, kind: str) -> None:
@@ -39,45 +39,45 @@ class Residuals:
         self._arrays: dict[str, NDArray[Any]] = {}
 
     def of(self, key: str, shape: tuple[int, ...], like: NDArray[Any]) -> NDArray[Any]:
-        """The array of a bucket, to be changed in place.
+        """Return the residual of bucket `key`, to be modified in place.
 
         Args:
-            shape: Shape of the result; zeros where nothing of this size was kept.
-            like: An array in the memory (host or GPU) where it is to lie.
+            shape: Shape of the result. It is reset to zeros if its size has changed.
+            like: Array whose location (host or GPU) the result must have.
         """
-        held: Any = self._arrays.get(key)
-        if held is None or held.size != math.prod(shape):
-            held = array_module(like).zeros(shape, np.float32)
-        elif is_device(like) and not is_device(held):  # of a checkpoint
-            held = array_module(like).asarray(held)
-        kept: NDArray[Any] = held.reshape(shape)
+        stored: Any = self._arrays.get(key)
+        if stored is None or stored.size != math.prod(shape):
+            stored = array_module(like).zeros(shape, np.float32)
+        elif is_device(like) and not is_device(stored):  # of a checkpoint
+            stored = array_module(like).asarray(stored)
+        kept: NDArray[Any] = stored.reshape(shape)
         self._arrays[key] = kept
         return kept
 
     def save(self, state: RunState) -> None:
-        """Put copies on the host into `state`, as this rank's own."""
+        """Add host copies of the residuals to `state`, as per-rank arrays."""
         arrays: dict[str, Any] = self._arrays
         for key, array in arrays.items():
             host = array.get() if is_device(array) else array
             state.own[f"{self.kind}:{key}"] = np.array(host)
 
     def load(self, state: RunState) -> None:
-        """Take out of `state` what `save` has put there, in place of what is kept."""
+        """Replace the residuals with those that `save` stored, removing them from `state`."""
         self._arrays = take_arrays(state, self.kind)
 
 
 def take_arrays(state: RunState, kind: str) -> dict[str, NDArray[Any]]:
-    """Take the arrays named "kind:bucket" out of `state`; returns them by bucket."""
-    start, found = f"{kind}:", {}
+    """Remove the arrays named "kind:bucket" from `state`, and return them by bucket."""
+    start, arrays = f"{kind}:", {}
     for name in [name for name in state.names() if name.startswith(start)]:
         array = state.take(name)
         assert array is not None
-        found[name.removeprefix(start)] = array
-    return found
+        arrays[name.removeprefix(start)] = array
+    return arrays
 
 
 def drop_nonfinite(residual: NDArray[Any]) -> None:
-    """Set elements that are not finite to zero: else one infinity would stay for ever."""
+    """Zero the non-finite elements, which would otherwise stay in the residual forever."""
     finite = np.isfinite(residual)
     if not finite.all():
         residual[~finite] = 0

@@ -20,10 +20,10 @@ Arrays = Sequence[NDArray[Any]]
 
 
 class PowerSGD(Compressor):
-    """One step of power iteration from the factor of the step before (Vogels et al., 2019).
+    """Low-rank gradient compression by one warm-started power iteration (Vogels et al., 2019).
 
-    A tensor becomes a matrix with its last axis as columns; without a layout the whole bucket
-    becomes one that is nearly square. Vectors (biases) travel as they are. Needs error feedback.
+    Each tensor is viewed as a matrix whose columns are its last axis. Without a layout, the whole
+    bucket is one nearly square matrix. Vectors are sent uncompressed. Requires error feedback.
     """
 
     on_device = False
@@ -32,8 +32,8 @@ class PowerSGD(Compressor):
         """Options of powersgd.
 
         Attributes:
-            rank: Columns of the two factors.
-            error_feedback: Add what compression leaves out of a step to the next one.
+            rank: Rank of the low-rank approximation.
+            error_feedback: Add each step's compression error to the next step's gradient.
         """
 
         rank: Positive = 4
@@ -46,36 +46,36 @@ class PowerSGD(Compressor):
         self._right: dict[str, Arrays] = {}  # factors (columns, rank) by bucket
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """All-reduce of (rows + columns) x rank elements instead of rows x columns."""
+        """All-reduce (rows + columns) x rank elements per matrix instead of rows x columns."""
         residual = None
         if self.options.error_feedback:
             residual = self.residuals.of(key, values.shape, values)
             ops_for(values).add_and_keep(values, residual)
         matrices, vectors = _split(values, layout)
-        own_vectors = [vector.copy() for vector in vectors]
+        local_vectors = [vector.copy() for vector in vectors]
         factors = self._factors(key, matrices)
         left: Arrays = [m @ factor for m, factor in zip(matrices, factors, strict=True)]
         left, summed = self._sum(left, vectors, group, key)
         left = [np.linalg.qr(factor)[0].astype(np.float32) for factor in left]
-        own_right = [matrix.T @ factor for matrix, factor in zip(matrices, left, strict=True)]
-        right, _ = self._sum(own_right, [], group, key)
+        local_right = [matrix.T @ factor for matrix, factor in zip(matrices, left, strict=True)]
+        right, _ = self._sum(local_right, [], group, key)
         if all(np.isfinite(factor).all() for factor in right):
             self._right[key] = right
-        else:  # on all ranks alike; no later factor would be finite
+        else:  # all ranks discard the factors, which would make every later factor non-finite
             self._right.pop(key, None)
         _join(values, layout, left, right, summed)
         if residual is not None:
             # the others got the projections of this rank's matrices, and its vectors
             sent = np.zeros_like(residual)
-            _join(sent, layout, left, own_right, own_vectors)
+            _join(sent, layout, left, local_right, local_vectors)
             residual -= sent
-            drop_nonfinite(residual)  # also after another rank's values were not
+            drop_nonfinite(residual)  # may also come from another rank's non-finite values
 
     def _factors(self, key: str, matrices: Arrays) -> Arrays:
-        """The right factors of the step before; random ones, equal on all ranks, in the first."""
-        held = self._right.get(key)
-        if held is not None:
-            return held
+        """Return the previous step's right factors, or seeded random factors at first."""
+        previous = self._right.get(key)
+        if previous is not None:
+            return previous
         generator = np.random.default_rng(self.seed)
         shapes = [(m.shape[1], min(self.options.rank, *m.shape)) for m in matrices]
         return [generator.standard_normal(shape).astype(np.float32) for shape in shapes]
@@ -83,7 +83,7 @@ class PowerSGD(Compressor):
     def _sum(
         self, matrices: Arrays, vectors: Arrays, group: Group, key: str
     ) -> tuple[Arrays, Arrays]:
-        """Sum all of them over the ranks in one message."""
+        """All-reduce the matrices and vectors in one message."""
         parts = [*matrices, *vectors]
         rows = [part.reshape(-1) for part in parts]
         flat = np.concatenate(rows) if rows else np.zeros(0, np.float32)
@@ -97,7 +97,7 @@ class PowerSGD(Compressor):
         return back[: len(matrices)], back[len(matrices) :]
 
     def state(self) -> RunState:
-        """Residuals; the right factors, equal on all ranks, and their largest rank."""
+        """Return the residuals, the right factors and the approximation rank."""
         state = RunState()
         self.residuals.save(state)
         state.shared = {
@@ -109,37 +109,36 @@ class PowerSGD(Compressor):
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned.
-
-        Not from factors of another rank, which would keep that rank for ever.
+        """Restore the state, discarding factors that were saved with a different approximation
+        rank.
         """
         if self.options.error_feedback:
             self.residuals.load(state)
         self._right = {}
         if state.take_number("rank", self.options.rank) != self.options.rank:
             return
-        found: dict[str, list[NDArray[Any]]] = {}
+        factors: dict[str, list[NDArray[Any]]] = {}
         for name, factor in take_arrays(state, "factor").items():  # in the order of their indices
-            found.setdefault(name.rpartition(":")[0], []).append(factor)
-        self._right.update(found)
+            factors.setdefault(name.rpartition(":")[0], []).append(factor)
+        self._right.update(factors)
 
 
 def _split(values: NDArray[Any], layout: Layout) -> tuple[Arrays, Arrays]:
-    """Views of the matrices of a bucket and of its vectors; without a layout a padded copy."""
+    """Return views of a bucket's matrices and vectors, or a padded copy if there is no layout."""
     if not layout:
         columns = max(1, int(np.sqrt(values.size)))
         flat = np.zeros(-(-values.size // columns) * columns, np.float32)
         flat[: values.size] = values
         return [flat.reshape(-1, columns)], []
-    found = [(values[start:stop], shape) for start, stop, shape in layout]
-    matrices = [part.reshape(-1, shape[-1]) for part, shape in found if len(shape) > 1]
-    return matrices, [part for part, shape in found if len(shape) < 2]
+    tensors = [(values[start:stop], shape) for start, stop, shape in layout]
+    matrices = [part.reshape(-1, shape[-1]) for part, shape in tensors if len(shape) > 1]
+    return matrices, [part for part, shape in tensors if len(shape) < 2]
 
 
 def _join(
     values: NDArray[Any], layout: Layout, left: Arrays, right: Arrays, vectors: Arrays
 ) -> None:
-    """Fill a bucket with the products of factors, and with vectors: the inverse of `_split`."""
+    """Reconstruct a bucket from its factors and vectors; the inverse of `_split`."""
     if not layout:
         values[...] = (left[0] @ right[0].T).reshape(-1)[: values.size]
         return

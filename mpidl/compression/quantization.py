@@ -1,7 +1,9 @@
-"""Gradients as 16-bit floats: half the bytes.
+"""Quantizing gradient compressors: fp16, bf16, int8 and sign.
 
-The exchange of `mpidl.compression.quantization` with packets of rounded values: the owner of a part
-adds in float32, and keeps what the rounding of the sum leaves out for the next step.
+The all-reduce is a reduce-scatter and an all-gather of quantized packets, as in 1-bit Adam (Tang et
+al., 2021). Each rank sends a packed part of the bucket to that part's owner, which sums in float32
+and packs the sum for all ranks. The sender keeps the first quantization error as a residual, and
+the owner keeps the second.
 """
 
 from __future__ import annotations
@@ -25,13 +27,13 @@ from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.optim import RunState
 
-FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # sends nothing, but completes what is under way
+FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # empty round that completes the pending one
 
 Parts = Sequence[NDArray[Any]]
 
 
 class Quantized(Compressor):
-    """Two-phase exchange; subclasses define the packet format.
+    """Base class of quantizing compressors. Subclasses define the packet format.
 
     Attributes:
         bits: Bits of an element in a packet.
@@ -51,16 +53,12 @@ class Quantized(Compressor):
         self._scratch: dict[tuple[str, int], NDArray[Any]] = {}
 
     def packet_bytes(self, count: int) -> int:
-        """Bytes of a packet.
-
-        Args:
-            count: Elements in it, a multiple of the block.
-        """
+        """Return the size of a packet of `count` elements, a multiple of `block`."""
         return count // self.block * 4 + count * self.bits // 8
 
     @abstractmethod
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
-        """Round a part.
+        """Quantize `x` into `packet`.
 
         Args:
             x: (count,) float32.
@@ -70,18 +68,18 @@ class Quantized(Compressor):
 
     @abstractmethod
     def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
-        """Widen a packet.
+        """Dequantize `packet` into `y`.
 
         Args:
             packet: (bytes,) uint8.
             y: (count,) float32.
-            sign: 0: y becomes the packet's values; 1 or -1: they are added or subtracted.
+            sign: 0 overwrites `y`; 1 adds to it; -1 subtracts from it.
         """
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """Two exchanges of packets: 2 (P - 1) / P of the packed size sent per rank.
+        """All-reduce in place, sending 2 (P - 1) / P of the packed size per rank.
 
-        Parts are packed and unpacked while others travel.
+        Packing and unpacking overlap with communication.
         """
         size, self._calls = group.size, self._calls + 1
         each = -(-values.size // (size * self.block)) * self.block
@@ -111,7 +109,7 @@ class Quantized(Compressor):
             values[...] = whole[: values.size]
 
     def _padded(self, values: NDArray[Any], length: int) -> NDArray[Any]:
-        """The bucket with zeros behind it, where its length is no multiple of the blocks."""
+        """Return the bucket, zero-padded to `length` if necessary."""
         if values.size == length:
             return values
         whole = self._borrow("whole", length, np.float32, values)
@@ -132,9 +130,9 @@ class Quantized(Compressor):
         residuals: Parts | None,
         group: Group,
     ) -> Iterator[Exchange]:
-        """All-to-all.
+        """Yield the all-to-all rounds, summing the received packets into `total`.
 
-        Each packet is made just before it leaves, and added to the total while the next travels.
+        Each packet is packed just before it is sent, and summed while the next one is in flight.
         """
         rank, size = group.rank, group.size
         total += parts[rank]  # this rank's own share need not be packed
@@ -156,7 +154,7 @@ class Quantized(Compressor):
     def _pack_part(
         self, part: NDArray[Any], packet: NDArray[Any], residual: NDArray[Any] | None, seed: int
     ) -> None:
-        """Pack a part and what was left out before; what the packet lacks is the new residual."""
+        """Pack `part` plus its residual, and store the quantization error as the new residual."""
         if residual is None:
             self.pack(part, packet, seed)
             return
@@ -168,7 +166,7 @@ class Quantized(Compressor):
     def _pack_total(
         self, total: NDArray[Any], packet: NDArray[Any], part: NDArray[Any], group: Group
     ) -> None:
-        """Pack the sum of this rank's part; `total` keeps what the packet lacks."""
+        """Pack the sum of this rank's part, leaving the quantization error in `total`."""
         self.pack(total, packet, self._packet_seed(group.rank, group.size))
         self.unpack(packet, part)
         with np.errstate(invalid="ignore"):  # infinite sums, dropped below
@@ -176,12 +174,12 @@ class Quantized(Compressor):
         self._drop_nonfinite(packet, total)
 
     def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
-        """The scales tell cheaply whether there is anything to drop."""
+        """Zero non-finite residuals, checking the few scales first to save time."""
         if not np.isfinite(self.scales(packet)).all():
             drop_nonfinite(residual)
 
     def _gather(self, parts: Parts, packets: Parts, group: Group) -> Iterator[Round]:
-        """All-gather; each packet is unpacked while the next one travels."""
+        """Yield the all-gather rounds, unpacking each packet while the next is in flight."""
         rank, size, arrived = group.rank, group.size, None
         schedule = ring.ring_all_gather(rank, size, size * len(packets[0]), len(packets[0]))
         for number, step in enumerate(schedule):
@@ -194,7 +192,7 @@ class Quantized(Compressor):
             self.unpack(packets[arrived], parts[arrived])
 
     def state(self) -> RunState:
-        """Both residuals, and the calls so far, which seed stochastic rounding."""
+        """Return both residuals and the call count, which seeds stochastic rounding."""
         state = RunState()
         self.residuals.save(state)
         self.owner_residuals.save(state)
@@ -202,31 +200,30 @@ class Quantized(Compressor):
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned."""
         self._calls = int(state.take_number("calls", self._calls))
         self.owner_residuals.load(state)
         if self.options.error_feedback:
             self.residuals.load(state)
 
     def scales(self, packet: NDArray[Any]) -> NDArray[Any]:
-        """The scales at the head of a packet, (blocks,) float32."""
+        """Return the float32 block scales at the start of a packet."""
         return packet[: len(packet) * 8 // (32 + self.bits * self.block) * 4].view(np.float32)
 
     def _packet_seed(self, rank: int, part: int) -> int:
-        """Another one for each packet of the run."""
+        """Return a seed that is distinct for each packet of the run."""
         text = struct.pack("<4Q", self.seed, self._calls, rank, part)
         return int.from_bytes(hashlib.blake2b(text, digest_size=4).digest(), "little")
 
     def _borrow(self, name: str, count: int, dtype: Any, like: Any = None) -> NDArray[Any]:
-        """Reused memory, by name and length; on the device of `like`."""
-        held = self._scratch.get((name, count))
-        if held is None:
-            held = self._scratch[name, count] = array_module(like).empty(count, dtype)
-        return held
+        """Return a cached scratch array on the same device as `like`."""
+        array = self._scratch.get((name, count))
+        if array is None:
+            array = self._scratch[name, count] = array_module(like).empty(count, dtype)
+        return array
 
 
 class Int8(Quantized):
-    """A quarter of the bytes; unbiased. A packet is its scales, then its bytes."""
+    """Stochastic int8 quantization with block scales: 1/4 of the bytes (Alistarh et al., 2017)."""
 
     bits = 8
 
@@ -238,7 +235,6 @@ class Int8(Quantized):
         )
 
     def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
-        """Bytes times scales."""
         cut = len(y) // self.block * 4
         ops_for(y).int8_unpack(
             packet[:cut].view(np.float32), packet[cut:].view(np.int8), self.block, y, sign
@@ -246,34 +242,33 @@ class Int8(Quantized):
 
 
 class Sign(Quantized):
-    """1/25 of the bytes; needs error feedback, and a lower learning rate.
+    """1-bit quantization with per-block scales: 1/25 of the bytes (Seide et al., 2014).
 
-    A packet is its scales, then its bits.
+    Requires error feedback and a lower learning rate.
     """
 
     bits = 1
     block = 128
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
-        """Signs, and the mean magnitude of each block."""
+        """Store each block's mean magnitude, followed by the sign bits."""
         cut = len(x) // self.block * 4
         ops_for(x).sign_pack(x, self.block, packet[:cut].view(np.float32), packet[cut:])
 
     def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
-        """Plus or minus the scale."""
         cut = len(y) // self.block * 4
         ops_for(y).sign_unpack(packet[:cut].view(np.float32), packet[cut:], self.block, y, sign)
 
 
 class Float16(Quantized):
-    """IEEE binary16: 11 bits of precision, up to 65504."""
+    """Sends gradients as float16: half the bytes, 11 bits of precision, at most 65504."""
 
     bits = 16
     block = 32
     dtype: ClassVar[np.dtype[Any]] = FLOAT16
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """Two exchanges of rounded values: 2 (P - 1) / P of half the size sent per rank.
+        """All-reduce in place, sending float16 values and summing in float32.
 
         Raises:
             CollectiveError: The sum is beyond the largest float16; on every rank.
@@ -285,15 +280,12 @@ class Float16(Quantized):
             checks.refuse_overflowed(values, peak, "sum", group, key)
 
     def packet_bytes(self, count: int) -> int:
-        """Two bytes for each element; no scales."""
         return 2 * count
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
-        """Round to nearest."""
         ops_for(x).half_pack(x, packet.view(self.dtype))
 
     def unpack(self, packet: NDArray[Any], y: NDArray[Any], sign: int = 0) -> None:
-        """Widen."""
         ops_for(y).half_unpack(packet.view(self.dtype), y, sign)
 
     def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
@@ -301,6 +293,6 @@ class Float16(Quantized):
 
 
 class BFloat16(Float16):
-    """bfloat16: 8 bits of precision, the range of float32."""
+    """Sends gradients as bfloat16: half the bytes, 8 bits of precision, the range of float32."""
 
     dtype = BFLOAT16

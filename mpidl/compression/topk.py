@@ -1,4 +1,4 @@
-"""Top-k: only the elements of the largest magnitude travel, as (index, value) pairs."""
+"""Top-k sparsification: sends only the largest-magnitude elements, as (index, value) pairs."""
 
 from __future__ import annotations
 
@@ -21,16 +21,15 @@ from mpidl.optim import RunState
 class TopK(Compressor):
     """Sparse gradients (Aji and Heafield, 2017; Lin et al., 2018); needs error feedback.
 
-    Indices travel as 16-bit differences from one to the next, values as bfloat16: 4 bytes for a
-    pair.
+    Indices are delta-encoded as uint16 and values are sent as bfloat16, so a pair takes 4 bytes.
     """
 
     class Options(Compressor.Options, frozen=True):
         """Options of topk.
 
         Attributes:
-            ratio: Share of the elements that travels, at least one of a bucket.
-            error_feedback: Add what compression leaves out of a step to the next one.
+            ratio: Fraction of the elements to send, at least one element per bucket.
+            error_feedback: Add each step's compression error to the next step's gradient.
         """
 
         ratio: Annotated[float, Meta(gt=0, le=1)] = 0.01
@@ -43,9 +42,9 @@ class TopK(Compressor):
         self._hints: dict[str, NDArray[Any]] = {}  # of the threshold, by bucket
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """All-gather of every rank's pairs: (P - 1) packets sent per rank.
+        """All-gather every rank's (index, value) pairs and sum them.
 
-        A bucket beyond the reach of 32-bit indices goes in parts.
+        Buckets that are too large for 32-bit indices are split.
         """
         if values.size > transport.MOST:
             for number, (start, stop) in enumerate(segments((0, values.size), transport.MOST)):
@@ -72,18 +71,17 @@ class TopK(Compressor):
         return ops_for(values).topk_feedback(values, residual, k, hint)
 
     def _subtract_sent(self, residual: NDArray[Any], packet: NDArray[Any]) -> None:
-        """What was sent, as it was rounded, is no longer left out."""
+        """Subtract the rounded values that were sent from the residual."""
         if not ops_for(residual).topk_unpack(packet, residual, -1):
             drop_nonfinite(residual)
 
     def state(self) -> RunState:
-        """Residuals and hints."""
+        """Return the residuals and the threshold estimates."""
         state = RunState(own={f"hint:{key}": hint.copy() for key, hint in self._hints.items()})
         self.residuals.save(state)
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned."""
         if self.options.error_feedback:
             self.residuals.load(state)
         self._hints = take_arrays(state, "hint")

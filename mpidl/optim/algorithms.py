@@ -1,4 +1,4 @@
-"""L-BFGS: steps along the curvature that the last gradients have shown."""
+"""Optimizers: SGD, Adam, AdamW, LARS, LAMB and L-BFGS."""
 
 from __future__ import annotations
 
@@ -14,29 +14,26 @@ from mpidl.options import Fraction, Rate, Section
 
 
 class Tensors:
-    """Norms and factors of single tensors.
-
-    Args:
-        parameters: The flat buffer or a shard.
+    """Per-tensor norms and scaling on a flat buffer, for layer-wise optimizers.
 
     Attributes:
-        is_matrix: (tensors,) whether each has more than one axis; biases and scales of norms do
+        is_matrix: Whether each tensor has more than one axis. Biases and normalization scales do
             not.
     """
 
     def __init__(self, parameters: Parameters, ops: Ops) -> None:
         slots = list(parameters.slots.values())
-        self.reduces = [one for one in (parameters.reduce, parameters.reduce_parts) if one]
+        self.reduces = [reduce for reduce in (parameters.reduce, parameters.reduce_parts) if reduce]
         self.ops = ops
         self.slots = ops.slots([(slot.start, slot.stop) for slot in slots])
         self.is_matrix = ops.to_device(np.array([len(slot.spec.shape) > 1 for slot in slots]))
         self._squares = ops.xp.zeros(len(slots), np.float64)
 
     def norms(self, flat: Array) -> Array:
-        """The Euclidean norm of each tensor.
+        """Return the L2 norm of each tensor in `flat` as float64, summed over all shards.
 
         Args:
-            flat: (n,) like the values.
+            flat: (n,) buffer with the layout of the parameter values.
 
         Returns:
             (tensors,) float64; over all shards where there are several.
@@ -52,29 +49,24 @@ class Tensors:
         return norms
 
     def ratios(self, wanted: Array, norms: Array) -> Array:
-        """wanted / norms for matrices, where neither is 0; else 1."""
+        """Return wanted / norms for matrices if both are nonzero, and 1 for other tensors."""
         xp = self.ops.xp
         scaled = xp.logical_and(self.is_matrix, xp.logical_and(wanted > 0, norms > 0))
         ratios: Array = xp.where(scaled, wanted / xp.where(scaled, norms, 1.0), 1.0)
         return ratios
 
     def scale(self, flat: Array, factors: Array) -> None:
-        """Multiply each tensor by its factor.
-
-        Args:
-            flat: (n,) like the values, in place.
-            factors: (tensors,) float64.
-        """
+        """Multiply each tensor of `flat` in place by its entry in the float64 array `factors`."""
         self.ops.slot_scale(flat, self.slots, factors)
 
 
 class PerTensorOptimizer(Optimizer):
-    """Base of the rules that scale the step of each tensor to the size of that tensor."""
+    """Base class of layer-wise optimizers, which scale each tensor's update by its norm."""
 
     per_tensor = True
 
     def bind(self, parameters: Parameters) -> None:
-        """Also the ranges of the tensors, and two buffers for the direction of a step."""
+        """Attach to `parameters`, reset the state and allocate work buffers."""
         super().bind(parameters)
         self.tensors = Tensors(parameters, self.ops)
         self._direction = self.ops.xp.zeros_like(parameters.values)
@@ -90,14 +82,26 @@ class PerTensorOptimizer(Optimizer):
 
 
 class SGD(Optimizer):
-    """One fused pass over the flat buffer a step (Sutskever et al., 2013)."""
+    """Stochastic gradient descent with momentum (Sutskever et al., 2013).
+
+    Example:
+        >>> from mpidl.backend import create_ops
+        >>> from mpidl.nn import Dense, Model
+        >>> model = Model([Dense(1)], (2,), create_ops("numpy"))
+        >>> optimizer = SGD(model.parameters, model.ops, momentum=0.9)
+        >>> model.parameters.values[:] = 1.0
+        >>> model.parameters.gradients[:] = 1.0
+        >>> optimizer.step(lr=0.25)
+        >>> float(model.parameters.values[0])
+        0.75
+    """
 
     class Options(Optimizer.Options, frozen=True):
         """Options of sgd.
 
         Attributes:
-            momentum: Share of the last step that the next one keeps.
-            nesterov: Look ahead along the momentum (Nesterov's variant).
+            momentum: Momentum factor.
+            nesterov: Use Nesterov momentum.
             weight_decay: L2 penalty, added to the gradients.
         """
 
@@ -110,7 +114,7 @@ class SGD(Optimizer):
 
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
-        """Whether elements without a gradient keep their values: without momentum and decay."""
+        """Return whether a zero gradient leaves a value unchanged: no momentum and no decay."""
         assert isinstance(options, cls.Options)
         return not options.momentum and not options.weight_decay
 
@@ -128,12 +132,12 @@ class SGD(Optimizer):
 
 
 class MomentOptions(Optimizer.Options, frozen=True):
-    """Options of rules with running moments of the gradient.
+    """Options of optimizers that keep running moments of the gradient.
 
     Attributes:
-        beta1: Decay of the first moment.
-        beta2: Decay of the second moment.
-        eps: Added to the root of the second moment.
+        beta1: Decay rate of the running mean of the gradient.
+        beta2: Decay rate of the running mean of the squared gradient.
+        eps: Term added to the denominator for numerical stability.
         weight_decay: L2 penalty, added to the gradients.
     """
 
@@ -154,7 +158,7 @@ class Adam(Optimizer):
 
     @property
     def decay_rates(self) -> tuple[float, float]:
-        """Of both moments."""
+        """The decay rates (beta1, beta2)."""
         return self.options.beta1, self.options.beta2
 
     def _update(self, lr: StepRate) -> None:
@@ -173,16 +177,29 @@ class Adam(Optimizer):
 
 
 class AdamW(Adam):
-    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019)."""
+    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019).
+
+    Example:
+        >>> from mpidl.backend import create_ops
+        >>> from mpidl.nn import Dense, Model
+        >>> model = Model([Dense(1)], (2,), create_ops("numpy"))
+        >>> optimizer = AdamW(model.parameters, model.ops, weight_decay=0.1)
+        >>> model.parameters.values[:] = 1.0
+        >>> model.parameters.gradients[:] = 1.0
+        >>> optimizer.step(lr=0.1)
+        >>> round(float(model.parameters.values[0]), 4)
+        0.89
+    """
 
     class Options(MomentOptions, frozen=True):
         """Options of adamw.
 
         Attributes:
-            beta1: Decay of the first moment.
-            beta2: Decay of the second moment.
-            eps: Added to the root of the second moment.
-            weight_decay: Share of the values that a step at rate 1 takes away.
+            beta1: Decay rate of the running mean of the gradient.
+            beta2: Decay rate of the running mean of the squared gradient.
+            eps: Term added to the denominator for numerical stability.
+            weight_decay: Decoupled weight decay: each step multiplies the weights by 1 - lr *
+                weight_decay.
         """
 
     options: Options
@@ -190,16 +207,17 @@ class AdamW(Adam):
 
 
 class LARS(PerTensorOptimizer):
-    """Each tensor's gradient is scaled to `trust` of the tensor's norm (You et al., 2017)."""
+    """Layer-wise adaptive rate scaling: momentum SGD for large batches (You et al., 2017)."""
 
     class Options(SGD.Options, frozen=True):
         """Options of lars.
 
         Attributes:
-            momentum: Share of the last step that the next one keeps.
-            nesterov: Look ahead along the momentum (Nesterov's variant).
-            weight_decay: Decay of matrices; biases and scales of norms do not decay.
-            trust: Norm of a step at rate 1, as a share of the norm of its tensor.
+            momentum: Momentum factor.
+            nesterov: Use Nesterov momentum.
+            weight_decay: Weight decay, not applied to biases and normalization scales.
+            trust: Trust coefficient: each tensor's gradient is rescaled to this fraction of the
+                tensor's norm.
         """
 
         trust: Rate = 0.001
@@ -228,16 +246,18 @@ class LARS(PerTensorOptimizer):
 
 
 class LAMB(PerTensorOptimizer):
-    """AdamW in which each tensor's step is scaled to the tensor's norm (You et al., 2020)."""
+    """Layer-wise AdamW for large batches: scales each tensor's update to its norm (You et al.,
+    2020).
+    """
 
     class Options(MomentOptions, frozen=True):
         """Options of lamb.
 
         Attributes:
-            beta1: Decay of the first moment.
-            beta2: Decay of the second moment.
-            eps: Added to the root of the second moment.
-            weight_decay: Decay of matrices; biases and scales of norms do not decay.
+            beta1: Decay rate of the running mean of the gradient.
+            beta2: Decay rate of the running mean of the squared gradient.
+            eps: Term added to the denominator for numerical stability.
+            weight_decay: Weight decay, not applied to biases and normalization scales.
         """
 
         eps: Rate = 1e-6
@@ -249,7 +269,7 @@ class LAMB(PerTensorOptimizer):
 
     @property
     def decay_rates(self) -> tuple[float, float]:
-        """Of both moments."""
+        """The decay rates (beta1, beta2)."""
         return self.options.beta1, self.options.beta2
 
     def _update(self, lr: StepRate) -> None:
@@ -272,15 +292,15 @@ class LAMB(PerTensorOptimizer):
             self.ops.descend(part, step, lr)
 
 
-PAIRS = 10  # past steps and changes of the gradient
-SMALLEST = 1e-10  # curvature along a step, below which it says nothing
+PAIRS = 10  # history size: pairs of (step, gradient change)
+SMALLEST = 1e-10  # pairs with a smaller curvature are discarded
 
 
 class LBFGS(Optimizer):
     """Limited-memory BFGS without line search (Liu and Nocedal, 1989).
 
-    For losses with little noise: let `train.global_batch` be the number of samples, and begin with
-    a rate of 1.
+    Intended for full-batch training: set `train.global_batch` to the number of samples, and start
+    with a learning rate of 1.
     """
 
     class Options(Optimizer.Options, frozen=True):
@@ -288,8 +308,8 @@ class LBFGS(Optimizer):
 
         Attributes:
             weight_decay: L2 penalty, added to the gradients.
-            trust: Largest norm of a step, as a share of the norm of all parameters: where the
-                curvature changes, a step that trusts it would leave what has been learned.
+            trust: Trust region: maximum norm of a step, as a fraction of the norm of all
+                parameters.
         """
 
         trust: Rate = 0.03
@@ -325,7 +345,7 @@ class LBFGS(Optimizer):
         values += self.state["last_step"]
 
     def _remember(self, gradient: Array) -> None:
-        """Keep the last step and what it changed, in place of the oldest; zeros if no use."""
+        """Replace the oldest history pair with the last step and gradient change."""
         pair = (self.count - 2) % PAIRS
         step, change = self.state[f"step_{pair}"], self.state[f"change_{pair}"]
         step[...] = self.state["last_step"]
@@ -334,7 +354,7 @@ class LBFGS(Optimizer):
             step[...] = change[...] = 0
 
     def _direction(self, gradient: Array) -> Array:
-        """Minus the gradient, times the inverse curvature: the loops of the two."""
+        """Return the descent direction, computed by the L-BFGS two-loop recursion."""
         newest = range(self.count - 2, max(self.count - 2 - PAIRS, -1), -1)
         pairs = []
         for pair in (number % PAIRS for number in newest):
@@ -342,19 +362,19 @@ class LBFGS(Optimizer):
             if curvature := self._sum(step, change):
                 pairs.append((step, change, curvature))
         direction: Array = gradient * -1.0
-        shares: list[float] = []
+        alphas: list[float] = []
         for step, change, curvature in pairs:
-            shares.append(self._sum(step, direction) / curvature)
-            direction -= shares[-1] * change
+            alphas.append(self._sum(step, direction) / curvature)
+            direction -= alphas[-1] * change
         if pairs:
             _, change, curvature = pairs[0]
             direction *= curvature / self._sum(change, change)
-        for (step, change, curvature), share in zip(reversed(pairs), reversed(shares), strict=True):
-            direction += (share - self._sum(change, direction) / curvature) * step
+        for (step, change, curvature), alpha in zip(reversed(pairs), reversed(alphas), strict=True):
+            direction += (alpha - self._sum(change, direction) / curvature) * step
         return direction
 
     def _sum(self, a: Array, b: Array) -> float:
-        """The inner product of two buffers, over all shards and parts of tensors."""
+        """Return the dot product of two buffers, summed over all shards."""
         parameters, products = self.parameters, a * b
         ranges = [(0, products.size)]
         if parameters.reduce_parts is not None:

@@ -1,4 +1,4 @@
-"""Optimizers as earlier releases made them (see `mpidl.former`)."""
+"""Adapters for optimizer constructor signatures of earlier releases."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mpidl.optim.optimizer import Parameters
 def make_optimizer(
     new: Callable[..., None], optimizer: Any, parameters: Parameters, ops: Ops, *names: str
 ) -> None:
-    """Names of buffers were arguments."""
+    """Support passing the names of the state buffers as positional arguments."""
     optimizer.buffers = names
     new(optimizer, parameters, ops)
 
@@ -26,6 +26,6 @@ def make_adam(
     decoupled: bool = False,
     **options: Any,
 ) -> None:
-    """AdamW was an option of Adam."""
+    """Support `Adam(decoupled=True)`, which is now `AdamW`."""
     new(optimizer, parameters, ops, **options)
     optimizer.decoupled = decoupled

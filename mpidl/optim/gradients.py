@@ -1,4 +1,4 @@
-"""Loss scaling: keeps small gradients above the smallest 16-bit number."""
+"""Gradient clipping by global norm, and loss scaling for float16 training."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from mpidl.optim.state import RunState
 
 
 def squared_norm(parameters: Parameters, flat: Array) -> float:
-    """Sum of squares of a buffer.
+    """Return the sum of squares of a buffer.
 
     Args:
-        parameters: What the buffer belongs to; where it is a shard, the sum goes over all shards.
+        parameters: Parameters that the buffer belongs to. If they are sharded, the sum covers all
+            shards.
         flat: (n,) values or gradients, or a slice of them.
     """
     ops, ranges = parameters.ops, _ranges(parameters, flat.size)
@@ -28,15 +29,15 @@ def squared_norm(parameters: Parameters, flat: Array) -> float:
 
 
 def _ranges(parameters: Parameters, length: int) -> Slots:
-    """What is summed apart: each tensor where ranks have parts of some, else all elements."""
+    """Return the ranges to sum separately: one per tensor with tensor parallelism, else one."""
     whole = parameters.reduce_parts is None
     key = length if whole else -1
-    found = parameters.ranges.get(key)
-    if found is None:
+    ranges = parameters.ranges.get(key)
+    if ranges is None:
         tensors = [(slot.start, slot.stop) for slot in parameters.slots.values()]
-        found = parameters.ops.slots([(0, length)] if whole else tensors)
-        parameters.ranges[key] = found
-    return found
+        ranges = parameters.ops.slots([(0, length)] if whole else tensors)
+        parameters.ranges[key] = ranges
+    return ranges
 
 
 def clip_by_global_norm(
@@ -45,12 +46,12 @@ def clip_by_global_norm(
     """Scale all gradients so that their norm is at most `limit` (Pascanu et al., 2013).
 
     Args:
-        parameters: Whose gradients are scaled, in place.
-        limit: The largest norm.
+        parameters: Parameters whose gradients are clipped in place.
+        limit: Maximum norm.
         extra: Further gradients, identical on all ranks, that are measured and scaled with them.
 
     Returns:
-        The norm before.
+        The norm before clipping.
     """
     gradients = parameters.gradients
     squares = squared_norm(parameters, gradients)
@@ -68,13 +69,13 @@ def clip_by_global_norm(
 class LossScaler:
     """Dynamic loss scaling (Micikevicius et al., 2018).
 
-    The gradient of the loss is multiplied by a power of two. A step whose gradients overflow is
-    left out, and the scale halved.
+    The loss gradient is multiplied by a power of two to avoid float16 underflow. If a step's
+    gradients overflow, the step is skipped and the scale is halved.
 
     Args:
         parameters: The flat buffer of the model.
-        dynamic: False: the scale is 1 and stays so.
-        scale: The first scale.
+        dynamic: If False, the scale is fixed at 1.
+        scale: Initial scale.
         interval: Steps without an overflow after which the scale is doubled.
 
     Attributes:
@@ -102,10 +103,10 @@ class LossScaler:
                 array *= 1 / self.scale
 
     def accept(self, shard: Parameters | None = None, extra: Array | None = None) -> bool:
-        """Whether the step's gradients are finite on all ranks; sets the next scale.
+        """Return whether the gradients are finite on all ranks, and update the scale.
 
         Args:
-            shard: What this rank's optimizer works on, where that is not the whole model.
+            shard: Shard that this rank's optimizer updates, if the parameters are sharded.
             extra: Further gradients that must be finite.
         """
         if not self.dynamic:
@@ -124,15 +125,15 @@ class LossScaler:
         return True
 
     def state(self) -> RunState:
-        """The scale, and the steps since it changed; replicas that differ have their own."""
+        """Return the scale and the number of steps since it changed, as per-rank state."""
         state = RunState()
         if self.dynamic:
             state.set_numbers(own=True, scale=self.scale, good=self.good)
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on with a saved scale."""
-        if not self.dynamic:  # the run had 16-bit numbers before
+        """Restore the state returned by `state`."""
+        if not self.dynamic:  # ignore a scale saved by an earlier float16 run
             return
         self.scale = state.take_number("scale", self.scale)
         self.good = int(state.take_number("good", self.good))

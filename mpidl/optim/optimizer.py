@@ -1,4 +1,4 @@
-"""What an optimizer is."""
+"""The optimizer base class, and reductions over sharded parameters."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ class ParameterGroup:
 
 
 def sum_over_ranks(parameters: Parameters, total: NDArray[np.float64]) -> None:
-    """Sum what was computed from some parameters over all ranks that hold others, in place.
+    """Sum per-rank partial results in place over the ranks that hold other parameters.
 
     Args:
-        total: (n,), in each element a figure of the whole model.
+        total: (n,) statistics of this rank's parameters; afterwards statistics of the whole model.
     """
     for reduce in (parameters.reduce, parameters.reduce_layers):
         if reduce is not None:
@@ -50,11 +50,11 @@ def sum_over_ranks(parameters: Parameters, total: NDArray[np.float64]) -> None:
 
 
 def sum_over_tensors(parameters: Parameters, each: NDArray[np.float64]) -> float:
-    """The sum of a figure over all tensors of the model, whichever ranks hold them or parts.
+    """Return the sum of a per-tensor statistic over the whole model, across all ranks.
 
     Args:
-        each: (n,) the figure of each tensor that this rank holds; of any ranges of its buffer where
-            no other rank has parts of the same tensors. Changed in place.
+        each: (n,) value for each local tensor; modified in place. Without tensor parallelism, the
+            entries may correspond to any ranges of the buffer.
     """
     if parameters.reduce_parts is not None:
         parameters.reduce_parts(each)
@@ -64,13 +64,10 @@ def sum_over_tensors(parameters: Parameters, each: NDArray[np.float64]) -> float
 
 
 def mean_over_parts(parameters: Parameters, figure: float) -> float:
-    """What ranks agree on that have parts of the same tensors.
-
-    Args:
-        figure: The figure of this rank, 0 or more.
+    """Combine a non-negative value across the ranks that hold slices of the same tensors.
 
     Returns:
-        The same on all of them, and not 0 if the figure of any of them is not.
+        A value that is the same on these ranks, and nonzero if `figure` is nonzero on any of them.
     """
     if parameters.reduce_parts is None:
         return figure
@@ -81,35 +78,35 @@ def mean_over_parts(parameters: Parameters, figure: float) -> float:
 
 @with_former_names
 class Optimizer(ABC):
-    """Changes `parameters.values` from `parameters.gradients`.
+    """Base class of optimizers, which update `parameters.values` from `parameters.gradients`.
 
     Args:
         parameters: The whole flat buffer, or the shard of it that this rank updates.
         options: Fields of `Options`, by keyword.
 
     Attributes:
-        options: What it was told.
-        state: Buffers (n,) like the values, by name; checkpoints have them.
+        options: The validated options.
+        state: State buffers by name, each shaped like the values. Saved in checkpoints.
         count: Steps taken so far.
         missed: For each parameter, the number of these steps in which it had no gradient.
         groups: Empty, or a partition of all parameters. Requires `uses_spans`.
 
     Raises:
-        ConfigError: An option is unknown or impossible.
+        ConfigError: An option is unknown or invalid.
     """
 
     class Options(Section, frozen=True):
         """Options of every optimizer.
 
         Attributes:
-            weight_decay: Decay of the parameters, in units of the learning rate.
+            weight_decay: Weight decay coefficient, scaled by the learning rate.
         """
 
         weight_decay: NotNegativeNumber = 0.0
 
     buffers: ClassVar[tuple[str, ...]] = ()  # names of its state
-    per_tensor: ClassVar[bool] = False  # whether its rule looks at whole tensors
-    reads_sums: ClassVar[bool] = False  # whether the host decides by sums over its buffers
+    per_tensor: ClassVar[bool] = False  # whether the update needs per-tensor norms
+    reads_sums: ClassVar[bool] = False  # whether the update reads reductions on the host
     momentum_option: ClassVar[str] = "momentum"  # which option is the momentum; empty: none
     uses_spans: ClassVar[bool] = False  # whether its rule skips parameters itself; see `spans`
     groups: Sequence[ParameterGroup] = ()
@@ -126,7 +123,7 @@ class Optimizer(ABC):
         self.bind(parameters)
 
     def bind(self, parameters: Parameters) -> None:
-        """Work on `parameters` from now on, with fresh state: a strategy leaves a shard."""
+        """Attach to `parameters`, such as this rank's shard, and reset the state."""
         self.parameters = parameters
         self.count = 0
         self.missed: Counter[str] = Counter()
@@ -138,16 +135,16 @@ class Optimizer(ABC):
 
     @property
     def decay_rates(self) -> tuple[float, float]:
-        """Of running means that begin at 0, for which the step corrects; 0 where there are none."""
+        """Decay rates of the bias-corrected running moments; zeros if there are none."""
         return 0.0, 0.0
 
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
-        """Whether elements without a gradient keep their values."""
+        """Return whether a zero gradient leaves a value unchanged with these options."""
         return False
 
     def use_momentum(self, value: float) -> None:
-        """Take the next steps with this momentum, in place of the one in the options."""
+        """Override the momentum option for subsequent steps."""
         self.options = replace(self.options, **{self.momentum_option: value})
 
     def step(self, lr: StepRate) -> None:

@@ -1,4 +1,4 @@
-"""A learning rate that falls when evaluations no longer get better."""
+"""Learning rate schedulers: constant, cosine, step, one-cycle and reduce-on-plateau."""
 
 from __future__ import annotations
 
@@ -14,44 +14,44 @@ from mpidl.options import Fraction, NotNegative, Rate, Section, Share
 
 
 class Schedule:
-    """Base of schedules, which say what the next step is taken with."""
+    """Base class of learning rate schedulers."""
 
     def at(self, step: int) -> float:
-        """The learning rate for the step that follows `step` finished steps."""
+        """Return the learning rate to use after `step` completed steps."""
         raise NotImplementedError
 
     def momentum(self, step: int) -> float | None:
-        """The momentum for that step; None: that of the optimizer's options."""
+        """Return the momentum to use after `step` steps, or None for the optimizer's own."""
         return None
 
     def observe(self, value: float, *, maximize: bool = False) -> None:
-        """Take note of an evaluation at the end of an epoch; the same on all ranks.
+        """Record the validation result of an epoch, which must be the same on all ranks.
 
         Args:
-            value: The metric that the schedule goes by.
-            maximize: Whether a larger one is better.
+            value: Value of the monitored metric.
+            maximize: Whether larger values are better.
         """
 
     def state(self) -> RunState:
-        """What `at` depends on besides the step."""
+        """Return the scheduler state to save in a checkpoint."""
         return RunState()
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned."""
+        """Restore the state returned by `state`."""
 
 
 @dataclass(frozen=True)
 class LearningRate(Schedule):
-    """A learning rate that only the step decides.
+    """Constant, cosine or step learning rate schedule with linear warm-up.
 
     Attributes:
-        peak: The rate after warm-up.
-        steps: Steps of the whole run.
+        peak: Learning rate at the end of warm-up.
+        steps: Total number of training steps.
         kind: "constant", "cosine" (Loshchilov and Hutter, 2017) or "step".
-        warmup_steps: Linear rise from 0 to the peak (Goyal et al., 2017).
-        floor: The cosine ends at `floor` x peak.
-        milestones: Steps at which "step" multiplies the rate by `gamma`.
-        gamma: Factor of the rate at each milestone.
+        warmup_steps: Number of steps of linear warm-up (Goyal et al., 2017).
+        floor: Final learning rate of "cosine", as a fraction of `peak`.
+        milestones: Steps at which "step" multiplies the learning rate by `gamma`.
+        gamma: Decay factor at each milestone.
     """
 
     peak: float
@@ -63,7 +63,7 @@ class LearningRate(Schedule):
     gamma: float = 0.1
 
     def at(self, step: int) -> float:
-        """The rate for the step that follows `step` finished steps."""
+        """Return the learning rate to use after `step` completed steps."""
         if step < self.warmup_steps:
             return self.peak * (step + 1) / self.warmup_steps
         if self.kind == "step":
@@ -77,28 +77,30 @@ class LearningRate(Schedule):
 
 
 class OneCycle(Schedule):
-    """One cycle of learning rate and momentum over the whole run (Smith and Topin, 2019).
+    """One-cycle schedule of learning rate and momentum (Smith and Topin, 2019).
 
-    Both follow half cosines, as those of PyTorch's `OneCycleLR` with the same options: the rate
-    rises to its peak while the momentum falls, then the other way round.
+    Matches PyTorch's `OneCycleLR` with cosine annealing: the learning rate rises to its peak while
+    the momentum falls, and then both reverse.
 
     Args:
-        peak: The largest rate.
-        steps: Steps of the whole run.
-        options: Shape of the cycle; None: the defaults.
+        peak: Maximum learning rate.
+        steps: Total number of training steps.
+        options: Shape of the cycle, or None for the defaults.
     """
 
     class Options(Section, frozen=True):
         """Options of the one_cycle schedule.
 
         Attributes:
-            pct_start: Share of the steps in which the rate rises to lr.
-            div_factor: The first rate is lr / div_factor.
-            final_div_factor: The last one is the first / final_div_factor.
-            cycle_momentum: The momentum (beta1 of Adam and LAMB) changes too, in place of the one
-                in `[optim]`: from max_momentum to base_momentum while the rate rises, and back.
-            base_momentum: The smallest.
-            max_momentum: The largest.
+            pct_start: Fraction of the steps during which the learning rate rises to lr.
+            div_factor: The initial learning rate is lr / div_factor.
+            final_div_factor: The final learning rate is the initial learning rate /
+                final_div_factor.
+            cycle_momentum: Also cycle the momentum (beta1 for Adam and LAMB), overriding its value
+                in `[optim]`. It falls from max_momentum to base_momentum while the learning rate
+                rises, and then returns.
+            base_momentum: Minimum momentum of the cycle.
+            max_momentum: Maximum momentum of the cycle.
         """
 
         pct_start: Share = 0.3
@@ -114,19 +116,19 @@ class OneCycle(Schedule):
         self.options = options or self.Options()
 
     def _between(self, step: int, first: float, middle: float, last: float) -> float:
-        """On half cosines from `first` over `middle`, where the rate is largest, to `last`."""
+        """Interpolate with half cosines from `first` to `middle` (at the peak) to `last`."""
         top = self.options.pct_start * self.steps - 1
         if step <= top:
             return _cosine(first, middle, step / top if top else 1.0)
         return _cosine(middle, last, min((step - top) / (self.steps - 1 - top), 1.0))
 
     def at(self, step: int) -> float:
-        """The rate for the step that follows `step` finished steps."""
+        """Return the learning rate to use after `step` completed steps."""
         first = self.peak / self.options.div_factor
         return self._between(step, first, self.peak, first / self.options.final_div_factor)
 
     def momentum(self, step: int) -> float | None:
-        """The momentum for that step."""
+        """Return the momentum to use after `step` steps, or None if it is not cycled."""
         if not self.options.cycle_momentum:
             return None
         low, high = self.options.base_momentum, self.options.max_momentum
@@ -138,17 +140,17 @@ def _cosine(start: float, end: float, progress: float) -> float:
 
 
 class Plateau(Schedule):
-    """Multiplies the rate by `factor` after a number of evaluations that were no better.
+    """Reduces the learning rate when a validation metric stops improving.
 
-    Reductions are those of PyTorch's `ReduceLROnPlateau` with the same factor, patience, threshold
-    (relative) and cooldown.
+    Matches PyTorch's `ReduceLROnPlateau` with the same factor, patience, relative threshold and
+    cooldown.
 
     Args:
-        rate: The rate that is reduced.
-        options: When, and by how much; None: the defaults.
+        rate: Underlying schedule whose learning rate is scaled.
+        options: Reduction options, or None for the defaults.
 
     Attributes:
-        scale: Factor of the rate by all reductions so far.
+        scale: Cumulative factor of all reductions so far.
     """
 
     class Options(Section, frozen=True):
@@ -157,12 +159,13 @@ class Plateau(Schedule):
         Attributes:
             metric: Validation metric to monitor: "loss", or a metric of the task, such as
                 "accuracy" or "rmse".
-            factor: Factor of each reduction.
-            patience: Evaluations in a row without a better one that change nothing; the next one
-                reduces the rate.
-            threshold: By how much an evaluation must be better to count, as a share of the best.
-            cooldown: Evaluations after a reduction that do not count.
-            floor: The rate does not fall below `floor` x lr.
+            factor: Factor by which each reduction multiplies the learning rate.
+            patience: Number of consecutive evaluations without improvement to tolerate before
+                reducing the learning rate.
+            threshold: Minimum relative improvement over the best value that counts as an
+                improvement.
+            cooldown: Number of evaluations to ignore after a reduction.
+            floor: Minimum learning rate, as a fraction of lr.
         """
 
         metric: str = "loss"
@@ -181,7 +184,7 @@ class Plateau(Schedule):
         self._resting = 0  # evaluations that will not count
 
     def at(self, step: int) -> float:
-        """The rate for the step that follows `step` finished steps."""
+        """Return the learning rate to use after `step` completed steps."""
         return self.rate.at(step) * self.scale
 
     def _is_better(self, value: float, *, maximize: bool) -> bool:
@@ -193,7 +196,7 @@ class Plateau(Schedule):
         return value < self._best * (1 - margin)
 
     def observe(self, value: float, *, maximize: bool = False) -> None:
-        """Reduce the rate if there was nothing better for long enough."""
+        """Record a validation result, and reduce the learning rate if patience is exceeded."""
         if self._is_better(value, maximize=maximize):
             self._best, self._worse = value, 0
         else:
@@ -206,7 +209,7 @@ class Plateau(Schedule):
             self._worse, self._resting = 0, self.options.cooldown
 
     def state(self) -> RunState:
-        """The rate so far, and what it was reduced by."""
+        """Return the cumulative scale, the best value and the counters."""
         state = RunState()
         state.set_numbers(
             scale=self.scale, best=self._best, worse=self._worse, resting=self._resting
@@ -214,7 +217,7 @@ class Plateau(Schedule):
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned."""
+        """Restore the state returned by `state`."""
         self.scale = state.take_number("scale", 1.0)
         self._best = state.take_number("best", math.nan)
         self._worse = int(state.take_number("worse", 0))

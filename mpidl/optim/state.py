@@ -1,4 +1,4 @@
-"""What a checkpoint holds besides parameters and optimizer buffers, to resume bit for bit."""
+"""Run state that a checkpoint needs for exact resumption, besides weights and optimizer buffers."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ Arrays = dict[str, NDArray[Any]]
 
 @dataclass
 class RunState:
-    """Host arrays by name.
+    """Named host arrays to save in a checkpoint.
 
-    A name may be in both: a rank uses its own array where the number of ranks is the same as when
-    it was saved, else the shared one.
+    A name may be both shared and per-rank. The per-rank array is restored if the number of ranks is
+    unchanged, and the shared array otherwise.
 
     Attributes:
-        shared: Arrays that are equal on all ranks, or of which any rank's will do.
-        own: Arrays of this rank alone.
+        shared: Arrays that are equal or interchangeable across ranks.
+        own: Per-rank arrays.
     """
 
     shared: Arrays = field(default_factory=dict)
     own: Arrays = field(default_factory=dict)
 
     def set_numbers(self, *, own: bool = False, **values: float) -> None:
-        """Keep single numbers; own: they may differ between ranks."""
+        """Store scalars. With `own=True` they are also stored per rank."""
         for name, value in values.items():
             self.shared[name] = np.array([value], np.float64)
             if own:
                 self.own[name] = self.shared[name].copy()
 
     def take_number(self, name: str, default: float) -> float:
-        """The number under `name`, which is removed; `default` where there is none."""
-        found = self.take(name)
-        return default if found is None else float(found.reshape(-1)[0])
+        """Remove and return the scalar `name`, or `default` if it is missing."""
+        array = self.take(name)
+        return default if array is None else float(array.reshape(-1)[0])
 
     def keep_apart(self) -> None:
-        """Make shared arrays this rank's own, where others have other parts of the model.
+        """Turn all non-scalar shared arrays into per-rank arrays, for model parallelism.
 
         Single numbers are the same for all parts.
         """
@@ -48,18 +48,18 @@ class RunState:
             self.own.setdefault(name, self.shared.pop(name))
 
     def take(self, name: str) -> NDArray[Any] | None:
-        """The array under `name`, which is removed: this rank's own before the shared one."""
+        """Remove and return the array `name`, preferring the per-rank array; None if missing."""
         shared = self.shared.pop(name, None)
-        own = self.own.pop(name, None)
-        return shared if own is None else own
+        local = self.own.pop(name, None)
+        return shared if local is None else local
 
     def add(self, prefix: str, other: RunState) -> None:
-        """Include another state, its names behind `prefix` and a point."""
+        """Merge in another state, naming its entries "prefix.name"."""
         self.shared |= {f"{prefix}.{name}": array for name, array in other.shared.items()}
         self.own |= {f"{prefix}.{name}": array for name, array in other.own.items()}
 
     def take_section(self, prefix: str) -> RunState:
-        """What `add` has included under `prefix`, which is removed."""
+        """Remove and return the entries that `add` stored under `prefix`."""
         start = f"{prefix}."
         section = RunState()
         for target, source in ((section.shared, self.shared), (section.own, self.own)):
@@ -68,19 +68,20 @@ class RunState:
         return section
 
     def names(self) -> Iterator[str]:
-        """All names, each once."""
+        """Yield each name once."""
         yield from dict.fromkeys((*self.shared, *self.own))
 
 
 class Stateful(Protocol):
-    """Something with a state of this kind."""
+    """An object that can save and restore a `RunState`."""
 
     def state(self) -> RunState:
-        """Copies, or arrays that nobody changes before they are saved."""
+        """Return the state, as copies or as arrays that stay unchanged until they are saved."""
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned.
+        """Restore the state returned by `state`.
 
         Args:
-            state: What is used is taken out of it; what is missing starts anew.
+            state: Saved state. Restored entries are removed from it; missing entries are
+                reinitialized.
         """

@@ -25,9 +25,9 @@ if [ $# = 0 ]; then
     exit 2
 fi
 
-# signal_ranks PROCESS: ask all ranks to save and stop. mpirun passes SIGUSR1 on to them. Where it
-# is a shell script, which would end, as in Intel MPI, the first process below it that waits for the
-# signal or handles it does so.
+# signal_ranks PROCESS: ask all ranks to save and stop. mpirun forwards SIGUSR1 to them. If mpirun
+# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
+# blocks or handles SIGUSR1 instead.
 signal_ranks() {
     local mask child found=1
     for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
@@ -47,7 +47,7 @@ again=no
 trap 'again=yes; signal_ranks $job || kill -USR1 $job' USR1
 trap 'signal_ranks $job || kill -USR1 $job 2>/dev/null' TERM
 
-# With these, SLURM 21.08 gives all ranks that mpirun starts on a node the cores of one.
+# With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
 case $(srun --version 2>/dev/null) in
     *\ 21.08*) unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT ;;
 esac

@@ -1,1 +1,1 @@
-"""`mpidl doctor --cluster`: what a cluster is like, on its login node and on compute nodes."""
+"""`mpidl doctor --cluster`: inspects a cluster's login node and compute nodes."""

@@ -1,4 +1,4 @@
-"""What a report of compute nodes means for a user, with remedies. Pure functions."""
+"""Turns a compute node report into findings and advice. All functions are pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SHARED = ("nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "fuse", "panfs", "w
 
 
 def advise_cluster(report: Report) -> list[Finding]:
-    """All findings, in the order in which to read them."""
+    """Return all findings for a report, in display order."""
     return [
         *check_versions(name for node in report.nodes for name in node.libraries),
         *_cores(report.nodes),
@@ -29,16 +29,16 @@ def advise_cluster(report: Report) -> list[Finding]:
         *_clocks(report.nodes),
         *_folders(report.nodes),
         *(
-            Finding(f"{one.name} (jobs)", one.value, one.state, one.advice)
-            for one in report.nodes[0].remarks
+            Finding(f"{remark.name} (jobs)", remark.value, remark.state, remark.advice)
+            for remark in report.nodes[0].remarks
         ),
     ]
 
 
 def _cores(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
     shown = sorted({(node.cores, node.all_cores) for node in nodes})
-    value = ", ".join(f"{own} of {all_cores}" for own, all_cores in shown)
-    if all(own > 1 or all_cores == 1 for own, all_cores in shown):
+    value = ", ".join(f"{usable} of {all_cores}" for usable, all_cores in shown)
+    if all(usable > 1 or all_cores == 1 for usable, all_cores in shown):
         yield Finding("cores of a node", f"a job may use {value}")
         return
     advice = "ask for them: mpidl submit --cores-per-rank N, or add --exclusive to cluster.options"
@@ -50,7 +50,7 @@ def _gpus(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
     hidden = [node for node in nodes if len(node.gpus) < node.all_gpus]
     without = [node.host for node in nodes if not node.gpus and not node.all_gpus]
     if hidden:
-        shown = ", ".join(f"{len(one.gpus)} of {one.all_gpus} on {one.host}" for one in hidden)
+        shown = ", ".join(f"{len(each.gpus)} of {each.all_gpus} on {each.host}" for each in hidden)
         advice = (
             "ranks must see all GPUs of their node; otherwise each takes the first one, and MPI "
             "cannot copy between them: leave --gpu-bind and --gpus-per-task out of cluster.options "
@@ -81,31 +81,36 @@ def _speed(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
     named = ", ".join(f"{node.host} only {node.gflops:,.0f}" for node in slow)
     hosts = ",".join(node.host for node in slow)
     advice = (
-        "all ranks wait for the slowest: other jobs may run there, or it is too hot; if it stays "
-        f"so, leave it out (SLURM: --exclude={hosts} in cluster.options) and tell the site"
+        "all ranks wait for the slowest node, which may be shared or overheating; if it stays "
+        f"slow, exclude it (SLURM: --exclude={hosts} in cluster.options) and tell the site"
     )
     yield Finding("matrix products", f"{value}; {named}", "problem", advice)
 
 
 def _interfaces(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
-    """Network interfaces; virtual ones have no speed, and are named only where there are no others.
+    """Yield findings on network interfaces; MPI over TCP is limited by the slowest one.
 
-    MPI over TCP is as slow as the slowest of them.
+    Virtual interfaces have no speed, and are listed only if there are no others.
     """
-    speeds = [{one.name: one.gbit for one in node.interfaces if one.gbit} for node in nodes]
+    speeds = [
+        {interface.name: interface.gbit for interface in node.interfaces if interface.gbit}
+        for node in nodes
+    ]
     usual = {
-        name: median_high([own.get(name, 0.0) for own in speeds]) for own in speeds for name in own
+        name: median_high([node_speeds.get(name, 0.0) for node_speeds in speeds])
+        for node_speeds in speeds
+        for name in node_speeds
     }
     if not usual:
-        names = sorted({one.name for node in nodes for one in node.interfaces})
+        names = sorted({interface.name for node in nodes for interface in node.interfaces})
         yield Finding("network interfaces", ", ".join(names) or "none")
         return
     value = ", ".join(f"{name} ({gbit:g} Gbit/s)" for name, gbit in usual.items() if gbit)
     slow = [
-        f"{node.host} has {name} with {own.get(name, 0.0):g}"
-        for node, own in zip(nodes, speeds, strict=True)
+        f"{node.host} has {name} with {node_speeds.get(name, 0.0):g}"
+        for node, node_speeds in zip(nodes, speeds, strict=True)
         for name, gbit in usual.items()
-        if own.get(name, 0.0) < gbit
+        if node_speeds.get(name, 0.0) < gbit
     ]
     if slow:
         advice = "exclude it from jobs, and tell the site: a cable or a port may be broken"
@@ -134,13 +139,13 @@ def _links(report: Report) -> Iterator[Finding]:
 
 
 def _slow_links(report: Report, usual: float) -> Iterator[Finding]:
-    """Nodes whose links are slower than those of the others."""
+    """Yield a finding for each node whose links are much slower than the median."""
     if len(report.nodes) < 3:
         return
     for index, node in enumerate(report.nodes):
-        own = [one.gb_s for one in report.links if index in (one.first, one.second)]
-        if own and median(own) < SLOW_LINK * usual:
-            value = f"{node.host} has {median(own):.2f} GB/s, the others {usual:.2f}"
+        rates = [link.gb_s for link in report.links if index in (link.first, link.second)]
+        if rates and median(rates) < SLOW_LINK * usual:
+            value = f"{node.host} has {median(rates):.2f} GB/s, the others {usual:.2f}"
             advice = "exclude it from jobs, and tell the site: a cable or a port may be broken"
             yield Finding("slow link", value, "problem", advice)
 
@@ -159,38 +164,38 @@ def _clocks(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
 
 
 def _folders(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
-    for place, one in enumerate(nodes[0].folders):
+    for place, first in enumerate(nodes[0].folders):
         seen = [node.folders[place] for node in nodes]
         missing = [node.host for node in nodes if not node.folders[place].exists]
-        if missing and one.use != "temporary files":
-            value = f"{one.path} is not there on {', '.join(missing)}"
+        if missing and first.use != "temporary files":
+            value = f"{first.path} is not there on {', '.join(missing)}"
             advice = "use a folder that all nodes share; ask the site for its name (often $SCRATCH)"
-            yield Finding(one.use, value, "problem", advice)
+            yield Finding(first.use, value, "problem", advice)
             continue
-        usable = [folder for folder in seen if folder.exists] or [one]
+        usable = [folder for folder in seen if folder.exists] or [first]
         yield check_file_system(next((each for each in usable if each.shared == "no"), usable[0]))
 
 
-def check_file_system(one: FileSystem) -> Finding:
-    """What is to be known of a file system."""
-    stripes = f", {one.stripes} stripe(s)" if 0 < one.stripes < 1 << 16 else ""
-    value = f"{one.path}: {one.kind}{stripes}, {one.free_mb / 1024:,.0f} GiB free"
-    shared = one.kind.partition(".")[0] in SHARED
-    if one.locks == "no":
+def check_file_system(folder: FileSystem) -> Finding:
+    """Return the finding for one file system."""
+    stripes = f", {folder.stripes} stripe(s)" if 0 < folder.stripes < 1 << 16 else ""
+    value = f"{folder.path}: {folder.kind}{stripes}, {folder.free_mb / 1024:,.0f} GiB free"
+    shared = folder.kind.partition(".")[0] in SHARED
+    if folder.locks == "no":
         advice = (
             "HDF5 cannot lock files there: add 'export HDF5_USE_FILE_LOCKING=FALSE' to "
             "cluster.setup"
         )
-        return Finding(one.use, f"{value}, no locks", "problem", advice)
-    if one.use == "temporary files" and one.kind in MEMORY:
-        return Finding(one.use, value, "note", "files there take memory of the job")
-    if one.use == "temporary files" and shared:
+        return Finding(folder.use, f"{value}, no locks", "problem", advice)
+    if folder.use == "temporary files" and folder.kind in MEMORY:
+        return Finding(folder.use, value, "note", "files there take memory of the job")
+    if folder.use == "temporary files" and shared:
         advice = "set TMPDIR to a local disk in cluster.setup, where the nodes have one"
-        return Finding(one.use, value, "note", advice)
-    if one.shared == "no":
-        advice = "compute nodes have another folder of that name: use one that all nodes share"
-        return Finding(one.use, f"{value}, not that of this node", "problem", advice)
-    if one.use == "data" and one.shared == "unknown" and one.kind in (*LOCAL, *MEMORY):
+        return Finding(folder.use, value, "note", advice)
+    if folder.shared == "no":
+        advice = "compute nodes see a different folder at this path: use a shared file system"
+        return Finding(folder.use, f"{value}, not that of this node", "problem", advice)
+    if folder.use == "data" and folder.shared == "unknown" and folder.kind in (*LOCAL, *MEMORY):
         advice = "it looks like a disk of this node only: compute nodes need one that all share"
-        return Finding(one.use, value, "note", advice)
-    return Finding(one.use, value)
+        return Finding(folder.use, value, "note", advice)
+    return Finding(folder.use, value)

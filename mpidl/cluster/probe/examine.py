@@ -1,4 +1,4 @@
-"""Examines a cluster from its login node, through a job of half a minute."""
+"""Inspects the login node, and probes compute nodes by submitting a 30-second job."""
 
 from __future__ import annotations
 
@@ -32,42 +32,46 @@ SHOWN = 12  # modules
 
 
 def check_login(scheduler: Scheduler, partitions: dict[str, Partition]) -> list[Finding]:
-    """Findings that only the login node has."""
+    """Return findings on the scheduler, partitions, launchers and modules."""
     return [
         _batch_system(scheduler),
-        *(_partition(name, one) for name, one in partitions.items()),
+        *(_partition(name, limits) for name, limits in partitions.items()),
         *_launchers(scheduler),
         _modules(),
     ]
 
 
 def check_own_folders(data: str) -> list[Finding]:
-    """Home and data as the login node sees them, where no compute node was asked."""
-    return [check_file_system(one) for one in look_at_folders(data) if one.use in ("home", "data")]
+    """Check the home and data folders from the login node, if no compute node was probed."""
+    return [
+        check_file_system(folder)
+        for folder in look_at_folders(data)
+        if folder.use in ("home", "data")
+    ]
 
 
 def _batch_system(scheduler: Scheduler) -> Finding:
-    """Its name and version, and what that version lacks."""
+    """Return the scheduler's name, version and known limitations."""
     value = f"{scheduler.NAME} {scheduler.version()}".rstrip()
     gap = scheduler.find_gap()
     return Finding("batch system", value, "note", gap) if gap else Finding("batch system", value)
 
 
-def _partition(name: str, one: Partition) -> Finding:
-    threads = f" (with {one.threads} hardware threads each)" if one.threads > 1 else ""
+def _partition(name: str, partition: Partition) -> Finding:
+    threads = f" (with {partition.threads} hardware threads each)" if partition.threads > 1 else ""
     limits = (
-        (one.nodes, f"{one.nodes} node(s)"),
-        (one.cores, f"{one.cores // one.threads} cores a node{threads}"),
-        (one.gpus, f"{one.gpus} GPU(s) a node"),
-        (one.memory_mb, f"{one.memory_mb / 1024:,.0f} GiB a node"),
-        (one.seconds, f"at most {clock(one.seconds)}"),
+        (partition.nodes, f"{partition.nodes} node(s)"),
+        (partition.cores, f"{partition.cores // partition.threads} cores a node{threads}"),
+        (partition.gpus, f"{partition.gpus} GPU(s) a node"),
+        (partition.memory_mb, f"{partition.memory_mb / 1024:,.0f} GiB a node"),
+        (partition.seconds, f"at most {clock(partition.seconds)}"),
     )
     known = ", ".join(text for value, text in limits if value) or "no limits are known"
-    return Finding(f"partition {name}", f"{known}{' (default)' if one.default else ''}")
+    return Finding(f"partition {name}", f"{known}{' (default)' if partition.default else ''}")
 
 
 def _launchers(scheduler: Scheduler) -> list[Finding]:
-    """What srun offers, and what that means for Open MPI, which speaks PMIx only."""
+    """Report srun's MPI plugins, and warn if PMIx, which Open MPI requires, is missing."""
     if scheduler.NAME != "slurm":
         return []
     kinds = srun_types()
@@ -79,16 +83,16 @@ def _launchers(scheduler: Scheduler) -> list[Finding]:
 
 
 def _modules() -> Finding:
-    """Modules with MPI, HDF5, CUDA or Python."""
+    """List the environment modules for MPI, HDF5, CUDA and Python."""
     try:
         done = answer(["bash", "-lc", "module -t avail 2>&1"])
     except PlatformError as error:
         return Finding("modules", f"unknown: {error.what}")
-    found = list(dict.fromkeys(MODULES.findall(done.stdout))) if done.returncode == 0 else []
-    if not found:
+    modules = list(dict.fromkeys(MODULES.findall(done.stdout))) if done.returncode == 0 else []
+    if not modules:
         return Finding("modules", "none with MPI, HDF5, CUDA or Python")
-    more = f" and {len(found) - SHOWN} more" if len(found) > SHOWN else ""
-    return Finding("modules", f"{', '.join(found[:SHOWN])}{more}")
+    more = f" and {len(modules) - SHOWN} more" if len(modules) > SHOWN else ""
+    return Finding("modules", f"{', '.join(modules[:SHOWN])}{more}")
 
 
 LIMIT = 5 * MINUTE  # of the job, which needs half a minute
@@ -103,10 +107,10 @@ REFUSED = (
 
 @dataclass(frozen=True)
 class ProbeOptions:
-    """How to examine.
+    """Options of the probe job.
 
     Attributes:
-        nodes: Compute nodes; 0: none.
+        nodes: Number of compute nodes to probe; 0 skips the job.
         wait: Seconds to wait for the job.
         partition: Partition of the job; empty: the default one.
         account: Account that pays for the job; empty: that of the profile.
@@ -125,23 +129,24 @@ def examine_cluster(
 ) -> tuple[list[Finding], ClusterProfile]:
     """Check the login node and compute nodes; return the findings and the updated profile."""
     scheduler = find_scheduler(profile.cluster.scheduler)
-    found = check_login(scheduler, profile.partitions)
+    findings = check_login(scheduler, profile.partitions)
     skipped = Finding("compute nodes", "not examined (--nodes 0)")
     if order.nodes:
         try:
             report = _run_job(scheduler, profile, order)
-            return [*found, *advise_cluster(report)], add_measured(profile, order.partition, report)
+            return [*findings, *advise_cluster(report)], add_measured(
+                profile, order.partition, report
+            )
         except PlatformError as error:
             skipped = Finding("compute nodes", error.what, "problem", error.remedy)
-    return [*found, *check_own_folders(order.data), skipped], profile
+    return [*findings, *check_own_folders(order.data), skipped], profile
 
 
 def add_measured(profile: ClusterProfile, partition: str, report: Report) -> ClusterProfile:
-    """A profile with the cores and GPUs of nodes, where the batch system does not tell them.
+    """Return `profile` with the measured cores and GPUs, if the scheduler does not report them.
 
     Args:
-        profile: What the batch system says of the cluster.
-        partition: Partition where the job was; empty: the default one.
+        partition: Partition on which the probe ran; empty for the default.
     """
     wanted, limits = profile.partition(partition)
     cores = min(node.cores for node in report.nodes)
@@ -157,7 +162,7 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
     """Submit the job and wait for its report.
 
     Raises:
-        PlatformError: It is refused, fails, or has to wait too long.
+        PlatformError: The job is rejected, fails or stays queued for too long.
     """
     script = new_script_path("doctor")
     report, log = script.with_suffix(".report"), script.with_suffix(".log")
@@ -192,17 +197,17 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
             f"job {job} examines {order.nodes} node(s); waiting for at most {order.wait:.0f} s"
         )
         _wait(scheduler, job, report, order.wait)
-        found = _read(report, log, job)
+        result = _read(report, log, job)
     finally:
         for path in (mark, script):
             path.unlink(missing_ok=True)
     for path in (report, log, script.parent / scheduler.log(request.name, job)):
         path.unlink(missing_ok=True)
-    return found
+    return result
 
 
 def _mark(path: Path) -> list[str]:
-    """Make a file by which compute nodes know the folder again; its name, if that is possible."""
+    """Create a marker file to test whether compute nodes share the folder. Return [name] or []."""
     try:
         path.touch()
     except OSError:
@@ -211,7 +216,7 @@ def _mark(path: Path) -> list[str]:
 
 
 def _wait(scheduler: Scheduler, job: str, report: Path, seconds: float) -> None:
-    """Wait until the report is there, or the job has ended."""
+    """Wait until the report exists or the job has ended."""
     end, before = time.monotonic() + seconds, None
     while not report.exists():
         state = None

@@ -1,4 +1,4 @@
-"""What is measured on compute nodes, as it travels from the job to the login node."""
+"""Schema of the report that the probe job writes for the login node."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class FileSystem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         use: What the folder is for: "home", "data", "temporary files", "Python".
         kind: Type of the file system, as the kernel calls it: "lustre", "nfs4", "ext4", "tmpfs".
-        free_mb: Free space.
-        locks: Whether files can be locked there; "unknown" where nothing may be written.
-        stripes: Over how many Lustre targets new files are spread; 0: unknown.
-        shared: Whether it is the folder that the login node has; "unknown" where nobody tried.
+        free_mb: Free space in MiB.
+        locks: Whether file locking works; "unknown" if the folder is not writable.
+        stripes: Lustre stripe count of new files; 0 if unknown.
+        shared: Whether the login node sees the same folder; "unknown" if not tested.
     """
 
     use: str
@@ -44,7 +44,7 @@ class Interface(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Remark(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A `Finding` of the doctor on that node."""
+    """A `mpidl doctor` finding from a compute node."""
 
     name: str
     value: str
@@ -56,17 +56,17 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A compute node.
 
     Attributes:
-        cores: Cores that a rank alone on the node may use.
+        cores: Number of cores available to a single rank on the node.
         memory_mb: Memory of the node in MiB.
         gpus: Names of the GPUs that a rank sees.
         libraries: Names and versions, see `find_libraries`.
-        fast: Devices of a fast network, such as "mlx5_0".
+        fast: High-speed network devices, such as "mlx5_0".
         interfaces: Network interfaces that are up.
         folders: Folders of users and jobs, as this node sees them.
-        clock: Seconds that its clock is ahead of the first node's.
-        clock_error: Largest error of that.
-        gflops: GFLOP/s of a matrix product in single precision on all cores of the job.
-        remarks: What `mpidl doctor` finds there.
+        clock: Clock offset from the first node in seconds.
+        clock_error: Error bound of `clock` in seconds.
+        gflops: Float32 matmul throughput on all of the job's cores, in GFLOP/s.
+        remarks: Findings of `mpidl doctor` on the node.
     """
 
     host: str
@@ -86,13 +86,13 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Messages between two nodes.
+    """Measured performance between two nodes.
 
     Attributes:
-        first: Index of a node.
-        second: Index of the other.
-        latency_us: One way, 8 bytes.
-        gb_s: One way, 4 MiB, 10^9 bytes a second.
+        first: Index of the first node.
+        second: Index of the second node.
+        latency_us: One-way latency of an 8-byte message in microseconds.
+        gb_s: One-way bandwidth for 4 MiB messages in GB/s.
     """
 
     first: int
@@ -102,10 +102,10 @@ class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Report(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All that a job has found.
+    """Results of the probe job.
 
     Attributes:
-        nodes: One rank has run on each.
+        nodes: Description of each probed node.
         links: Pairs of nodes that were measured.
     """
 

@@ -1,4 +1,4 @@
-"""File systems: their kind, their locks, and how Lustre spreads files."""
+"""Inspects file systems: type, free space, lock support and Lustre striping."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, ENOTSUPP
 
 
 def look_at_folders(data: str, mark: str = "") -> tuple[FileSystem, ...]:
-    """The folders that a job uses, as this node sees them.
+    """Inspect the home, data, temporary and Python folders from this node.
 
     Args:
         data: The folder of data and runs.
-        mark: Name of a file that the login node has made there; empty: none.
+        mark: Name of a marker file that the login node created in `data`; empty if none.
     """
     folders = {
         "home": str(Path.home()),
@@ -34,16 +34,16 @@ def look_at_folders(data: str, mark: str = "") -> tuple[FileSystem, ...]:
         "temporary files": tempfile.gettempdir(),
         "Python": sys.prefix,
     }
-    found = [look_at(use, folder) for use, folder in folders.items()]
+    inspected = [look_at(use, folder) for use, folder in folders.items()]
     shared: Answer = "yes" if (Path(data) / mark).exists() else "no"
     return tuple(
-        msgspec.structs.replace(one, shared=shared) if mark and one.use == "data" else one
-        for one in found
+        msgspec.structs.replace(system, shared=shared) if mark and system.use == "data" else system
+        for system in inspected
     )
 
 
 def look_at(use: str, path: str) -> FileSystem:
-    """One folder."""
+    """Inspect one folder."""
     if not Path(path).is_dir():
         return FileSystem(use, path, exists=False)
     kind = find_kind(path, mounts())
@@ -53,7 +53,7 @@ def look_at(use: str, path: str) -> FileSystem:
 
 
 def mounts() -> str:
-    """The table of mounted file systems; empty where there is none."""
+    """Return the text of /proc/self/mountinfo, or "" if it is unavailable."""
     try:
         return Path("/proc/self/mountinfo").read_text(errors="replace")
     except OSError:
@@ -61,10 +61,10 @@ def mounts() -> str:
 
 
 def find_kind(path: str, table: str) -> str:
-    """The kind of the file system that holds a path.
+    """Return the type of the file system that contains `path`.
 
     Args:
-        table: Text of /proc/self/mountinfo; of mounts at one place the last one counts.
+        table: Text of /proc/self/mountinfo. The last mount on a mount point takes precedence.
     """
     real = Path(os.path.realpath(path))
     best, kind = -1, "unknown"
@@ -81,7 +81,7 @@ def find_kind(path: str, table: str) -> str:
 
 
 def try_lock(folder: str) -> Answer:
-    """Lock a new file in a folder, as HDF5 does."""
+    """Test whether a new file in `folder` can be locked the way HDF5 does it."""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -91,7 +91,7 @@ def try_lock(folder: str) -> Answer:
 
 
 def _stripes(path: str) -> int:
-    """Stripe count of new files; 0 where lfs does not say; -1 (all targets) counts as many."""
+    """Return the Lustre stripe count of new files: 0 if unknown, 65536 for "all targets"."""
     try:
         text = answer(["lfs", "getstripe", "-d", "-c", path]).stdout.strip()
     except PlatformError:

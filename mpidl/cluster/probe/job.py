@@ -1,6 +1,6 @@
-"""`python -m mpidl.cluster.probe.job FILE DATA [MARK]`: examines the nodes of a job.
+"""`python -m mpidl.cluster.probe.job FILE DATA [MARK]`: inspects and benchmarks compute nodes.
 
-One rank runs on each.
+The job runs one rank per node.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ FAST = (Path("/sys/class/infiniband"), Path("/sys/class/cxi"))  # also Omni-Path
 
 
 def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
-    """This node without its measurements.
+    """Describe this node's hardware and software, without benchmarks.
 
     Args:
         data: The folder of data and runs.
-        mark: Name of a file that the login node has made in `data`; empty: none.
+        mark: Name of a marker file that the login node created in `data`; empty if none.
         cores: Number of cores that this process had before it was bound.
     """
     findings = (*check_blas(), *check_kernels(), *check_gpu())
@@ -50,15 +50,15 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
         gpus=find_gpus(),
         all_gpus=len(list(INSTALLED.iterdir())) if INSTALLED.is_dir() else 0,
         libraries=find_libraries(),
-        fast=tuple(sorted(one.name for kind in FAST if kind.is_dir() for one in kind.iterdir())),
+        fast=tuple(sorted(item.name for kind in FAST if kind.is_dir() for item in kind.iterdir())),
         interfaces=find_interfaces(),
         folders=look_at_folders(data, mark),
-        remarks=tuple(Remark(one.name, one.value, one.state, one.advice) for one in findings),
+        remarks=tuple(Remark(item.name, item.value, item.state, item.advice) for item in findings),
     )
 
 
 def find_gpus() -> tuple[str, ...]:
-    """Names of the NVIDIA GPUs that this process may use; without CuPy too."""
+    """Return the names of the NVIDIA GPUs visible to this process. Does not need CuPy."""
     if shutil.which("nvidia-smi") is None:
         return ()
     with suppress(PlatformError):
@@ -68,40 +68,40 @@ def find_gpus() -> tuple[str, ...]:
 
 
 def visible_gpus(listed: str, chosen: str | None) -> tuple[str, ...]:
-    """Names of the GPUs that CUDA shows a process, in its order.
+    """Return the names of the GPUs that CUDA_VISIBLE_DEVICES selects, in CUDA's order.
 
     Args:
-        listed: Output of `nvidia-smi -L`, which knows nothing of the variable.
+        listed: Output of `nvidia-smi -L`, which ignores that variable.
         chosen: CUDA_VISIBLE_DEVICES; None: all.
     """
-    found = re.findall(r"^GPU (\d+): (.*?)(?: \(UUID: (.*)\))?$", listed, re.MULTILINE)
+    gpus = re.findall(r"^GPU (\d+): (.*?)(?: \(UUID: (.*)\))?$", listed, re.MULTILINE)
     if chosen is None:
-        return tuple(name for _, name, _ in found)
+        return tuple(name for _, name, _ in gpus)
     names = []
     for word in map(str.strip, chosen.split(",")):
-        own = [
+        matches = [
             name
-            for index, name, uuid in found
+            for index, name, uuid in gpus
             if word == index or (word.startswith("GPU-") and uuid.startswith(word))
         ]
-        if not own:  # CUDA ignores what follows
+        if not matches:  # CUDA ignores what follows
             break
-        names.append(own[0])
+        names.append(matches[0])
     return tuple(names)
 
 
 def find_interfaces(folder: Path = NETWORKS) -> tuple[Interface, ...]:
-    """Network interfaces that are up, without the loopback."""
-    found = []
-    for one in sorted(folder.iterdir()) if folder.is_dir() else []:
+    """Return the network interfaces that are up, except the loopback."""
+    interfaces = []
+    for path in sorted(folder.iterdir()) if folder.is_dir() else []:
         with suppress(OSError):
-            if one.name != "lo" and (one / "operstate").read_text().strip() != "down":
-                found.append(Interface(one.name, _gbit(one / "speed")))
-    return tuple(found)
+            if path.name != "lo" and (path / "operstate").read_text().strip() != "down":
+                interfaces.append(Interface(path.name, _gbit(path / "speed")))
+    return tuple(interfaces)
 
 
 def _gbit(path: Path) -> float:
-    """Speed in the kernel's Mbit/s; virtual interfaces have none, or -1."""
+    """Read an interface's speed in Gbit/s. Return 0 for virtual interfaces."""
     try:
         return max(0, int(path.read_text())) / 1000
     except (OSError, ValueError):
@@ -116,7 +116,7 @@ SIDE = 2048  # of the matrices
 
 
 def pairs(size: int) -> Iterator[list[tuple[int, int]]]:
-    """Rounds in which each of `size` ranks has at most one partner; all pairs once.
+    """Yield rounds of disjoint rank pairs that cover every pair once (round-robin circle method).
 
     The circle method of round-robin tournaments.
     """
@@ -128,12 +128,12 @@ def pairs(size: int) -> Iterator[list[tuple[int, int]]]:
 
 
 def measure_links(context: Context) -> list[Link]:
-    """Ping-pong between the ranks, pairs at the same time. Collective.
+    """Run ping-pong benchmarks between disjoint pairs of ranks concurrently. Collective.
 
     Returns:
         All links, on every rank.
     """
-    own = []
+    local = []
     for number, turn in enumerate(pairs(context.size)):
         if number >= MOST_ROUNDS:
             break
@@ -143,14 +143,14 @@ def measure_links(context: Context) -> list[Link]:
                 latency = _one_way(context, other, SMALL, leads=context.rank == first)
                 transfer = _one_way(context, other, LARGE, leads=context.rank == first)
                 if context.rank == first:
-                    own.append(Link(first, second, latency * 1e6, LARGE / transfer / 1e9))
+                    local.append(Link(first, second, latency * 1e6, LARGE / transfer / 1e9))
         context.barrier()
-    found = context.allgather_object(own, list[Link])
-    return [link for links in found for link in links]
+    gathered = context.allgather_object(local, list[Link])
+    return [link for links in gathered for link in links]
 
 
 def _one_way(context: Context, other: int, nbytes: int, *, leads: bool) -> float:
-    """Median seconds of a message to a partner; the one who leads says when to end."""
+    """Return the median one-way message time in seconds. The leader decides when to stop."""
     comm: Any = context.comm
     buffer = np.zeros(nbytes, np.uint8)
     times: list[float] = []
@@ -158,20 +158,20 @@ def _one_way(context: Context, other: int, nbytes: int, *, leads: bool) -> float
     while True:
         begin = time.perf_counter()
         if leads:
-            buffer[0] = goes_on = begin < end or len(times) < 3
+            buffer[0] = continues = begin < end or len(times) < 3
             comm.Send(buffer, other, TAG)
             comm.Recv(buffer, other, TAG)
         else:
             comm.Recv(buffer, other, TAG)
-            goes_on = bool(buffer[0])
+            continues = bool(buffer[0])
             comm.Send(buffer, other, TAG)
         times.append((time.perf_counter() - begin) / 2)
-        if not goes_on:
+        if not continues:
             return float(np.median(times[1:]))  # the first one connects
 
 
 def gflops(clock: Callable[[], float] = time.perf_counter) -> float:
-    """GFLOP/s of a matrix product in single precision, with the BLAS threads of this process."""
+    """Measure float32 matmul throughput in GFLOP/s with this process's BLAS threads."""
     a = np.ones((SIDE, SIDE), np.float32)
     out = np.empty_like(a)
     times: list[float] = []
@@ -184,7 +184,7 @@ def gflops(clock: Callable[[], float] = time.perf_counter) -> float:
 
 
 def main(file: str, data: str, mark: str = "") -> None:
-    """Examine, and write a `Report` on rank 0. Collective."""
+    """Probe all nodes, and write the `Report` to `file` on rank 0. Collective."""
     cores = len(allowed_cores())
     context = init()
     with context.fail_together("examining the nodes"):

@@ -1,4 +1,4 @@
-"""Versions of libraries with known defects, and the reports that say so."""
+"""Detects library versions with known defects."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ Version = tuple[int, ...]
 
 @dataclass(frozen=True)
 class Defect:
-    """A defect of some versions of a library.
+    """A known defect in a range of library versions.
 
     Attributes:
-        library: Its name, as `find_libraries` says it.
-        fixed: The first version without it.
-        advice: What to do where no other version is there.
-        beside: Another library with which it happens; empty: always.
+        library: Library name, as returned by `find_libraries`.
+        fixed: First version that fixes the defect.
+        advice: Workaround if the library cannot be upgraded.
+        beside: Another library that must be present for the defect to occur; empty if none.
     """
 
     library: str
@@ -90,12 +90,12 @@ DEFECTS = (
 
 
 def find_libraries() -> tuple[str, ...]:
-    """Names and versions of what this process has loaded, as "HDF5 1.14.5"; MPI is started."""
+    """Return the loaded libraries and their versions, such as "HDF5 1.14.5". Requires MPI."""
     import h5py
     import mpi4py
 
     name, version = mpi.load().get_vendor()
-    found = [
+    libraries = [
         f"{name} {'.'.join(map(str, version))}",
         f"mpi4py {mpi4py.__version__}",
         f"h5py {h5py.version.version}",
@@ -103,11 +103,11 @@ def find_libraries() -> tuple[str, ...]:
         *(f"UCX {version}" for version in _ucx()),
         *(f"NVIDIA driver {version}" for version in _drivers()),
     ]
-    return tuple(found)
+    return tuple(libraries)
 
 
 def _ucx() -> Iterator[str]:
-    """The version of UCX, where MPI uses it."""
+    """Yield the UCX version if MPI has loaded UCX."""
     for path in mapped_libraries(r"/libucp[.-]")[:1]:
         numbers = [ctypes.c_uint() for _ in range(3)]
         with suppress(OSError, AttributeError):
@@ -116,7 +116,7 @@ def _ucx() -> Iterator[str]:
 
 
 def _drivers() -> list[str]:
-    """The version of the driver of NVIDIA's GPUs, where there is one."""
+    """Return a list with the NVIDIA driver version, or [] if there is no driver."""
     if shutil.which("nvidia-smi") is None:
         return []
     with suppress(PlatformError):
@@ -126,27 +126,27 @@ def _drivers() -> list[str]:
 
 
 def check_versions(libraries: Iterable[str]) -> list[Finding]:
-    """What is known of the libraries of jobs.
+    """Return a finding that lists `libraries`, and one for each known defect.
 
     Args:
-        libraries: Their names and versions, as "Open MPI 4.1.4".
+        libraries: Names and versions, such as "Open MPI 4.1.4".
     """
     names = list(dict.fromkeys(libraries))
     known = {name.rpartition(" ")[0] for name in names}
-    found = [Finding("libraries of jobs", ", ".join(names))]
+    findings = [Finding("libraries of jobs", ", ".join(names))]
     for name in names:
         library, _, text = name.rpartition(" ")
         version = tuple(map(int, re.findall(r"\d+", text)))
-        found += [
+        findings += [
             Finding(
                 library,
-                f"{text}: {one.what} ({one.source})",
+                f"{text}: {defect.what} ({defect.source})",
                 "problem",
-                f"use version {'.'.join(map(str, one.fixed))} or newer; else {one.advice}",
+                f"use version {'.'.join(map(str, defect.fixed))} or newer; else {defect.advice}",
             )
-            for one in DEFECTS
-            if one.library == library
-            and one.first <= version < one.fixed
-            and (not one.beside or one.beside in known)
+            for defect in DEFECTS
+            if defect.library == library
+            and defect.first <= version < defect.fixed
+            and (not defect.beside or defect.beside in known)
         ]
-    return found
+    return findings

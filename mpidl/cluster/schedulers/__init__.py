@@ -1,4 +1,4 @@
-"""Batch systems by name: one file each, one line here."""
+"""Registry and detection of batch schedulers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SCHEDULERS: Registry[type[Scheduler]] = Registry(
 )
 
 
-# Commands that submit to others
+# Submit commands of unsupported schedulers
 UNKNOWN = {
     "condor_submit": "HTCondor",
     "oarsub": "OAR",
@@ -31,21 +31,19 @@ UNKNOWN = {
 
 
 def find_scheduler(name: str = "") -> Scheduler:
-    """The batch system of this machine.
-
-    Args:
-        name: Its name; empty: the first whose command for submitting is on the PATH.
+    """Return the scheduler `name`, or if it is empty, the first whose submit command is on the
+    PATH.
 
     Raises:
-        PlatformError: There is none, or one that is not supported.
+        PlatformError: No supported scheduler was found.
     """
     if name:
         return SCHEDULERS[name]()
     for known in SCHEDULERS:
         if shutil.which(SCHEDULERS[known].COMMAND):
-            found = SCHEDULERS[known]()
-            found.check()
-            return found
+            scheduler = SCHEDULERS[known]()
+            scheduler.check()
+            return scheduler
     for command, system in UNKNOWN.items():
         if shutil.which(command):
             raise PlatformError(f"{system} ({command}) is not supported", remedy=BY_HAND)

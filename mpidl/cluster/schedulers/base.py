@@ -1,4 +1,4 @@
-"""What mpidl asks of a batch system: directives, an identifier, states, partitions."""
+"""The scheduler interface: directives, submission, job states and partitions."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from mpidl.options import NotNegative, Section
 
 ANSWER_SECONDS = 60  # a busy controller takes its time
 MINUTE, HOUR, DAY = 60, 3600, 86400
-# What there is to do with a batch system that is not supported
+# Remedy for unsupported schedulers
 BY_HAND = (
-    "all but 'mpidl submit', 'jobs' and 'doctor --cluster' works: submit a script of your own that "
-    "starts mpirun -n N mpidl train RUN.toml --auto-resume"
+    "write a job script that runs mpirun -n N mpidl train RUN.toml --auto-resume; only "
+    "'mpidl submit', 'jobs' and 'doctor --cluster' need a supported batch system"
 )
 Phase = Literal["waiting", "running", "done", "failed", "canceled", "time limit", "unknown"]
 
 
 @dataclass(frozen=True)
 class JobRequest:
-    """What a job asks for.
+    """Resources and options that a job requests.
 
     Attributes:
-        nodes: Number of nodes that train.
-        ranks: Ranks on each node.
-        cores: Cores of each rank; 0: what the batch system gives.
-        gpus: GPUs of each node.
-        threads: Hardware threads of a core, each of which the batch system counts as a core.
+        nodes: Number of training nodes.
+        ranks: Ranks per node.
+        cores: Cores per rank; 0 for the scheduler's default.
+        gpus: GPUs per node.
+        threads: Hardware threads per core, if the scheduler counts each thread as a core.
         seconds: Time limit.
-        notice: Seconds before the time limit at which the job is asked to save and stop.
-        partition: Partition or queue; empty: the default one.
-        account: Account that pays for the job; empty: the default one.
-        array: Whether it is an array of tasks.
-        options: More options of the batch system, one a line of the script.
-        resubmits: Whether the job sees to it that it runs again.
-        survives: Whether it goes on without lost ranks and nodes.
-        spares: Ranks that wait idle, on nodes of their own: they replace a lost node too.
+        notice: Seconds before the time limit at which the job is signaled to checkpoint and stop.
+        partition: Partition or queue; empty for the default.
+        account: Account to charge; empty for the default.
+        array: Whether the job is a job array.
+        options: Additional scheduler options, one per directive line.
+        resubmits: Whether the job requeues itself at the time limit.
+        survives: Whether the job continues after rank and node failures.
+        spares: Number of spare ranks. They get separate nodes, so they can replace a failed node.
     """
 
     name: str
@@ -66,17 +66,17 @@ class JobRequest:
 
     @property
     def training(self) -> int:
-        """The ranks that train."""
+        """Number of training ranks."""
         return self.nodes * self.ranks
 
     @property
     def total(self) -> int:
-        """All ranks."""
+        """Number of ranks, including spares."""
         return self.training + self.spares
 
     @property
     def all_nodes(self) -> int:
-        """Nodes with those of the spare ranks."""
+        """Number of nodes, including nodes for spares."""
         return -(-self.total // self.ranks)
 
 
@@ -84,14 +84,14 @@ class Partition(Section, frozen=True):
     """A partition (queue) and its limits; 0 stands for unknown or unlimited.
 
     Attributes:
-        nodes: The most nodes that a job can have.
-        cores: Cores of a node.
-        gpus: GPUs of a node.
-        memory_mb: Memory of a node in MiB.
-        seconds: Longest time limit of a job.
-        default: Whether jobs go there that name none.
-        kinds: Where nodes are unlike, for each kind: how many there are, cores and GPUs of each.
-        threads: Hardware threads of a core, where the batch system counts each as a core.
+        nodes: Maximum number of nodes per job.
+        cores: Cores per node.
+        gpus: GPUs per node.
+        memory_mb: Memory per node in MiB.
+        seconds: Maximum time limit of a job in seconds.
+        default: Whether this is the default partition.
+        kinds: For a heterogeneous partition, [number of nodes, cores, GPUs] of each node type.
+        threads: Hardware threads per core, if the scheduler counts each thread as a core.
     """
 
     nodes: NotNegative = 0
@@ -104,10 +104,10 @@ class Partition(Section, frozen=True):
     threads: Annotated[int, Meta(ge=1)] = 1
 
     def with_nodes(self, nodes: Counter[tuple[int, int]]) -> Partition:
-        """These limits, with those of its nodes.
+        """Return these limits, completed from the partition's nodes.
 
         Args:
-            nodes: How many have so many cores and GPUs.
+            nodes: Number of nodes with each (cores, GPUs) combination.
         """
         if not nodes:
             return self
@@ -120,7 +120,7 @@ class Partition(Section, frozen=True):
         )
 
     def with_one_thread(self) -> Partition:
-        """These limits for jobs that get one hardware thread of each core."""
+        """Return these limits for jobs that use one hardware thread per core."""
         return replace(
             self,
             cores=self.cores // self.threads,
@@ -131,21 +131,25 @@ class Partition(Section, frozen=True):
         )
 
     def suited(self, nodes: int, cores: int, gpus: int | None) -> Partition:
-        """These limits for the kind of nodes that suits a job, where a partition has several.
+        """Return these limits for the node type that best suits a job.
 
-        It is the one with the most GPUs of which there are enough; for a job without GPUs the one
-        with the fewest.
+        Among the types with enough nodes, choose the one with the most GPUs, or with the fewest
+        GPUs if the job needs none.
 
         Args:
-            cores: The least number of cores that each must have.
-            gpus: The least number of GPUs of each; None: as many as there are.
+            cores: Minimum number of cores per node.
+            gpus: Minimum number of GPUs per node; None for as many as possible.
         """
         if not self.kinds:
             return self
 
         def number(kind: tuple[int, int, int]) -> int:
-            """Of nodes that have at least as much."""
-            return sum(n for n, *own in self.kinds if own[0] >= kind[1] and own[1] >= kind[2])
+            """Count the nodes with at least the cores and GPUs of `kind`."""
+            return sum(
+                n
+                for n, *resources in self.kinds
+                if resources[0] >= kind[1] and resources[1] >= kind[2]
+            )
 
         every = (0, min(kind[1] for kind in self.kinds), min(kind[2] for kind in self.kinds))
         kinds = (*self.kinds, every)  # what all nodes have, for jobs that need several kinds
@@ -157,11 +161,11 @@ class Partition(Section, frozen=True):
 
 @dataclass(frozen=True)
 class JobState:
-    """What a batch system says of a job.
+    """A job's state as reported by the scheduler.
 
     Attributes:
-        phase: State in words that are the same for all batch systems.
-        detail: State and reason in the words of the batch system.
+        phase: Scheduler-independent state.
+        detail: The scheduler's native state and reason.
     """
 
     phase: Phase
@@ -170,11 +174,11 @@ class JobState:
 
 @dataclass(frozen=True)
 class Gap:
-    """What old versions of a batch system lack.
+    """A feature that old versions of a scheduler lack.
 
     Attributes:
-        until: The first version that has it.
-        what: What does not work without it, and what does.
+        until: First version that has the feature.
+        what: Description of the limitation and its workaround.
     """
 
     until: tuple[int, ...]
@@ -182,15 +186,16 @@ class Gap:
 
 
 class Scheduler(ABC):
-    """A batch system.
+    """Base class of batch schedulers.
 
-    Class attributes are pieces of the script (`mpidl/cluster/train.sh`), in Bash.
+    `TASK`, `RESTARTED` and `SIGNAL` are Bash fragments for the job script
+    (`mpidl/cluster/train.sh`).
     """
 
     NAME: ClassVar[str]
-    COMMAND: ClassVar[str]  # submits; its presence shows that the batch system is there
-    TASK: ClassVar[str]  # the number of the task of an array, or nothing
-    RESTARTED: ClassVar[str] = ""  # tells whether this is a later start of the same job, if it can
+    COMMAND: ClassVar[str]  # submit command, also used to detect the scheduler
+    TASK: ClassVar[str]  # expands to the array index, or to nothing
+    RESTARTED: ClassVar[str] = ""  # tests whether the job was requeued, if supported
     SIGNAL: ClassVar[str] = "signal_ranks $job || kill -USR1 $job"  # asks all ranks to save
     ARRAYS: ClassVar[bool] = True  # whether it has job arrays
     READS: ClassVar[bool] = False  # whether its command reads the script from standard input
@@ -198,16 +203,16 @@ class Scheduler(ABC):
     GAPS: ClassVar[tuple[Gap, ...]] = ()  # the oldest first
 
     def version(self) -> str:
-        """The version of the batch system, as "22.05.8"; empty where it does not say."""
+        """Return the scheduler's version, such as "22.05.8", or "" if unknown."""
         try:
             done = answer(self.VERSION)
         except PlatformError:
             return ""
-        found = re.search(r"\b\d+(?:\.\d+)+", done.stdout + done.stderr)
-        return found[0] if found else ""
+        match = re.search(r"\b\d+(?:\.\d+)+", done.stdout + done.stderr)
+        return match[0] if match else ""
 
     def find_gap(self) -> str:
-        """What the version that is here lacks, in one line; empty if nothing, or if unknown."""
+        """Return a one-line warning about the installed version's limitations, or ""."""
         version = self.version()
         parts = tuple(map(int, version.split("."))) if version else ()
         for gap in self.GAPS:
@@ -216,70 +221,64 @@ class Scheduler(ABC):
         return ""
 
     def prepare(self, launcher: str) -> str:
-        """Lines of a script before all others.
-
-        Args:
-            launcher: The words that start all ranks.
-        """
+        """Return shell lines that run first in a job whose ranks are started by `launcher`."""
         return ""
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
-        """The limits of a partition, as they hold for jobs with these options of a site."""
+        """Return a partition's limits, adjusted for the site's scheduler `options`."""
         return limits
 
     def check(self) -> None:
-        """Refuse another batch system whose command for submitting has the same name.
-
-        Raises:
-            PlatformError: It is one.
+        """Raise PlatformError if the submit command belongs to another scheduler with the same
+        name.
         """
 
     def signals(self, request: JobRequest) -> bool:
-        """Whether it signals the script before the time limit; else the script has a timer."""
+        """Return whether the scheduler signals before the time limit. If not, a timer is used."""
         return False
 
     @abstractmethod
     def directives(self, request: JobRequest) -> list[str]:
-        """The lines of the script that say what the job asks for."""
+        """Return the script's directive lines, which request the resources."""
 
     @abstractmethod
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """The file for the output of a job.
+        """Return the name of a job's log file.
 
         Args:
-            job: Number of the job; empty: what stands for it in a directive.
-            task: Number of a task; "*" for all, in a directive.
+            job: Job ID; empty to get the pattern for a directive.
+            task: Array index; "*" for the pattern of an array.
         """
 
     @abstractmethod
     def launch(self, request: JobRequest) -> str:
-        """The words before `mpidl train`: start all ranks, unbound."""
+        """Return the launcher command, which starts all ranks without core binding."""
 
     @abstractmethod
     def again(self, script: str) -> str:
-        """Lines that make the job run again, and end the script with status 0 if that works."""
+        """Return shell lines that requeue the job and exit with status 0 on success."""
 
     @abstractmethod
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
-        """The command that submits.
+        """Return the command that submits `script`.
 
         Args:
-            tasks: Numbers of the tasks of an array, ascending.
-            after: A job that must have ended before.
+            tasks: Array indices, ascending.
+            after: ID of a job that must end first.
         """
 
     @abstractmethod
     def job_number(self, output: str) -> str:
-        """The number of the job in the output of `submit`, empty if there is none."""
+        """Extract the job ID from the submit command's output; "" if there is none."""
 
     def split(self, job: str) -> tuple[str, str]:
-        """The number of a job as people write it, and that of its task, empty if it names none."""
+        """Split a job ID into its base number and its array index ("" if it has none)."""
         number, _, task = job.partition("_")
         return number, task
 
     @abstractmethod
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """What is known of jobs; of tasks of arrays as job_3. Jobs that are forgotten lack.
+        """Return the state of each job that the scheduler knows. Array tasks have keys "JOB_TASK".
 
         Raises:
             PlatformError: The batch system does not answer.
@@ -287,7 +286,7 @@ class Scheduler(ABC):
 
     @abstractmethod
     def partitions(self) -> dict[str, Partition]:
-        """All partitions that a job can go to, by name."""
+        """Return the available partitions by name."""
 
 
 def ask(
@@ -297,19 +296,16 @@ def ask(
     absent: str = "",
     remedy: str = "correct what it names",
 ) -> str:
-    """Run a command of a batch system.
+    """Run a scheduler command and return its standard output.
 
     Args:
-        script: A file for its standard input.
-        folder: Working directory; None: that of this process.
-        absent: A regular expression for errors that only say that there is no such job.
-        remedy: What to do where it refuses.
-
-    Returns:
-        Its standard output.
+        script: File to pass as standard input.
+        folder: Working directory; None for the current directory.
+        absent: Regular expression for "no such job" errors, which are ignored.
+        remedy: Remedy to show if the command fails.
 
     Raises:
-        PlatformError: It is missing, refuses, or does not answer.
+        PlatformError: The command is missing, fails or times out.
     """
     done = answer(command, script, folder)
     if done.returncode and not (absent and re.search(absent, done.stderr + done.stdout)):
@@ -321,7 +317,7 @@ def ask(
 def answer(
     command: Sequence[str], script: str = "", folder: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command as `ask` does, whatever its exit status.
+    """Run a command like `ask`, but return the completed process regardless of exit status.
 
     Raises:
         PlatformError: It is missing, or does not answer.
@@ -348,16 +344,16 @@ def answer(
 
 
 def clock(seconds: int) -> str:
-    """Seconds as HH:MM:SS, with more than 99 hours where needed."""
+    """Format seconds as HH:MM:SS. The hours may exceed 99."""
     return f"{seconds // HOUR:02d}:{seconds % HOUR // MINUTE:02d}:{seconds % MINUTE:02d}"
 
 
 def parse_clock(text: str) -> int:
-    """Seconds of [DAYS-]HH:MM:SS, MM:SS, or minutes; 0 for anything else, such as "infinite"."""
-    found = re.fullmatch(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?", text.strip())
-    if found is None:
+    """Parse [DAYS-]HH:MM:SS, MM:SS or minutes into seconds. Return 0 for anything else."""
+    match = re.fullmatch(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?", text.strip())
+    if match is None:
         return 0
-    days, *parts = found.groups()
+    days, *parts = match.groups()
     given = [int(part) for part in parts if part is not None]
     if days is not None or len(given) == 3:
         given += [0] * (3 - len(given))
@@ -368,11 +364,11 @@ def parse_clock(text: str) -> int:
 
 
 def mpirun(request: JobRequest, *more: str, count: str = "") -> str:
-    """The words that start all ranks with mpirun.
+    """Return the mpirun command that starts a job's ranks.
 
     Args:
-        more: Options.
-        count: Number of ranks, in Bash; empty: as the job asks for.
+        more: Additional mpirun options.
+        count: Bash expression for the number of ranks; empty for `request.total`.
     """
     survives = ["--with-ft ulfm"] if request.survives else []
     options = (*survives, *more, f"-n {count or request.total}")

@@ -33,11 +33,11 @@ UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "": 1}
 
 
 class NodeGroup(msgspec.Struct, frozen=True):
-    """Nodes that have the same.
+    """A group of identical nodes.
 
     Attributes:
-        rank: Their numbers, as "0-3,7".
-        children: Numbers of their cores ("core") and GPUs ("gpu").
+        rank: Node IDs, such as "0-3,7".
+        children: IDs of each node's cores ("core") and GPUs ("gpu").
     """
 
     rank: str
@@ -51,13 +51,13 @@ class Execution(msgspec.Struct, frozen=True):
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """A resource set of Flux (RFC 20), as far as it is needed here."""
+    """The parts of a Flux resource set (RFC 20) that mpidl uses."""
 
     execution: Execution
 
 
 class Flux(Scheduler):
-    """Flux: a job is an instance of its own, in which `flux run` starts the ranks."""
+    """Flux. Each job is a nested Flux instance in which `flux run` starts the ranks."""
 
     NAME = "flux"
     COMMAND = "flux"
@@ -74,7 +74,7 @@ class Flux(Scheduler):
     )
 
     def directives(self, request: JobRequest) -> list[str]:
-        """Whole nodes, so that mpidl can divide their cores."""
+        """Request whole nodes, so that mpidl can partition their cores."""
         options = [
             f"--job-name={request.name}",
             f"--nodes={request.all_nodes}",
@@ -89,18 +89,17 @@ class Flux(Scheduler):
         return [f"#flux: {option}" for option in options]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """See `Scheduler`."""
         return f"{name}-{job or '{{id}}'}.out"
 
     def launch(self, request: JobRequest) -> str:
-        """With the PMI that Flux has by itself; see `cluster.launcher` for Open MPI, with PMIx."""
+        """Launch with Flux's built-in PMI. For Open MPI, select PMIx through `cluster.launcher`."""
         return (
             f"flux run --nodes={request.nodes} --tasks-per-node={request.ranks} --exclusive "
             "-o cpu-affinity=off -o gpu-affinity=off"
         )
 
     def again(self, script: str) -> str:
-        """A new job of the instance around this one."""
+        """Submit a new job to the parent Flux instance."""
         return (
             'echo "time limit: saved, submitting a job that continues"\n'
             f'number=$(flux --parent batch --env=MPIDL_TASK="$task" {script}) &&\n'
@@ -109,19 +108,17 @@ class Flux(Scheduler):
         )
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
-        """A job for one task: Flux has no arrays of batch jobs."""
+        """Return the command for a single task, since Flux has no job arrays."""
         single = [f"--env=MPIDL_TASK={tasks[0]}"] if tasks else []
         chain = [f"--dependency=afterany:{after}"] if after else []
         return [self.COMMAND, "batch", *single, *chain, script]
 
     def job_number(self, output: str) -> str:
-        """See `Scheduler`."""
-        found = re.search(r"^([ƒf][1-9A-HJ-NP-Za-km-z]+|\d+)$", output.strip(), re.MULTILINE)
-        return found[1] if found else ""
+        match = re.search(r"^([ƒf][1-9A-HJ-NP-Za-km-z]+|\d+)$", output.strip(), re.MULTILINE)
+        return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """See `Scheduler`."""
-        found = {}
+        states = {}
         command = ["flux", "jobs", "-a", "-n", "-o", "{id}|{state}|{result}|{returncode}", *jobs]
         for line in ask(command, absent="(?i)unknown|no such").splitlines():
             job, state, result, code = (*line.strip().split("|"), *[""] * 4)[:4]
@@ -129,40 +126,39 @@ class Flux(Scheduler):
                 continue
             phase = PHASES.get(result or state, "waiting" if not result else "unknown")
             extra = f", exit status {code}" if code.isdigit() else ""
-            found[job] = JobState(phase, f"{result or state}{extra}")
-        return found
+            states[job] = JobState(phase, f"{result or state}{extra}")
+        return states
 
     def partitions(self) -> dict[str, Partition]:
-        """Queues, their limits, and what their nodes have."""
-        found = {}
+        queues = {}
         for line in ask(["flux", "queue", "list", "-n", "-o", QUEUES]).splitlines():
             name, limit, nodes = (*line.strip().split("|"), "", "")[:3]
             if plain := name.rstrip("*"):
                 most = int(nodes) if nodes.isdigit() else 0
                 default = name.endswith("*")
                 queue = Partition(nodes=most, seconds=duration(limit), default=default)
-                found[plain] = queue.with_nodes(_look_at_nodes(plain))
-        return found
+                queues[plain] = queue.with_nodes(_count_nodes(plain))
+        return queues
 
 
-def _look_at_nodes(queue: str) -> Counter[tuple[int, int]]:
-    """How many nodes of a queue have so many cores and GPUs; Flux tells from 0.62 on."""
-    found: Counter[tuple[int, int]] = Counter()
+def _count_nodes(queue: str) -> Counter[tuple[int, int]]:
+    """Count a queue's nodes by (cores, GPUs). Requires Flux 0.62 or newer."""
+    nodes: Counter[tuple[int, int]] = Counter()
     with suppress(PlatformError, ValueError, RecursionError):
         text = ask(["flux", "resource", "R", "-q", queue])
         for group in msgspec.json.decode(text, type=Resources).execution.R_lite:
             kind = tuple(count(group.children.get(name, "")) for name in ("core", "gpu"))
-            found[kind[0], kind[1]] += count(group.rank)
-    return found
+            nodes[kind[0], kind[1]] += count(group.rank)
+    return nodes
 
 
 def count(numbers: str) -> int:
-    """How many numbers there are in "0-3,7"."""
+    """Return the number of IDs in a set such as "0-3,7"."""
     ends = [part.split("-") for part in numbers.split(",") if part]
     return sum(int(end[-1]) - int(end[0]) + 1 for end in ends)
 
 
 def duration(text: str) -> int:
-    """Seconds of a Flux Standard Duration, such as "1.5h"; 0 for "inf" and the like."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
-    return int(float(found[1]) * UNITS[found[2]]) if found else 0
+    """Parse a Flux Standard Duration, such as "1.5h", into seconds. Return 0 for "inf"."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
+    return int(float(match[1]) * UNITS[match[2]]) if match else 0

@@ -34,7 +34,7 @@ PHASES: dict[str, Phase] = {
     "DONE": "done",
     "EXIT": "failed",
 }
-# Below it stand the values, of which only CPULIMIT, before it, is a time too
+# Values are on the line below the header. Take the last time, as CPULIMIT may precede RUNLIMIT.
 RUNLIMIT = re.compile(r"^.*\bRUNLIMIT\b.*\n.*?([\d.]+) min(?!.* min)", re.MULTILINE)
 FIELDS = "jobid jobindex stat exit_code exit_reason delimiter='|'"
 
@@ -57,11 +57,10 @@ class Lsf(Scheduler):
     )
 
     def prepare(self, launcher: str) -> str:
-        """See `Scheduler`; the variable lets Intel MPI heed `per_node`."""
+        """Make Intel MPI honor the `per_node` option."""
         return "export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off"
 
     def directives(self, request: JobRequest) -> list[str]:
-        """See `Scheduler`."""
         slots = request.ranks * max(1, request.cores)
         limit = -(-request.seconds // MINUTE)
         log = self.log(request.name, task="*" if request.array else "")
@@ -81,7 +80,6 @@ class Lsf(Scheduler):
         return [f"#BSUB {option}" for option in options]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """See `Scheduler`."""
         if not job:
             job, index = "%J", "%I"
         else:
@@ -89,27 +87,24 @@ class Lsf(Scheduler):
         return f"{name}-{job}{f'_{index}' if task else ''}.out"
 
     def launch(self, request: JobRequest) -> str:
-        """The list of nodes has a line for each slot, not for each rank."""
+        """Pass the ranks per node explicitly, since the host file lists slots rather than ranks."""
         nodes = f'--hostfile "$LSB_DJOB_HOSTFILE" $(per_node {request.ranks})'
         return mpirun(request, nodes)
 
     def again(self, script: str) -> str:
-        """See `directives`."""
+        """Rely on the `-Q 75` directive, which requeues the job on exit status 75."""
         return 'echo "time limit: saved; LSF runs this job again (exit status 75)"'
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
-        """See `Scheduler`."""
         array = ["-J", f"mpidl[{','.join(str(task + 1) for task in tasks)}]"] if tasks else []
         return [self.COMMAND, *array, *(["-w", f"ended({after})"] if after else [])]
 
     def job_number(self, output: str) -> str:
-        """See `Scheduler`."""
-        found = re.search(r"Job <(\d+)>", output)
-        return found[1] if found else ""
+        match = re.search(r"Job <(\d+)>", output)
+        return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """See `Scheduler`."""
-        found = {}
+        states = {}
         listed = ask(
             ["bjobs", "-a", "-noheader", "-o", FIELDS, *jobs], absent="job found|not found"
         )
@@ -121,28 +116,27 @@ class Lsf(Scheduler):
             phase = "canceled" if "TERM_OWNER" in reason else phase
             extra = f", exit status {code}" if code.isdigit() else ""
             name = f"{job}_{int(index) - 1}" if index.isdigit() and int(index) else job
-            found[name] = JobState(phase, f"{state}{extra}")
-        return found
+            states[name] = JobState(phase, f"{state}{extra}")
+        return states
 
     def partitions(self) -> dict[str, Partition]:
-        """Queues, their time limits, and what their hosts have."""
-        found = {}
-        look = cache(_look_at_hosts)  # many queues have the same ones
+        queues = {}
+        count_hosts = cache(_count_hosts)  # many queues have the same ones
         for block in re.split(r"^QUEUE: ", ask(["bqueues", "-l"]), flags=re.MULTILINE)[1:]:
             limit = RUNLIMIT.search(block.rpartition("MAXIMUM LIMITS:")[2])
             seconds = int(float(limit[1]) * MINUTE) if limit else 0
             about = block.partition("\nPARAMETERS")[0]
             queue = Partition(seconds=seconds, default="default queue" in about)
             hosts = re.search(r"^HOSTS:(.*)", block, re.MULTILINE)
-            found[block.split()[0]] = queue.with_nodes(look(hosts[1] if hosts else "all"))
-        return found
+            queues[block.split()[0]] = queue.with_nodes(count_hosts(hosts[1] if hosts else "all"))
+        return queues
 
 
-def _look_at_hosts(listed: str) -> Counter[tuple[int, int]]:
-    """How many hosts have so many slots and GPUs.
+def _count_hosts(listed: str) -> Counter[tuple[int, int]]:
+    """Count hosts by (slots, GPUs).
 
     Args:
-        listed: Hosts and groups as of a queue: "all", or "fat1 gpus/ thin+2".
+        listed: A queue's HOSTS value, such as "all" or "fat1 gpus/ thin+2".
     """
     names = [] if "all" in listed else re.findall(r"(?:^|\s)([\w.-]+)", listed)
     slots: dict[str, int] = {}

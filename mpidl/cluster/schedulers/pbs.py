@@ -50,7 +50,7 @@ class Pbs(Scheduler):
 
     NAME = "pbs"
     COMMAND = "qsub"
-    # MPIDL_TASK: qsub takes no array of one task, so that one that continues is a job of its own
+    # qsub rejects single-task arrays, so a resubmitted task is a plain job with MPIDL_TASK set
     TASK = "${MPIDL_TASK:-${PBS_ARRAY_INDEX:-}}"
     VERSION = ("qstat", "--version")
     GAPS = (
@@ -63,21 +63,20 @@ class Pbs(Scheduler):
     )
 
     def prepare(self, launcher: str) -> str:
-        """See `Scheduler`; the variable lets Intel MPI heed `per_node`."""
+        """Change to the submission directory, and make Intel MPI honor the `per_node` option."""
         return 'cd "$PBS_O_WORKDIR" || exit\nexport I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off'
 
     def check(self) -> None:
-        """Refuse Torque and Grid Engine, which have a qsub and a qstat too."""
+        """Reject Torque and Grid Engine, which also provide qsub and qstat."""
         done = answer(["qstat", "--version"]) if shutil.which("qstat") else None
         if done is None or "pbs" not in (done.stdout + done.stderr).lower():
             raise PlatformError(
-                "the qsub here is not that of PBS Professional or OpenPBS; Torque and Grid Engine "
+                "this qsub is not from PBS Professional or OpenPBS; Torque and Grid Engine "
                 "are not supported",
                 remedy=BY_HAND,
             )
 
     def directives(self, request: JobRequest) -> list[str]:
-        """See `Scheduler`."""
         each = max(1, request.cores)
         gpus = f":ngpus={request.gpus}" if request.gpus else ""
         # ompthreads: else PBS tells each rank to start a thread for each core of its node
@@ -96,19 +95,19 @@ class Pbs(Scheduler):
         return [f"#PBS {option}" for option in options]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """As PBS calls it by itself: 12[].server is an array, in which tasks have files."""
+        """Return PBS's default log name. Each task of an array (12[].server) has a separate log."""
         number = job.partition(".")[0]
         return f"{name}.o{number.removesuffix('[]')}{f'.{task}' if '[]' in number else ''}"
 
     def launch(self, request: JobRequest) -> str:
-        """With the list of nodes, for an MPI library that was built without PBS.
+        """Pass the host file explicitly, for MPI libraries built without PBS support.
 
-        Intel MPI takes a node once, however often it stands there.
+        Intel MPI ignores repeated host names, so the ranks per node are passed too.
         """
         return mpirun(request, f'--hostfile "$PBS_NODEFILE" $(per_node {request.ranks})')
 
     def again(self, script: str) -> str:
-        """A new job: only operators may run a job of PBS again."""
+        """Submit a new job, since only operators can requeue PBS jobs."""
         return (
             'echo "time limit: saved, submitting a job that continues"\n'
             f'number=$(qsub -v MPIDL_TASK="$task" {script}) &&\n'
@@ -117,36 +116,32 @@ class Pbs(Scheduler):
         )
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
-        """See `Scheduler`."""
         array = ["-J", f"{tasks[0]}-{tasks[-1]}"] if len(tasks) > 1 else []
         single = ["-v", f"MPIDL_TASK={tasks[0]}"] if len(tasks) == 1 else []
         chain = ["-W", f"depend=afterany:{after}"] if after else []
         return [self.COMMAND, *array, *single, *chain, script]
 
     def job_number(self, output: str) -> str:
-        """See `Scheduler`."""
-        found = re.search(r"^(\d+(?:\[\])?(?:\.[\w.-]+)?)$", output.strip(), re.MULTILINE)
-        return found[1] if found else ""
+        match = re.search(r"^(\d+(?:\[\])?(?:\.[\w.-]+)?)$", output.strip(), re.MULTILINE)
+        return match[1] if match else ""
 
     def split(self, job: str) -> tuple[str, str]:
-        """Of 12, 12.server, 12[].server, 12[3].server, and 12[].server_3 as mpidl writes it."""
-        found = re.fullmatch(r"(\d+)(?:\[(\d*)\])?(?:\.[\w.-]+?)?(?:_(\d+))?", job)
-        return (found[1], found[2] or found[3] or "") if found else (job, "")
+        """Split IDs of the forms 12, 12.server, 12[].server, 12[3].server and 12[].server_3."""
+        match = re.fullmatch(r"(\d+)(?:\[(\d*)\])?(?:\.[\w.-]+?)?(?:_(\d+))?", job)
+        return (match[1], match[2] or match[3] or "") if match else (job, "")
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """See `Scheduler`."""
-        found: dict[str, JobState] = {}
+        states: dict[str, JobState] = {}
         show = ["-t", "-f", "-F", "json"]
         for job in jobs:  # one unknown number would spoil the answer for all
             # Servers without a history of jobs know nothing with -x, with or without an error
             listed = _listed(["qstat", "-x", *show, job], "Jobs")
             for name, record in listed or _listed(["qstat", *show, job], "Jobs"):
                 task = re.search(r"\[(\d+)\]", name)
-                found[f"{job}_{task[1]}" if task else job] = _state(record)
-        return found
+                states[f"{job}_{task[1]}" if task else job] = _state(record)
+        return states
 
     def partitions(self) -> dict[str, Partition]:
-        """Queues, and what the nodes have that take their jobs."""
         if self.find_gap():
             return {}
         queues = dict(_listed(["qstat", "-Q", "-f", "-F", "json"], "Queue"))
@@ -168,7 +163,7 @@ class Pbs(Scheduler):
 def _partition(
     name: str, queue: dict[str, Any], nodes: Sequence[dict[str, Any]], *, default: bool
 ) -> Partition:
-    """A queue, with the nodes that are not kept for others."""
+    """Return a queue's limits, counting only the nodes that accept its jobs."""
     only, most = queue.get("default_chunk", {}).get("Qlist"), queue.get("resources_max", {})
     kinds: Counter[tuple[int, int]] = Counter()
     memory = 0
@@ -187,11 +182,11 @@ def _partition(
 
 
 def _listed(command: Sequence[str], key: str) -> list[tuple[str, dict[str, Any]]]:
-    """The records by name in the JSON that a command of PBS prints.
+    """Run a PBS command and return the (name, record) pairs under `key` in its JSON output.
 
     Raises:
-        PlatformError: It does not answer, or with something else, as some versions do for jobs
-            with unusual environment variables.
+        PlatformError: The command fails or prints invalid JSON, as some versions do for jobs with
+            unusual environment variables.
     """
     text = ask(command, absent="(?i)unknown job|job history")
     try:
@@ -203,7 +198,7 @@ def _listed(command: Sequence[str], key: str) -> list[tuple[str, dict[str, Any]]
 
 
 def _state(record: dict[str, Any]) -> JobState:
-    """Of a job record of qstat."""
+    """Convert a qstat job record to a `JobState`."""
     letter, status = str(record.get("job_state", "")), record.get("Exit_status")
     if letter in PHASES:
         return JobState(PHASES[letter], str(record.get("comment", letter)))
@@ -216,6 +211,6 @@ def _state(record: dict[str, Any]) -> JobState:
 
 
 def _number(value: Any) -> int:
-    """Of 64, "64" or "1056kb"; 0 for nothing."""
-    found = re.match(r"\d+", str(value))
-    return int(found[0]) if found else 0
+    """Return the leading integer of a value such as 64, "64" or "1056kb", or 0."""
+    match = re.match(r"\d+", str(value))
+    return int(match[0]) if match else 0

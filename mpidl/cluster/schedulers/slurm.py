@@ -49,7 +49,7 @@ PHASES: dict[str, Phase] = {
 ONE_THREAD = re.compile(r"--hint[ =]nomultithread|--threads-per-core[ =]1\b")
 # mpirun starts a process on each node by srun, and that process starts the ranks there
 UNCONFINED = """\
-# With these, SLURM 21.08 gives all ranks that mpirun starts on a node the cores of one.
+# With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
 case $(srun --version 2>/dev/null) in
     *\\ 21.08*) unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT ;;
 esac"""
@@ -73,9 +73,8 @@ class Slurm(Scheduler):
     )
 
     def prepare(self, launcher: str) -> str:
-        """See `Scheduler`."""
         count = (
-            "# Some clusters leave it unset where only the tasks of a node are given.\n"
+            "# Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.\n"
             ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"\n'
         )
         if "srun" in launcher.split():
@@ -87,18 +86,17 @@ class Slurm(Scheduler):
         return f"{count}{UNCONFINED}"
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
-        """See `Scheduler`; some sites give jobs one hardware thread of each core."""
+        """Adjust the limits for sites that give jobs one hardware thread per core."""
         hints = [os.environ.get(name) for name in ("SBATCH_HINT", "SLURM_HINT")]
         if "nomultithread" in hints or ONE_THREAD.search(" ".join(options)):
             return limits.with_one_thread()
         return limits
 
     def signals(self, request: JobRequest) -> bool:
-        """SLURM may do so a minute too early, which is too much of a short time limit."""
+        """Return False for short jobs, because SLURM may signal up to a minute early."""
         return request.seconds >= SHORT
 
     def directives(self, request: JobRequest) -> list[str]:
-        """See `Scheduler`."""
         options = [
             f"--job-name={request.name}",
             f"--nodes={request.all_nodes}",
@@ -121,17 +119,15 @@ class Slurm(Scheduler):
         return [f"#SBATCH {option}" for option in options]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """See `Scheduler`."""
         if not job:
             job, task = ("%A", "%a") if task else ("%j", "")
         return f"{name}-{job}{f'_{task}' if task else ''}.out"
 
     def launch(self, request: JobRequest) -> str:
-        """See `Scheduler`."""
         return mpirun(request, count="" if request.spares else '"$SLURM_NTASKS"')
 
     def again(self, script: str) -> str:
-        """The SLURM_JOB_ID of one of the tasks is the number of the whole array."""
+        """Requeue by array ID and index, since one task's SLURM_JOB_ID is the whole array's ID."""
         return (
             "name=$SLURM_JOB_ID\n"
             '[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task\n'
@@ -141,20 +137,18 @@ class Slurm(Scheduler):
         )
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
-        """See `Scheduler`."""
         array = [f"--array={ranges(tasks)}"] if tasks else []
         chain = [f"--dependency=afterany:{after}"] if after else []
         return [self.COMMAND, "--parsable", *array, *chain, script]
 
     def job_number(self, output: str) -> str:
-        """See `Scheduler`."""
-        found = re.search(r"^(\d+)", output, re.MULTILINE)  # "123", or "123;cluster"
-        return found[1] if found else ""
+        match = re.search(r"^(\d+)", output, re.MULTILINE)  # "123", or "123;cluster"
+        return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """From squeue, which forgets jobs some minutes after their end, and from the accounting."""
+        """Query sacct, and squeue, which forgets jobs a few minutes after they end."""
         user = getpass.getuser()
-        found: dict[str, JobState] = {}
+        states: dict[str, JobState] = {}
         listed = ",".join(jobs)
         accounting = ""
         with suppress(PlatformError):  # it is not installed everywhere
@@ -166,12 +160,12 @@ class Slurm(Scheduler):
             if job.partition("_")[0] in jobs and state:
                 word = state.split()[0]  # CANCELLED by 1000
                 detail = f"{word}, {reason}" if reason not in ("", "None", "0:0") else word
-                found[job] = JobState(PHASES.get(word, "failed"), detail)
-        return found
+                states[job] = JobState(PHASES.get(word, "failed"), detail)
+        return states
 
     def partitions(self) -> dict[str, Partition]:
-        """From sinfo: one line for each kind of nodes of a partition, which takes --exact."""
-        found: dict[str, Partition] = {}
+        """Query sinfo with --exact, which prints one line per partition and node type."""
+        partitions: dict[str, Partition] = {}
         kinds: defaultdict[str, Counter[tuple[int, int]]] = defaultdict(Counter)
         for line in ask(["sinfo", "-h", "-e", "-o", "%P|%l|%D|%c|%m|%G|%a|%z"]).splitlines():
             name, limit, nodes, cores, memory, gres, state, *more = (*line.split("|"), *[""] * 7)
@@ -179,48 +173,48 @@ class Slurm(Scheduler):
                 continue
             plain = name.rstrip("*")
             kinds[plain][count(cores), gpus_of(gres)] += count(nodes)
-            before = found.get(plain, Partition())
-            found[plain] = Partition(
+            before = partitions.get(plain, Partition())
+            partitions[plain] = Partition(
                 memory_mb=max(before.memory_mb, memory_of(memory)),
                 seconds=parse_clock(limit),
                 default=name.endswith("*"),
                 threads=max(before.threads, threads_of(count(cores), more[0])),
             )
-        return {name: one.with_nodes(kinds[name]) for name, one in found.items()}
+        return {name: limits.with_nodes(kinds[name]) for name, limits in partitions.items()}
 
 
 def count(text: str) -> int:
-    """The number in "64", or "64+" of unlike nodes."""
-    found = re.match(r"\d+", text)
-    return int(found[0]) if found else 0
+    """Parse a count such as "64", or "64+" for heterogeneous nodes."""
+    match = re.match(r"\d+", text)
+    return int(match[0]) if match else 0
 
 
 def memory_of(text: str) -> int:
-    """MiB of a node; 1 is what SLURM says where nobody has configured it."""
-    found = count(text)
-    return found if found > 1 else 0
+    """Parse a node's memory in MiB. SLURM reports 1 if it is not configured."""
+    megabytes = count(text)
+    return megabytes if megabytes > 1 else 0
 
 
 def threads_of(cores: int, layout: str) -> int:
-    """Hardware threads of a core that SLURM counts each as one: 2 of 128 in "2:32:2".
+    """Return the hardware threads per core that SLURM counts as CPUs: 2 for 128 and "2:32:2".
 
     Args:
-        cores: What SLURM counts on a node.
-        layout: Its sockets, cores of a socket and threads of a core.
+        cores: SLURM's CPU count of a node.
+        layout: "SOCKETS:CORES:THREADS".
     """
     sockets, each = (*map(count, layout.split(":")), 0, 0)[:2]
     return max(1, cores // (sockets * each)) if sockets and each else 1
 
 
 def gpus_of(gres: str) -> int:
-    """GPUs of a node: 4 in "gpu:a100:4(S:0-1),nvme:1"."""
-    listed = [one.split(":") for one in re.sub(r"\(.*?\)", "", gres).split(",")]
+    """Return the number of GPUs in a GRES string: 4 for "gpu:a100:4(S:0-1),nvme:1"."""
+    listed = [entry.split(":") for entry in re.sub(r"\(.*?\)", "", gres).split(",")]
     counts = [words[-1] for words in listed if words[0] == "gpu"]
     return sum(int(each) if each.isdecimal() else 1 for each in counts)
 
 
 def ranges(tasks: Iterable[int]) -> str:
-    """Numbers in the form of arrays: 0-3,7."""
+    """Format array indices as ranges, such as "0-3,7"."""
     spans: list[list[int]] = []
     for task in tasks:
         if spans and task == spans[-1][1] + 1:

@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from mpidl import augment as augmentations  # loads its submodules on first use
 from mpidl.assembly.build import admit_parts
 from mpidl.assembly.inputs import Inputs
-from mpidl.augment import AugmentConfig, Pipeline, Samples, mix_targets
+from mpidl.augment import AugmentConfig
 from mpidl.backend import Array, Workspace, accumulator
 from mpidl.backend.contract.augment import Drawn
 from mpidl.config import ModelConfig
@@ -55,7 +56,7 @@ def augment(
     spec = inputs.spec
     label = spec.target.fields
     scale, shift = (1.0, 0.0) if inputs.scalar is None else inputs.scalar
-    samples = Samples(
+    samples = augmentations.Samples(
         shape=spec.shape,
         layout=spec.layout,
         targets="values" if spec.target.classes is None else "classes",
@@ -65,7 +66,7 @@ def augment(
         classes=spec.target.classes or 0,
     )
     _check_channels(chosen, inputs)
-    pipeline = Pipeline(chosen, samples, inputs.ops)
+    pipeline = augmentations.Pipeline(chosen, samples, inputs.ops)
     taken = pipeline.samples
     if taken.window:
         fields = len(taken.space) if taken.has_field_targets else 0
@@ -109,7 +110,7 @@ class AugmentedInputs:
         seed: The seed that random changes are drawn from.
     """
 
-    def __init__(self, inputs: Inputs, pipeline: Pipeline, seed: int) -> None:
+    def __init__(self, inputs: Inputs, pipeline: augmentations.Pipeline, seed: int) -> None:
         self._inputs = inputs
         self._pipeline = pipeline
         self._shape = pipeline.samples.taken_shape
@@ -144,7 +145,7 @@ class AugmentedInputs:
                 return x, own
         shape = (len(x), self._pipeline.samples.classes) if mixing.one_class else own.shape
         mixed = self._space.get("mixed", shape, exact if mixing.one_class else own.dtype)
-        mix_targets(ops, share, own, other, mixed)
+        augmentations.mix_targets(ops, share, own, other, mixed)
         return x, mixed
 
     def _change(

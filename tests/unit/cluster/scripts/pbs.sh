@@ -25,28 +25,28 @@ if [ -n "$task" ]; then # a folder for each task of an array
     arguments=("${arguments[@]//%a/$task}" --subfolder "task-$task")
 fi
 
-# The batch system may bring along the TMPDIR of the login node.
+# The job may have inherited a TMPDIR that exists only on the login node.
 [ -d "${TMPDIR:-/tmp}" ] || export TMPDIR=/tmp
 
-# mpirun_is REGEX: "HYDRA" is that of MPICH and MVAPICH, of which Intel MPI has a variant.
+# mpirun_is REGEX: match the version text of mpirun. "HYDRA" identifies MPICH and MVAPICH.
 mpirun_is() { [[ $(${MPIRUN:-mpirun} --version 2>/dev/null) =~ $1 ]]; }
-# per_node N: the options of mpirun for N ranks on each node.
+# per_node N: print the mpirun options for N ranks per node.
 per_node() {
     if mpirun_is 'HYDRA|Intel'; then echo "-ppn $1"; else echo "--map-by ppr:$1:node"; fi
 }
-# Intel MPI ignores --bind-to none, and in jobs also -ppn, unless it is told otherwise.
+# By default, Intel MPI ignores --bind-to none, and inside batch jobs also -ppn.
 export I_MPI_PIN=${I_MPI_PIN:-off}
 
-# MPIDL_NODE_DISK=/tmp in the environment: run Python from each node's own disk there, where many
-# ranks that import from the shared file system start slowly.
+# Set MPIDL_NODE_DISK=/tmp to run Python from a copy on each node's local disk. This helps if
+# imports from the shared file system make start-up slow.
 if [ -n "${MPIDL_NODE_DISK:-}" ]; then
     eval "$(I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off ${MPIRUN:-mpirun} $(per_node 1) \
         mpidl stage-env --folder "$MPIDL_NODE_DISK")"
 fi
 
-# signal_ranks PROCESS: ask all ranks to save and stop. mpirun passes SIGUSR1 on to them. Where it
-# is a shell script, which would end, as in Intel MPI, the first process below it that waits for the
-# signal or handles it does so.
+# signal_ranks PROCESS: ask all ranks to save and stop. mpirun forwards SIGUSR1 to them. If mpirun
+# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
+# blocks or handles SIGUSR1 instead.
 signal_ranks() {
     local mask child found=1
     for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
@@ -61,9 +61,9 @@ signal_ranks() {
     return $found
 }
 
-# status_of STATUS: that of mpirun, with 128 and the number of the signal that has ended a rank.
-# MPICH omits the 128. Older Intel MPI (2021.10) gives 255 for each rank that is lost: by a failure
-# before the time limit, by the signal itself then.
+# status_of STATUS: normalize mpirun's exit status to 128 + N if signal N killed a rank. MPICH omits
+# the 128. Intel MPI 2021.10 returns 255 for any lost rank: treat that as SIGKILL before the time
+# limit signal, and as SIGUSR1 after it.
 status_of() {
     local status=$1
     case $status in
@@ -76,15 +76,15 @@ status_of() {
 # The signal before the time limit reaches this shell, which passes it on to every rank.
 trap 'limit=reached; signal_ranks $job || kill -USR1 $job' USR1
 
-# A node that is cut off for over 80 s ends the job: before ranks give up waiting, after which Open
-# MPI 5 would need a quarter of an hour to notice.
+# End the job if a node is unreachable for 80 s. This must happen before the ranks time out, after
+# which Open MPI 5 would need 15 minutes to detect the failure.
 export PRTE_MCA_oob_tcp_keepalive_time=${PRTE_MCA_oob_tcp_keepalive_time:-20}
 export PRTE_MCA_oob_tcp_keepalive_intvl=10 PRTE_MCA_oob_tcp_keepalive_probes=8
 
-# Ranks start unbound (mpirun would bind each to one core): mpidl divides all cores of the job on a
-# node among its ranks there.
+# Ranks start unbound (mpirun would bind each to one core), because mpidl partitions each node's
+# cores among them.
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
-# The batch system does not signal this shell 120 s before the time limit: this does.
+# The batch system does not signal this shell 120 s before the time limit, so use a timer.
 (trap 'kill $!' TERM; sleep 3480 & wait $! && kill -USR1 $$) & timer=$!
 trap 'kill $timer 2>/dev/null' EXIT
 file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file" # for results
@@ -94,23 +94,23 @@ while
     job=$!
     while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job
     wait $job; status=$(status_of $?)
-    # Open MPI 5 may end with exit status 0 when a node is lost: a run that is done has a result.
+    # Open MPI 5 may end with exit status 0 when a node is lost, so also require a result.
     if result=$(grep . <&4); then echo "$result"; elif [ "$status" = 0 ]; then status=76; fi
-    # A rank was killed, crashed, or waited in vain for another one (76); or MPI has lost one on
-    # another node (14, 16, 17).
+    # Restart if a rank was killed, crashed or timed out (76), or if MPI lost a rank on another
+    # node (14, 16, 17).
     case $status in 14 | 16 | 17 | 76 | 134 | 135 | 137 | 139) ;; *) false ;; esac
 do
     if [ -n "${limit:-}" ]; then # a new job has more time
         status=75
         break
     fi
-    # From the last state in memory or in a file. mpidl refuses, with another status, once several
-    # starts in a row have come no further.
+    # Resume from the latest state in memory or on disk. After several restarts without progress,
+    # mpidl exits with a different status, which ends this loop.
     echo "a rank was lost (exit status $status): starting again" >&2
     again=yes
 done
 
-# Stopped while it started (SIGUSR1), but an earlier start has trained: as if it had saved again.
+# SIGUSR1 arrived during start-up, but an earlier attempt has trained: treat it as a clean stop.
 if [ "$status" = 138 ] && { [ -n "${again:-}" ]; }; then
     status=75
 fi
