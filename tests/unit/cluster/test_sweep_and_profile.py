@@ -125,8 +125,8 @@ def test_many_loaded_modules_are_read_again(
         ("[cluster]\nsetup = 3", "setup"),
         ("[partitions.x]\nnodes = -1", "nodes"),
         ("[other]", "unknown section"),
-        ("cluster = 3", "a value"),
-        ("[partitions]\nx = 3", "a value"),
+        ("cluster = 3", "tables"),
+        ("[partitions]\nx = 3", "tables"),
     ],
 )
 def test_what_is_no_cluster_toml(text: str, what: str) -> None:
