@@ -11,7 +11,7 @@
 typedef int shared_kernel(void *node, void *data, int64_t n, int width, int type, int op, int what,
                           int root, uint64_t mark);
 
-/* The memory layout defined in mpidl.comm.monitoring.journal */
+/* The memory layout defined in mpidl.comm.journal */
 enum { CALLS = 63, SIGNATURE = 48 };
 typedef struct {
     int64_t peer, awaited, round, begun, ended, nbytes, step, phase;

@@ -10,8 +10,8 @@ import numpy as np
 
 from mpidl.augment import AUGMENTATIONS
 from mpidl.augment.base import AXES, Moving, Pointwise, Samples
-from mpidl.augment.geometric import Crop, Patch, Rotate
 from mpidl.augment.mixing import Mixing
+from mpidl.augment.transforms import Crop, Patch, Rotate
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
 from mpidl.backend.kernels import structs

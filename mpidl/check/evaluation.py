@@ -9,7 +9,7 @@ from typing import Any
 from mpidl.assembly.evaluate import CheckedReader
 from mpidl.check.findings import CheckResult
 from mpidl.check.trials import Trial
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.data.storage.reader import Reader
 from mpidl.task import Task
 

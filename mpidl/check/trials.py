@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from mpidl.check.steps import StepCapture, StepInput, TakenStep
+from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
 from mpidl.config import Config
 from mpidl.config.load import build_config
 from mpidl.data.storage.locations import is_remote

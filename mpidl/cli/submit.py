@@ -107,8 +107,7 @@ class SubmitCommand(Command, frozen=True):
 
 def _read_wish(args: SubmitCommand) -> JobOptions:
     from mpidl.cluster.schedulers.base import parse_clock
-    from mpidl.cluster.sizing import JobOptions
-    from mpidl.cluster.sweep import load_sweep
+    from mpidl.cluster.sizing import JobOptions, load_sweep
 
     seconds = parse_clock(args.time)
     if args.time and not seconds:

@@ -13,9 +13,8 @@ from pathlib import Path
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers import find_scheduler
 from mpidl.cluster.script import check_mpirun, set_arguments
-from mpidl.cluster.sizing import JobOptions, JobWorkload
+from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
 from mpidl.cluster.submit import PlannedJob, new_submission, plan_request, write_job
-from mpidl.cluster.sweep import Settings
 from mpidl.errors import ConfigError, os_remedy
 from mpidl.files import meant
 from mpidl.log import logger

@@ -22,8 +22,7 @@ from mpidl.cluster.records import (
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import ask
 from mpidl.cluster.script import Script, check_mpirun, render, set_arguments
-from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, size_job
-from mpidl.cluster.sweep import overrides
+from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
 from mpidl.config.load import check_inputs
 from mpidl.environment import BACKEND

@@ -32,8 +32,8 @@ from mpidl.collectives.reduction import is_half
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import mpi, transport
-from mpidl.comm.monitoring.activity import CollectiveCall
-from mpidl.comm.monitoring.journal import signature
+from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.journal import signature
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import array_module, host_view, is_device
 from mpidl.errors import CollectiveError

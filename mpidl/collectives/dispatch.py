@@ -23,9 +23,9 @@ from mpidl.collectives.group import Group
 from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, call_hash, is_half
 from mpidl.collectives.ring import ring, sealed_ring
 from mpidl.collectives.schedule import Algorithm
-from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import CollectiveCall
-from mpidl.comm.monitoring.journal import ALGORITHM, algorithm_words, latest
+from mpidl.comm import losses
+from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.journal import ALGORITHM, algorithm_words, latest
 from mpidl.comm.transport import CHUNK, array_module, host_view, in_chunks, is_device
 from mpidl.environment import TUNE
 from mpidl.errors import UNDECODABLE

@@ -17,9 +17,8 @@ from mpidl.collectives.checks import FIRST_TAG, TAGS
 from mpidl.collectives.group import Group, Plan
 from mpidl.collectives.reduction import MEAN, OPERATIONS, Reducer, is_half
 from mpidl.collectives.schedule import Exchange, Native, Range, Round, Shared, pair_ranges, segments
-from mpidl.comm import mpi, transport
-from mpidl.comm.monitoring import journal
-from mpidl.comm.monitoring.journal import AWAITED, PEER, ROUND, latest
+from mpidl.comm import journal, mpi, transport
+from mpidl.comm.journal import AWAITED, PEER, ROUND, latest
 
 EAGER = 20  # number of polls of a large message before sleeping
 NAP = 5e-5  # seconds of a sleep

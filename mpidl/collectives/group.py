@@ -11,9 +11,8 @@ import numpy as np
 
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
-from mpidl.comm import mpi, objects
-from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import Activity, CollectiveCall, DeviceQueue, watched
+from mpidl.comm import losses, mpi, objects
+from mpidl.comm.activity import Activity, CollectiveCall, DeviceQueue, watched
 from mpidl.comm.protected import Protected, clone, is_protected
 from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GPU_AWARE, GUARD

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives.schedule import Range
-from mpidl.comm.monitoring.activity import CollectiveCall
-from mpidl.comm.monitoring.journal import hash_words
+from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.journal import hash_words
 
 OPERATIONS: dict[str, Any] = {
     "sum": np.add,

@@ -30,9 +30,8 @@ from mpidl.collectives.reduction import (
     is_half,
     tree_reduce,
 )
-from mpidl.comm import binding, mpi, objects
-from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.journal import signature
+from mpidl.comm import binding, losses, mpi, objects
+from mpidl.comm.journal import signature
 from mpidl.errors import CollectiveError, os_remedy
 
 if TYPE_CHECKING:

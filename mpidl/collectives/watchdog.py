@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpidl.comm import mpi, objects
-from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import Activity, CollectiveCall, activities, numbers_in_world
+from mpidl.comm import losses, mpi, objects
+from mpidl.comm.activity import Activity, CollectiveCall, activities, numbers_in_world
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.environment import WATCHDOG
 from mpidl.errors import LOST

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 import numpy as np
 
 from mpidl.comm import binding, launcher, mpi, objects
+from mpidl.comm.activity import Activity, watched
 from mpidl.comm.binding import Cores
-from mpidl.comm.monitoring.activity import Activity, watched
 from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS

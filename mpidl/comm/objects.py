@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.activity import recorded
+from mpidl.comm.activity import recorded
 from mpidl.errors import CollectiveError, MpidlError, as_unicode
 from mpidl.messages import MessageText, Parts, text_from_parts
 

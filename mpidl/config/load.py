@@ -35,7 +35,7 @@ from mpidl.data.custom.seeding import seeded_imports
 from mpidl.data.storage.locations import StageConfig
 from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError
-from mpidl.fault.section import FaultConfig
+from mpidl.fault import FaultConfig
 from mpidl.files import read_toml
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.options import Place, Section

@@ -1,7 +1,7 @@
 """File format of the flight recorder: a 12 KiB record of one rank's latest activity.
 
 The layout is fixed: a header, the current state, a ring buffer of recent phases and a ring buffer
-of recent collectives (`mpidl.comm.monitoring.journal`). Any further bytes are the numbers of the
+of recent collectives (`mpidl.comm.journal`). Any further bytes are the numbers of the
 signals received. The reader validates everything, since the writer may have died mid-write.
 
 Stack traces are written by faulthandler to a second file next to the record.
@@ -19,8 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mpidl.comm.monitoring import journal
-from mpidl.comm.monitoring.phases import PHASES
+from mpidl.comm import journal
+from mpidl.comm.phases import PHASES
 from mpidl.errors import DataError
 from mpidl.files import reading
 

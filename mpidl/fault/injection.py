@@ -1,7 +1,7 @@
 """Fault injection for testing jobs: `mpidl train --simulate "kill:2@step=50"`.
 
 The training loop has no injection code. Faults trigger when it enters a phase
-(`mpidl.comm.monitoring.phases`) or a collective sends a message, and imitate real failures.
+(`mpidl.comm.phases`) or a collective sends a message, and imitate real failures.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, NoReturn
 
+from mpidl.comm import phases
+from mpidl.comm.activity import on_messages
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
-from mpidl.comm.monitoring.activity import on_messages
-from mpidl.comm.monitoring.phases import PHASES
+from mpidl.comm.phases import PHASES
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 

@@ -17,8 +17,8 @@ from typing import Literal
 import msgspec
 
 from mpidl.collectives import watchdog
+from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
 from mpidl.errors import UNDECODABLE
 from mpidl.fault.flight import FOLDER
 from mpidl.files import write_atomically

@@ -15,12 +15,11 @@ from typing import Any
 import msgspec
 
 from mpidl.collectives import watchdog
-from mpidl.comm import mpi, objects
+from mpidl.comm import losses, mpi, objects
+from mpidl.comm.activity import Activity, watched
 from mpidl.comm.context import Context, renew
-from mpidl.comm.monitoring import losses
-from mpidl.comm.monitoring.activity import Activity, watched
 from mpidl.errors import PlatformError
-from mpidl.fault.section import FaultConfig
+from mpidl.fault import FaultConfig
 
 
 class Member(msgspec.Struct, frozen=True):

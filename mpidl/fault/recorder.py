@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any
 
 from mpidl.collectives import watchdog
-from mpidl.comm.monitoring import journal, phases
+from mpidl.comm import journal, phases
 from mpidl.fault import flight
 from mpidl.fault.flight import (
     AT_ALIVE,

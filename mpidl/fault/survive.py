@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 import numpy as np
 
-from mpidl.comm import mpi
+from mpidl.comm import losses, mpi
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import losses
 from mpidl.errors import PlatformError
+from mpidl.fault import FaultConfig
 from mpidl.fault.pool import LostRanks, Pool
-from mpidl.fault.section import FaultConfig
 from mpidl.log import logger
 
 if TYPE_CHECKING:

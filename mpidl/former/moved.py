@@ -3,17 +3,17 @@
 # One row for each module: its deprecated path and its current path
 _ROWS = """
 mpidl.api.words mpidl.api.rendering
-mpidl.augment.crop mpidl.augment.geometric
+mpidl.augment.crop mpidl.augment.transforms
 mpidl.augment.cutmix mpidl.augment.mixing
-mpidl.augment.cutout mpidl.augment.intensity
-mpidl.augment.flip mpidl.augment.geometric
-mpidl.augment.jitter mpidl.augment.intensity
+mpidl.augment.cutout mpidl.augment.transforms
+mpidl.augment.flip mpidl.augment.transforms
+mpidl.augment.jitter mpidl.augment.transforms
 mpidl.augment.mixup mpidl.augment.mixing
-mpidl.augment.noise mpidl.augment.intensity
-mpidl.augment.patch mpidl.augment.geometric
+mpidl.augment.noise mpidl.augment.transforms
+mpidl.augment.patch mpidl.augment.transforms
 mpidl.augment.registry mpidl.augment
-mpidl.augment.roll mpidl.augment.geometric
-mpidl.augment.rotate mpidl.augment.geometric
+mpidl.augment.roll mpidl.augment.transforms
+mpidl.augment.rotate mpidl.augment.transforms
 mpidl.backend.bfloat16 mpidl.backend.numpy_ops
 mpidl.backend.binder mpidl.backend.signature
 mpidl.backend.contract.base mpidl.backend.contract.basic
@@ -49,9 +49,12 @@ mpidl.backend.tables.optim mpidl.backend.table
 mpidl.backend.tables.segment mpidl.backend.layer_table
 mpidl.backend.tables.sequence mpidl.backend.layer_table
 mpidl.cluster.mpirun mpidl.cluster.script
+mpidl.cluster.probe.facts mpidl.cluster.probe.node
+mpidl.cluster.probe.folders mpidl.cluster.probe.node
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
 mpidl.cluster.probe.measure mpidl.cluster.probe.job
-mpidl.cluster.probe.node mpidl.cluster.probe.job
+mpidl.cluster.probe.versions mpidl.cluster.probe.advice
+mpidl.cluster.sweep mpidl.cluster.sizing
 mpidl.collectives.algorithms.hierarchical mpidl.collectives.algorithms
 mpidl.collectives.algorithms.native mpidl.collectives.algorithms
 mpidl.collectives.algorithms.nccl mpidl.collectives.algorithms
@@ -77,10 +80,15 @@ mpidl.collectives.safety.watchdog mpidl.collectives.watchdog
 mpidl.collectives.window mpidl.collectives.api
 mpidl.comm.channels mpidl.comm.protected
 mpidl.comm.clocks mpidl.comm.context
-mpidl.comm.device.queued mpidl.comm.monitoring.activity
+mpidl.comm.device.queued mpidl.comm.activity
 mpidl.comm.device.streams mpidl.comm.transport
 mpidl.comm.device.transport mpidl.comm.transport
-mpidl.comm.monitoring.spans mpidl.comm.monitoring.journal
+mpidl.comm.monitoring mpidl.comm
+mpidl.comm.monitoring.activity mpidl.comm.activity
+mpidl.comm.monitoring.journal mpidl.comm.journal
+mpidl.comm.monitoring.losses mpidl.comm.losses
+mpidl.comm.monitoring.phases mpidl.comm.phases
+mpidl.comm.monitoring.spans mpidl.comm.journal
 mpidl.comm.progress mpidl.collectives.shared
 mpidl.comm.startup mpidl.comm
 mpidl.comm.startup.arrival mpidl.comm.context
@@ -90,6 +98,7 @@ mpidl.comm.startup.mpi_init mpidl.comm.mpi
 mpidl.comm.startup.own_environment mpidl.comm.context
 mpidl.comm.startup.patience mpidl.comm.mpi
 mpidl.comm.startup.vendor mpidl.comm.vendor
+mpidl.comm.thread mpidl.comm.transport
 mpidl.compression.choice mpidl.compression
 mpidl.compression.compressor mpidl.compression
 mpidl.compression.former mpidl.compression.error_feedback
@@ -163,6 +172,7 @@ mpidl.fault.assignment mpidl.fault.pool
 mpidl.fault.grammar mpidl.fault.injection
 mpidl.fault.monitor mpidl.fault.survive
 mpidl.fault.presence mpidl.fault.survive
+mpidl.fault.section mpidl.fault
 mpidl.fault.stacks mpidl.fault.flight
 mpidl.former.tables.backend mpidl.former.tables
 mpidl.former.tables.checkpoint mpidl.former.tables
@@ -231,6 +241,7 @@ mpidl.optim.one_cycle mpidl.optim.schedules
 mpidl.optim.plateau mpidl.optim.schedules
 mpidl.optim.scaling mpidl.optim.gradients
 mpidl.optim.sgd mpidl.optim.algorithms
+mpidl.optim.state mpidl.optim.optimizer
 mpidl.optim.tensors mpidl.optim.algorithms
 mpidl.performance.links mpidl.performance.split
 mpidl.performance.spread mpidl.performance.step

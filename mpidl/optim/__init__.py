@@ -2,9 +2,16 @@
 
 from mpidl.optim.algorithms import LAMB, LARS, LBFGS, SGD, Adam, AdamW
 from mpidl.optim.gradients import LossScaler, clip_by_global_norm, squared_norm
-from mpidl.optim.optimizer import EMA, Optimizer, ParameterGroup, Parameters, mean_over_parts
+from mpidl.optim.optimizer import (
+    EMA,
+    Optimizer,
+    ParameterGroup,
+    Parameters,
+    RunState,
+    Stateful,
+    mean_over_parts,
+)
 from mpidl.optim.schedules import LearningRate, OneCycle, Plateau, Schedule
-from mpidl.optim.state import RunState, Stateful
 from mpidl.registry import Registry
 
 OPTIMIZERS: Registry[type[Optimizer]] = Registry(

@@ -10,8 +10,13 @@ from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
 from mpidl.former import with_former_names
 from mpidl.nn import FlatParameters
-from mpidl.optim.optimizer import Parameters, mean_over_parts, sum_over_ranks, sum_over_tensors
-from mpidl.optim.state import RunState
+from mpidl.optim.optimizer import (
+    Parameters,
+    RunState,
+    mean_over_parts,
+    sum_over_ranks,
+    sum_over_tensors,
+)
 
 
 def squared_norm(parameters: Parameters, flat: Array) -> float:

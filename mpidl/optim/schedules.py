@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from mpidl.optim.state import RunState
+from mpidl.optim.optimizer import RunState
 from mpidl.options import Fraction, NotNegative, Rate, Section, Share
 
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
+from mpidl.comm import losses
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import losses
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.models import Split
 from mpidl.nn import FlatParameters, Layer, Model

@@ -7,7 +7,7 @@ from pathlib import Path
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.log import logger
 from mpidl.train.evaluator import Evaluator

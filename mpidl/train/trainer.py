@@ -16,8 +16,8 @@ from mpidl.assembly.build import fill_model
 from mpidl.assembly.evaluate import EpochAverage, step_metrics
 from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
+from mpidl.comm import phases
 from mpidl.comm.context import Context, init
-from mpidl.comm.monitoring import phases
 from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
 from mpidl.former import provide_former_names

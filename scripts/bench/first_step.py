@@ -56,7 +56,7 @@ def start_mpi() -> None:
 def train(config: str) -> int:
     """What a rank does that trains: it says when its first step begins."""
     from mpidl.cli.main import main
-    from mpidl.comm.monitoring import phases
+    from mpidl.comm import phases
 
     def entered(phase: str, step: int) -> None:
         if (phase, step) == ("forward", 1):

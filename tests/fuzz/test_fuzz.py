@@ -44,7 +44,7 @@ INSIDE = {
     "mpidl.data.storage.staged_copy": "what processes of the same user on this node have written",
     "mpidl.cluster.schedulers.flux": "what a command of the site prints",
     "mpidl.cluster.schedulers.pbs": "what a command of the site prints",
-    "mpidl.comm.monitoring.journal": "what this process has written into its memory",
+    "mpidl.comm.journal": "what this process has written into its memory",
     "mpidl.train.observers.trace": "what this process has written into its memory",
     "mpidl.backend.cuda.checks.prove": "what a child process of our own has written",
     "mpidl.backend.cuda.checks.verdict": "a file of the same user's cache, with types",

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpidl.comm.monitoring.journal import Span
+from mpidl.comm.journal import Span
 from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import Indices, LaneSampler, sample_numbers

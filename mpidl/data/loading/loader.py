@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring.journal import Span
+from mpidl.comm.journal import Span
 from mpidl.data.loading.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, sample_numbers
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.collectives.group import Group
-from mpidl.comm import mpi
+from mpidl.comm import losses, mpi
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import losses
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.broadcast import PieceExchange
 from mpidl.data.staging.original import Original, describe_original

@@ -16,8 +16,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm import mpi
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses, mpi
 from mpidl.comm.protected import is_protected, unencrypted_comm
 from mpidl.data.schema.field import WHOLE, Part
 from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving

@@ -21,7 +21,7 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses
 from mpidl.comm.objects import ErrorRecord
 from mpidl.data.storage.native import Indices, read_rows
 from mpidl.errors import DataError

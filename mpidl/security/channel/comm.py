@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.activity import Activity, recorded
+from mpidl.comm.activity import Activity, recorded
 from mpidl.comm.protected import Protected
 from mpidl.errors import SecurityError
 from mpidl.security.channel.messages import Messages, Raw, Requests, as_bytes

@@ -11,8 +11,8 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from mpidl.comm import mpi, objects
+from mpidl.comm.activity import Activity, watched
 from mpidl.comm.context import Context, protect
-from mpidl.comm.monitoring.activity import Activity, watched
 from mpidl.environment import CHANNEL, JOB_CERTIFICATE
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra

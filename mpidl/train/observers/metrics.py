@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpidl.checkpoint.lock.file import has_lost_lock
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses
 from mpidl.errors import PlatformError, wrap
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog, read_metrics

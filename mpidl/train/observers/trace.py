@@ -20,9 +20,9 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.comm import journal, phases
+from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context, clock_offset
-from mpidl.comm.monitoring import journal, phases
-from mpidl.comm.monitoring.activity import numbers_in_world
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
 from mpidl.log import logger

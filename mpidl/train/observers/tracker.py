@@ -16,7 +16,7 @@ from typing import IO, Any
 
 import msgspec
 
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses
 from mpidl.config import Config
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
 from mpidl.extras import load_extra

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.errors import ConfigError
 from mpidl.sync import StepScalars
 from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers

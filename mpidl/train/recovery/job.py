@@ -15,9 +15,8 @@ from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.stores.complete import SnapshotKey
 from mpidl.checkpoint.stores.partner import PartnerStore, hand_over
 from mpidl.collectives import watchdog
-from mpidl.comm import mpi, objects
+from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context, init
-from mpidl.comm.monitoring import phases
 from mpidl.comm.protected import is_protected
 from mpidl.config import Config
 from mpidl.data.storage.locations import StageConfig, is_remote

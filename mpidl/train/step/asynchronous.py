@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
 from mpidl.train.step.engine import Taken

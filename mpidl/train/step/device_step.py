@@ -17,8 +17,8 @@ import numpy as np
 from mpidl.backend import Ops
 from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.kernels import codes
+from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
 from mpidl.nn import Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer

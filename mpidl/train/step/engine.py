@@ -13,8 +13,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Literal
 
 from mpidl.backend import Array
+from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_global_norm

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mpidl.backend import Array
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.nn.layer import Activations
 from mpidl.nn.storage import Storage

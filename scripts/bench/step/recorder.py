@@ -22,8 +22,8 @@ import numpy as np
 from train_step import MODELS, build, make_batches, our_stepper
 
 from mpidl.collectives import all_reduce
+from mpidl.comm import phases
 from mpidl.comm.context import Context, init
-from mpidl.comm.monitoring import phases
 from mpidl.fault.limits import Limits
 from mpidl.fault.recorder import Recorder
 from mpidl.observe.table import markdown_table

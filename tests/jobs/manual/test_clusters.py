@@ -9,7 +9,7 @@ import venv
 
 import pytest
 
-from mpidl.cluster.sweep import read_sweep
+from mpidl.cluster.sizing import read_sweep
 from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink

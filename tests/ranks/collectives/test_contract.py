@@ -247,7 +247,7 @@ def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
     """A message with the tag that an all-reduce uses waits while one goes on."""
     from mpidl.collectives.execute import message_tag
     from mpidl.collectives.reduction import NUMBERS, call_hash
-    from mpidl.comm.monitoring.activity import CollectiveCall
+    from mpidl.comm.activity import CollectiveCall
 
     x, number = np.ones(3), NUMBERS[np.dtype(np.float64).num]
     tag = message_tag(3, number, call_hash(CollectiveCall("all_reduce", None, "sum")))

@@ -10,12 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from mpidl.cluster.probe.advice import advise_cluster, check_file_system
+from mpidl.cluster.probe.advice import advise_cluster, check_file_system, check_versions
 from mpidl.cluster.probe.examine import add_measured
-from mpidl.cluster.probe.facts import ComputeNode, FileSystem, Interface, Link, Report
-from mpidl.cluster.probe.folders import find_kind, look_at
 from mpidl.cluster.probe.job import find_interfaces, pairs, visible_gpus
-from mpidl.cluster.probe.versions import check_versions
+from mpidl.cluster.probe.node import (
+    ComputeNode,
+    FileSystem,
+    Interface,
+    Link,
+    Report,
+    find_kind,
+    look_at,
+)
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.doctor.finding import Finding

@@ -21,7 +21,7 @@ from mpidl.cluster.profile import (
     save_profile,
 )
 from mpidl.cluster.schedulers.base import Partition
-from mpidl.cluster.sweep import overrides, read_sweep
+from mpidl.cluster.sizing import overrides, read_sweep
 from mpidl.config.load import override
 from mpidl.errors import ConfigError, PlatformError
 from tests.paths import ROOT

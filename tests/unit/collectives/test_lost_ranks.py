@@ -10,8 +10,7 @@ import pytest
 
 from mpidl.backend.kernels import load_library
 from mpidl.collectives import shared
-from mpidl.comm import mpi
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses, mpi
 from mpidl.errors import RankLostError
 
 

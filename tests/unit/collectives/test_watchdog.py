@@ -6,7 +6,7 @@ import pytest
 
 from mpidl.collectives import watchdog
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.activity import Activity, CollectiveCall
+from mpidl.comm.activity import Activity, CollectiveCall
 
 CALL = CollectiveCall("all_reduce")
 

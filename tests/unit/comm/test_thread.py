@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from mpidl.comm.thread import CommunicationThread
+from mpidl.comm.transport import CommunicationThread
 from tests.threads import TIMEOUT, in_thread
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.comm.monitoring import phases
+from mpidl.comm import phases
 from mpidl.fault import injection
 from mpidl.fault.injection import Injector, SimulatedError, parse
 from tests.raising import raises

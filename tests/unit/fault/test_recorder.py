@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.comm.monitoring import activity, journal, phases
+from mpidl.comm import activity, journal, phases
 from mpidl.errors import DataError
 from mpidl.fault import flight
 from mpidl.fault.recorder import Recorder

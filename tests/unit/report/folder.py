@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from mpidl.comm.monitoring.phases import PHASES
+from mpidl.comm.phases import PHASES
 from mpidl.fault import flight
 
 STEPS = 400

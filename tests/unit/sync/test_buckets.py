@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.comm.thread import CommunicationThread
+from mpidl.comm.transport import CommunicationThread
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.sync.synchronous.buckets import (
     Bucket,

@@ -13,8 +13,7 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
-from mpidl.comm.thread import CommunicationThread
-from mpidl.comm.transport import SideStream, array_module, host_view, mark
+from mpidl.comm.transport import CommunicationThread, SideStream, array_module, host_view, mark
 from mpidl.compression import Compressor
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters

@@ -17,8 +17,8 @@ import numpy as np
 from mpidl.assembly.custom.build import step_layer
 from mpidl.assembly.custom.exchange import BatchPeers, PassEvent, PeerFailure, diverged
 from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending, MicroPass
+from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.monitoring import phases
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn import Model
 from mpidl.nn.torch.step.layer import TRAINING

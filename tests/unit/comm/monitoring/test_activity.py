@@ -7,7 +7,7 @@ import pytest
 
 from mpidl.collectives.reduction import call_hash
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.activity import Activity, CollectiveCall, activities
+from mpidl.comm.activity import Activity, CollectiveCall, activities
 
 
 @pytest.fixture

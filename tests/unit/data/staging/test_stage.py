@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.comm.monitoring import losses
+from mpidl.comm import losses
 from mpidl.data import Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.original import describe_original

@@ -1,6 +1,6 @@
 """Journal of this process's latest collectives, and timing hooks for traces.
 
-`mpidl.comm.monitoring.activity` writes the start and end of each collective, and
+`mpidl.comm.activity` writes the start and end of each collective, and
 `mpidl.collectives.execute` writes each round. The shared-memory fast path writes entries from C
 (kernels/python/fast_shared.c uses the same layout). The flight recorder supplies file-backed
 memory, so the journal survives a crash.

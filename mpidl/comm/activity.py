@@ -17,7 +17,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.journal import BEGUN, ENDED, latest
+from mpidl.comm.journal import BEGUN, ENDED, latest
 from mpidl.comm.protected import is_protected
 
 if TYPE_CHECKING:

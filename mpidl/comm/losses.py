@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from mpidl.comm import mpi
-from mpidl.comm.monitoring.activity import activities
+from mpidl.comm.activity import activities
 from mpidl.errors import RankLostError
 
 ENABLED = "OMPI_MCA_mpi_ft_enable"  # set by `mpirun --with-ft ulfm`

@@ -1,1 +1,0 @@
-"""Per-process records of collectives and phases, for the watchdog, flight recorder and traces."""
