@@ -115,7 +115,7 @@ class CudaError(RuntimeError):
 @pytest.mark.parametrize(
     ("status", "text", "what", "remedy"),
     [
-        (35, "cudaErrorInsufficientDriver: too old", "runs CUDA 12.2, and CuPy", "'cupy-cuda12x"),
+        (35, "cudaErrorInsufficientDriver: too old", "supports CUDA 12.2", "'cupy-cuda12x"),
         (100, "cudaErrorNoDevice: no device", "finds no GPU", "CUDA_VISIBLE_DEVICES"),
         (803, "cudaErrorSystemDriverMismatch: x", "different versions", "restarted"),
         (999, "cudaErrorUnknown: unknown error", "unknown error", "mpidl doctor --gpu"),

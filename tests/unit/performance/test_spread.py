@@ -46,5 +46,5 @@ def test_the_spread_of_a_run_is_found(steps_between: int) -> None:
 
 
 def test_too_few_records_are_refused() -> None:
-    with pytest.raises(ConfigError, match="fewer than 8"):
+    with pytest.raises(ConfigError, match="at least 8"):
         measured_spread(_records(1, 0.04, count=5))
