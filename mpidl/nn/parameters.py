@@ -21,7 +21,7 @@ from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.nn.tied import TiedCopy, Ties
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.usage import Binding
+    from mpidl.nn.usage import Binding
 
 Reduce = Callable[[NDArray[np.float64]], None]
 

@@ -16,7 +16,7 @@ import torch
 from torch.nn import Parameter
 
 from mpidl.nn.torch.binding.gradients import as_real
-from mpidl.nn.torch.usage import ATOL, RTOL
+from mpidl.nn.usage import ATOL, RTOL
 
 AUDIT_INTERVAL = 256  # steps between comparisons of checksums; before that, at powers of two
 # Process-wide, like the property that reads it: the tracker whose module is running.

@@ -16,7 +16,7 @@ from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch
 from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
 from mpidl.nn.torch.binding.structure import Structure
 from mpidl.nn.torch.device import TorchDevice
-from mpidl.nn.torch.usage import ParameterChange, ParameterUsage, Tracking
+from mpidl.nn.usage import ParameterChange, ParameterUsage, Tracking
 
 _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 
@@ -29,7 +29,7 @@ def is_trainable(tensor: Any) -> bool:
 class ParameterBinding:
     """Keeps the trainable parameters of a module as views of the flat buffer.
 
-    Implements `mpidl.nn.torch.usage.Binding`, through which a training step learns what the
+    Implements `mpidl.nn.usage.Binding`, through which a training step learns what the
     module has done with its parameters.
 
     Args:

@@ -18,7 +18,7 @@ from mpidl.nn.torch.binding.parameters import ParameterBinding
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
-from mpidl.nn.torch.usage import Tracking
+from mpidl.nn.usage import Tracking
 
 OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
 

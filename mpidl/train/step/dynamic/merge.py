@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.nn.torch.usage import ATOL, RTOL, ParameterChange
+from mpidl.nn.usage import ATOL, RTOL, ParameterChange
 
 Reduce = Callable[[NDArray[Any], str], None]  # all-reduces a host array in place with an operation
 _NOBODY = np.iinfo(np.int32).max

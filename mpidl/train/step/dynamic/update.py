@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
-from mpidl.nn.torch.usage import ParameterUsage, Tracking
+from mpidl.nn.usage import ParameterUsage, Tracking
 from mpidl.optim import Optimizer, RunState
 from mpidl.sync import AnyStrategy
 from mpidl.train.step.dynamic.deferred import DeferredGradients
