@@ -49,10 +49,10 @@ mpidl.backend.tables.optim mpidl.backend.table
 mpidl.backend.tables.segment mpidl.backend.layer_table
 mpidl.backend.tables.sequence mpidl.backend.layer_table
 mpidl.cluster.mpirun mpidl.cluster.script
-mpidl.cluster.probe.facts mpidl.cluster.probe.node
-mpidl.cluster.probe.folders mpidl.cluster.probe.node
+mpidl.cluster.probe.folders mpidl.cluster.probe.facts
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
 mpidl.cluster.probe.measure mpidl.cluster.probe.job
+mpidl.cluster.probe.node mpidl.cluster.probe.facts
 mpidl.cluster.probe.versions mpidl.cluster.probe.advice
 mpidl.cluster.sweep mpidl.cluster.sizing
 mpidl.collectives.algorithms.hierarchical mpidl.collectives.algorithms

@@ -134,7 +134,7 @@ def _line(folder: Path) -> Target:
 @target("report of compute nodes", "mpidl.cluster.probe.examine")
 def _report(folder: Path) -> Target:
     from mpidl.cluster.probe.examine import _read
-    from mpidl.cluster.probe.node import Report
+    from mpidl.cluster.probe.facts import Report
 
     read = by_file(folder / "report.json", lambda path: _read(path, folder / "log", "7"))
     return Target([msgspec.json.encode(Report((), ()))], read)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from statistics import median, median_high
 
-from mpidl.cluster.probe.node import LOCAL, MEMORY, ComputeNode, FileSystem, Report
+from mpidl.cluster.probe.facts import LOCAL, MEMORY, ComputeNode, FileSystem, Report
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm import mpi
 from mpidl.doctor.finding import Finding

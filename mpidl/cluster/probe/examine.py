@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from mpidl.cluster.jobs import read_reason
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system
-from mpidl.cluster.probe.node import Report, look_at_folders
+from mpidl.cluster.probe.facts import Report, look_at_folders
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler

@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from mpidl.cluster.probe.advice import find_libraries
-from mpidl.cluster.probe.node import ComputeNode, Interface, Link, Remark, Report, look_at_folders
+from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Remark, Report, look_at_folders
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.binding import allowed_cores
 from mpidl.comm.context import Context, clock_offset, init

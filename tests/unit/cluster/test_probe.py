@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system, check_versions
 from mpidl.cluster.probe.examine import add_measured
-from mpidl.cluster.probe.job import find_interfaces, pairs, visible_gpus
-from mpidl.cluster.probe.node import (
+from mpidl.cluster.probe.facts import (
     ComputeNode,
     FileSystem,
     Interface,
@@ -22,6 +21,7 @@ from mpidl.cluster.probe.node import (
     find_kind,
     look_at,
 )
+from mpidl.cluster.probe.job import find_interfaces, pairs, visible_gpus
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.doctor.finding import Finding
