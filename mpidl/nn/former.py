@@ -1,4 +1,4 @@
-"""Losses as earlier releases had them (see `mpidl.former`)."""
+"""Deprecated loss classes and parameter names of earlier releases."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mpidl.nn.losses.builtin import BCEWithLogitsLoss, CrossEntropy, HuberLoss, 
 
 
 class _FormerLoss:
-    """What all losses had."""
+    """Base class of the deprecated losses, which wrap a current `Loss`."""
 
     def __init__(self, loss: Loss) -> None:
         self.loss = loss
@@ -22,7 +22,7 @@ class _FormerLoss:
 
     @property
     def gradient_scale(self) -> float:
-        """Factor of the gradient, for 16-bit arithmetic."""
+        """The loss scale for mixed precision."""
         return self.loss.gradient_scale
 
     @gradient_scale.setter
@@ -38,14 +38,14 @@ class SoftmaxCrossEntropy(_FormerLoss):
         self.smoothing = smoothing
 
     def __call__(self, logits: Array, labels: Array, global_count: int) -> LossResult:
-        """Logits (n, ..., classes), labels (n, ...), and the labels of all ranks."""
+        """Compute the loss of logits (n, ..., classes) and labels (n, ...)."""
         rows = logits.reshape(-1, logits.shape[-1])
-        found = self.loss(rows, labels.reshape(-1), global_count)
-        return replace(found, gradient=found.gradient.reshape(logits.shape))
+        result = self.loss(rows, labels.reshape(-1), global_count)
+        return replace(result, gradient=result.gradient.reshape(logits.shape))
 
 
 class PairLoss(_FormerLoss):
-    """Mean over the elements of outputs and targets of as many elements."""
+    """An elementwise loss, averaged over outputs and targets of the same size."""
 
     def __init__(self, ops: Ops, kind: str = "mse", *, delta: float = 1.0) -> None:
         kinds: dict[str, Callable[[], Loss]] = {
@@ -60,7 +60,6 @@ class PairLoss(_FormerLoss):
         self.delta = delta
 
     def __call__(self, x: Array, target: Array, global_count: int) -> LossResult:
-        """Outputs (n, ...), targets, and the samples of all ranks."""
         return self.loss(x, target.reshape(x.shape), global_count)
 
 
@@ -72,5 +71,5 @@ def make_result(
     width: int = 1,
     hits: Array | None = None,
 ) -> None:
-    """A result did not know the number of its samples."""
+    """Initialize a `LossResult` from the deprecated signature, which had no sample count."""
     new(result, gradient, len(gradient), losses, width, hits)

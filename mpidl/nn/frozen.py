@@ -1,5 +1,8 @@
-"""Frozen parameters: they lie with the state of the layers, where no gradient, no exchange and no
-optimizer comes to them."""
+"""Selection of frozen parameters.
+
+Frozen parameters are stored in the state buffer of a model, so gradient computation, gradient
+synchronization and the optimizer skip them.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ if TYPE_CHECKING:
     from mpidl.nn.layer import Layer
 
 SETTING = "model.frozen"
-TORCH = "torch"  # kind of the layer that a PyTorch module is
+TORCH = "torch"  # kind of the layer that wraps a PyTorch module
 LOSS = "loss"  # kind of the last layer that holds the parameters of a loss
-OF_LOSS = f"{LOSS}1."  # prefix of their names
-SHOWN = 40  # names in a message
+OF_LOSS = f"{LOSS}1."  # name prefix of the parameters of a loss
+SHOWN = 40  # maximum number of names in an error message
 
 
 @dataclass(frozen=True)
@@ -37,7 +40,7 @@ class ModuleParameter(ParameterSpec):
 
 
 def matches(name: str, pattern: str) -> bool:
-    """Return whether a pattern selects a parameter, by its name or the name of a layer around it.
+    """Return whether a pattern matches the name of a parameter or of an enclosing layer.
 
     Parameters of a PyTorch module also match without the name of the layer that wraps the module.
     """
@@ -70,7 +73,7 @@ def is_selected(spec: ParameterSpec, patterns: Sequence[str], setting: str = SET
     """Return whether the patterns of a setting select a parameter.
 
     Raises:
-        ConfigError: They select only a part of a fused parameter.
+        ConfigError: The patterns select only a part of a fused parameter.
     """
     selected = _select_tensors(spec, patterns)
     if isinstance(spec, ModuleParameter) and any(selected) and not all(selected):
@@ -104,18 +107,18 @@ def check_patterns(
     """Reject patterns that select no parameter.
 
     Raises:
-        ConfigError: On all ranks.
+        ConfigError: A pattern matches no parameter. Raised on all ranks.
     """
     learned = [spec for spec in specs if spec.trainable or spec.frozen]
     for pattern in patterns:
         if any(any(_select_tensors(spec, [pattern])) for spec in learned):
             continue
         names = [name for spec in learned for name in _display_names(spec)]
-        # layers first, then what is in them: a model may have hundreds of parameters
+        # List layers before parameters, since a model may have hundreds of parameters.
         layers = dict.fromkeys(filter(None, (name.rpartition(".")[0] for name in names)))
         known = [*layers, *names] if len(names) < SHOWN else list(layers)
         raise ConfigError(
-            f"no parameter is called {pattern!r}",
+            f"no parameter matches {pattern!r}",
             setting=setting,
             remedy=nearest(pattern, known[:SHOWN]),
             agreed=True,
@@ -128,12 +131,12 @@ def _display_names(spec: ParameterSpec) -> list[str]:
 
 
 def is_learned(specs: Iterable[ParameterSpec]) -> bool:
-    """Whether a layer with these parameters could be trained, if none was frozen."""
-    return any(one.trainable or one.frozen for one in specs)
+    """Return whether any of the parameters is trainable or frozen."""
+    return any(spec.trainable or spec.frozen for spec in specs)
 
 
 def need_gradients(layers: Sequence[Layer], declared: Sequence[Sequence[ParameterSpec]]) -> None:
-    """Let gradients pass back through the layers as if no parameter was frozen."""
+    """Make the layers compute input gradients as if no parameter were frozen."""
     needed = False
     for layer, specs in zip(layers, declared, strict=True):
         layer.needs_input_gradient |= needed

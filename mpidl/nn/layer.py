@@ -1,6 +1,6 @@
-"""The layer interface.
+"""The layer interface, and the memory that holds the activations of a forward pass.
 
-A layer declares its parameters for an input shape; its forward pass returns the output and a
+A layer declares its parameters for an input shape. Its forward pass returns the output and a
 closure that computes gradients.
 """
 
@@ -28,16 +28,16 @@ MaskKey = tuple[int, int, int]  # seed, step and micro-batch, see Runtime
 
 @dataclass
 class Activated:
-    """What an activation function gave, for the layer behind it alone.
+    """The result of an activation function that only the next layer consumes.
 
-    Where a product makes the gradient of that layer's input, it can take it through the activation
-    too, and saves a pass over it.
+    The next layer can fuse the backward of the activation into the matmul that computes its input
+    gradient, which saves one pass over that gradient.
 
     Attributes:
-        output: The very array that the next layer gets.
+        output: The array that the next layer receives; compared by identity.
         kind: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
-        kept: What `ops.matmul_back` takes of the forward pass.
-        is_passed: Whether the gradient that comes back has been through the activation.
+        kept: The array that the forward pass saved for `ops.matmul_back`.
+        is_passed: Whether the next layer has already applied the backward of the activation.
     """
 
     output: Array
@@ -47,12 +47,12 @@ class Activated:
 
 
 class Activations:
-    """Activations of one pass: one workspace per layer.
+    """The activation memory of one forward pass, with one workspace per layer.
 
     Attributes:
         uses: Number of forward passes that have started in this memory.
-        activated: Result of the last layer that had something for the next one.
-        until: Name of the layer whose output is wanted; None: the last of the model.
+        activated: The most recent activation result that was offered for fusion.
+        until: Name of the layer at which the forward pass stops, or None to run all layers.
     """
 
     def __init__(self, ops: Ops) -> None:
@@ -63,19 +63,19 @@ class Activations:
         self._workspaces: dict[str, Workspace] = {}
 
     def workspace(self, name: str) -> Workspace:
-        """Workspace of a layer."""
-        held = self._workspaces.get(name)
-        if held is None:
-            held = self._workspaces[name] = self.ops.workspace()
-        return held
+        """Return the workspace of a layer, creating it on first use."""
+        workspace = self._workspaces.get(name)
+        if workspace is None:
+            workspace = self._workspaces[name] = self.ops.workspace()
+        return workspace
 
     def lend(self, output: Array, kind: str, kept: Array) -> Activated:
-        """Offer the next layer to take its gradient through an activation; see `Activated`."""
+        """Allow the next layer to fuse the backward of an activation; see `Activated`."""
         self.activated = Activated(output, kind, kept)
         return self.activated
 
     def activated_before(self, x: Array) -> Activated | None:
-        """What gave x, the input of a layer, if that is known."""
+        """Return the fusable activation that produced the array `x`, if any."""
         last = self.activated
         return last if last is not None and last.output is x else None
 
@@ -97,14 +97,15 @@ class Pass:
         activations.activated, activations.until = None, until
         self._use = activations.uses
         self._pool = pool
-        self._held = True
+        self._holds_memory = True
         self._done = False
 
     def begin_backward(self) -> None:
         """Mark the activations as consumed.
 
         Raises:
-            BackendError: They are: the backward pass has run, or another pass overwrote them.
+            BackendError: The backward pass has already run, or another forward pass has overwritten
+                the activations.
         """
         if self._done or self.activations.uses != self._use:
             what = (
@@ -115,14 +116,14 @@ class Pass:
             raise BackendError(
                 f"the backward pass {what}: its activations are no longer available",
                 where="model",
-                remedy="call forward again, with train=True where several passes are in flight",
+                remedy="call forward again, with train=True if several passes are in flight",
             )
         self._done = True
 
     def release(self) -> None:
         """Return the memory to the pool."""
-        if self._held:
-            self._held = False
+        if self._holds_memory:
+            self._holds_memory = False
             self._pool.free.append(self.activations)
 
     def __del__(self) -> None:
@@ -130,45 +131,46 @@ class Pass:
 
 
 class ActivationPool:
-    """Memory for the passes of a model: as many sets as passes were ever in flight at once."""
+    """A pool of activation memory that grows to the peak number of passes in flight."""
 
     def __init__(self, ops: Ops) -> None:
         self.ops = ops
         self.free = [Activations(ops)]
 
     def begin(self, key: MaskKey, until: str | None = None) -> Pass:
-        """Start a pass, in the memory that was released last; `until`: see `Activations`."""
+        """Start a forward pass in the most recently released memory."""
         return Pass(self, self.free.pop() if self.free else Activations(self.ops), key, until)
 
 
 Shape = tuple[int, ...]
 # Takes the gradient of the output, which it may overwrite; writes parameter gradients into the flat
-# buffer; returns the gradient of the input, or None where it is not needed.
+# buffer; returns the gradient of the input, or None if it is not needed.
 Backward = Callable[[Array], "Array | None"]
 
 
 @with_former_names
 @dataclass
 class Runtime:
-    """State of a run that layers depend on; one per model, updated by the training loop.
+    """The per-model state that layers read and the training loop updates.
 
     Attributes:
-        seed: Seed of the run; like the next two part of the key of random masks.
-        step: Number of the training step.
-        micro_batch: Number of the micro-batch in its step, counted over all ranks, so that random
+        activations: Activation memory of the current pass.
+        seed: Seed of the run. With `step` and `micro_batch` it forms the key of random masks.
+        step: Index of the training step.
+        micro_batch: Index of the micro-batch in its step, counted over all ranks, so that random
             masks do not depend on the number of ranks.
-        reduce: Sums a float64 array (n,) of the backend over the ranks in place; None on a single
-            rank.
-        recomputing: True while a forward pass is repeated for its gradients: running statistics
-            must not be updated again.
-        model: The model that owns the layers.
-        later: Takes the work that gives parameter gradients in a backward pass, where a schedule
-            does that work later; None: it is done at once.
-        sample_weight: Factor of a sample's loss in the gradients of the pass, for layers with a
-            loss of their own.
-        held_key: The key of the passes of now, where it lies in device memory already.
-        ready: Told in a backward pass which gradients are final, by layers that do so themselves.
-        precision: Precision of matrix products, for layers that convert their inputs themselves.
+        reduce: In-place all-reduce (sum) of a float64 backend array (n,). None on a single rank.
+        recomputing: True during the recomputation of activation checkpointing, in which running
+            statistics must not be updated again.
+        model: Weak reference to the model that owns the layers.
+        later: Queue for the computation of parameter gradients, if a pipeline schedule defers it.
+            With None, they are computed immediately.
+        sample_weight: Weight of one sample's loss in the gradients of the pass, for layers with an
+            auxiliary loss.
+        held_key: The current random key, if it is already in device memory.
+        ready: Callback that receives ranges of final gradients during the backward pass, from
+            layers with `reports_gradients`.
+        precision: Matmul precision, for layers that cast their own inputs.
     """
 
     activations: Activations
@@ -196,7 +198,7 @@ class Runtime:
         self.seed, self.step, self.micro_batch = value
 
     def rng_key(self, ops: Ops) -> Array:
-        """The key in memory that kernels read, (3,) int64: the same memory in every step."""
+        """Return the random key as a (3,) int64 array that has a fixed device address."""
         if self.held_key is not None:
             return self.held_key
         if self._device_key is None:
@@ -212,31 +214,32 @@ class Layer(ABC):
     """Base class of layers. A layer object is used at one position of one model.
 
     Attributes:
-        kind: Name of this type of layer in parameter names and checkpoints; every layer class
-            defines it.
+        kind: Name of the layer type in parameter names and checkpoints. Every layer class defines
+            it.
         name: Name of this layer, unique in the model.
         number: Index of this layer in the model; part of the key of random masks.
-        workspace_name: Name of its workspace among the activations of a pass.
-        needs_input_gradient: False for the layers before the first parameters of a model.
+        workspace_name: Key of the layer's workspace in the activation memory.
+        needs_input_gradient: False if no trainable parameter precedes the layer.
         has_relu: Whether the layer applies a ReLU to its output.
         needs_collective: Whether a training pass communicates with the other ranks.
-        always_collective: Whether every pass does, also outside training.
-        defers_gradients: Whether all its parameter gradients are computed by `compute_gradients`.
-        takes_ids: Whether the inputs are integers: indices of embeddings.
-        field_shapes: The fields that it takes as a `FieldBatch`; none: it takes one array.
+        always_collective: Whether evaluation passes also communicate with the other ranks.
+        defers_gradients: Whether all parameter gradients are computed through `compute_gradients`.
+        takes_ids: Whether the inputs are integer indices of embeddings.
+        field_shapes: Shapes of the fields if the input is a `FieldBatch`. Empty for a single array.
         field_dtypes: For a first layer, the input fields that the model takes as "int64" or "bool".
-        capturable: Whether a CUDA graph can replay passes: they only launch kernels and matrix
-            products, with the same arguments every time.
-        recordable: Whether `Ops.record` can repeat passes on a CPU: they do nothing but what
-            operations of the backend do. Each class says it for itself.
-        has_batch_statistics: Whether a sample is normalized by the others of its batch.
-        state_differs: Whether each rank has running statistics of its own.
-        autocasts: Whether it computes in 16 bits by itself, as `runtime.precision` says; the layers
-            around it then compute in float32.
-        remark: What users should know about how it computes.
-        unused: Parameters that have no part in its outputs, so that they are not trained.
-        is_frozen: Whether none of its parameters is trained.
-        reports_gradients: Whether its backward pass tells `runtime.ready` itself, part by part.
+        capturable: Whether the layer can be captured in a CUDA graph: it only launches kernels and
+            matmuls, with the same arguments every time.
+        recordable: Whether `Ops.record` can replay the layer on a CPU: it only calls backend
+            operations. Not inherited by subclasses.
+        has_batch_statistics: Whether the layer normalizes with statistics of the batch.
+        state_differs: Whether running statistics are local to each rank.
+        autocasts: Whether the layer applies mixed precision itself, according to
+            `runtime.precision`. The other layers then compute in float32.
+        remark: A note for users on how the layer computes.
+        unused: Parameters that do not affect the outputs and are therefore not trained.
+        is_frozen: Whether all parameters of the layer are frozen.
+        reports_gradients: Whether the backward pass calls `runtime.ready` itself, as gradients
+            become final.
     """
 
     kind: str
@@ -265,7 +268,7 @@ class Layer(ABC):
             raise ConfigError(
                 f"the layer class {cls.__name__} does not define its kind",
                 where=f"class {cls.__module__}.{cls.__qualname__}",
-                remedy='name it as its parameters in checkpoints, for example kind = "my_layer"; '
+                remedy='set the prefix of its parameter names, for example kind = "my_layer"; '
                 "or declare a base class with class Base(Layer, base=True)",
             )
 
@@ -280,14 +283,14 @@ class Layer(ABC):
 
     @abstractmethod
     def output_shape(self, shape: Shape) -> Shape:
-        """Shape of an output sample for input samples of `shape`.
+        """Return the shape of an output sample for input samples of `shape`.
 
         Raises:
             ShapeError: The layer does not accept such samples; see `shape_error`.
         """
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        """Parameters for input samples of `shape`, named without the name of the layer."""
+        """Return the parameters for input samples of `shape`, without the layer's name prefix."""
         return []
 
     def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
@@ -298,8 +301,8 @@ class Layer(ABC):
                 name>.<parameter name>`.
 
         Raises:
-            ConfigError: The layer is part of a model already; two positions would share its name
-                and its activations.
+            ConfigError: The layer is already part of a model. Two uses would share one name and one
+                set of activations.
         """
         before: Runtime | None = getattr(self, "runtime", None)
         if before is not None and (
@@ -319,28 +322,28 @@ class Layer(ABC):
 
     @property
     def workspace(self) -> Workspace:
-        """Arrays of this layer in the current pass; their memory is reused in every step."""
+        """The layer's arrays in the current pass. Their memory is reused in every step."""
         return self.runtime.activations.workspace(self.workspace_name)
 
     def children(self) -> list[tuple[str, Layer]]:
-        """Layers inside this one and their names."""
+        """Return the direct sublayers as (name, layer) pairs."""
         return []
 
     def walk(self) -> Iterator[Layer]:
-        """This layer and all layers inside it."""
+        """Yield this layer and all nested layers."""
         yield self
         for _, child in self.children():
             yield from child.walk()
 
     def flops(self, shape: Shape) -> float:
-        """Floating-point operations of the forward pass for one sample of `shape`.
+        """Return the floating-point operations of the forward pass for one sample of `shape`.
 
         Elementwise operations, which are bound by memory bandwidth, are not counted.
         """
         return 0.0
 
     def activation_elements(self, shape: Shape) -> int:
-        """Number of elements stored per sample of `shape` until the backward pass."""
+        """Return the number of elements saved per sample for the backward pass."""
         return math.prod(self.output_shape(shape))
 
     @abstractmethod
@@ -353,26 +356,28 @@ class Layer(ABC):
                 updated.
 
         Returns:
-            The output and the backward closure, which maps its gradient to that of `x`.
+            The output and the backward closure, which maps the output gradient to the input
+            gradient.
         """
 
     def value(self, name: str) -> Array:
-        """View of the parameter `name` in the compute dtype."""
+        """Return a view of the parameter `name` in the compute dtype."""
         return self.parameters.compute_value(f"{self.name}.{name}")
 
     def addend(self, name: str) -> Array:
-        """View of a vector that a matrix product adds to its results, in their dtype."""
+        """Return a view of the bias vector `name` in the dtype of matmul results."""
         return self.parameters.addend(f"{self.name}.{name}")
 
     def gradient(self, name: str) -> Array:
-        """View of the gradient of the parameter `name`, for the backward closure to fill."""
+        """Return a view of the gradient of the parameter `name`, for the backward to fill."""
         return self.parameters.gradient(f"{self.name}.{name}")
 
     def compute_gradients(self, work: Callable[[], None]) -> None:
-        """In a backward pass: write parameter gradients, now or when a schedule has time for it.
+        """Compute parameter gradients now, or queue the work if a pipeline schedule defers it.
 
         Args:
-            work: Writes them. What it reads must stay as it is until the pass is released.
+            work: Function that writes the gradients. The arrays that it reads must not change until
+                the pass is released.
         """
         later = self.runtime.later
         if self.is_frozen:
@@ -383,11 +388,11 @@ class Layer(ABC):
             later.append(work)
 
     def shape_error(self, shape: Shape, needed: str) -> ShapeError:
-        """Error for input samples that the layer does not accept.
+        """Return the error for input samples whose shape the layer does not accept.
 
         Args:
             shape: Shape of the samples.
-            needed: What the layer needs, as a clause.
+            needed: The violated requirement, as a clause.
         """
         return ShapeError(
             f"input samples have shape {shape}, but {needed}",
@@ -397,7 +402,7 @@ class Layer(ABC):
 
 
 def number_layers(layers: Sequence[Layer]) -> list[str]:
-    """Names of layers by kind and number: dense1, relu1, dense2."""
+    """Return names that consist of layer kind and count: dense1, relu1, dense2."""
     numbers: Counter[str] = Counter()
     names = []
     for layer in layers:

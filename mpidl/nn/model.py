@@ -1,4 +1,4 @@
-"""A model: a sequence of layers over one flat parameter buffer."""
+"""The model class: a sequence of layers over one flat parameter buffer."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from mpidl.nn.tied import Ties, check_tied
 
 @dataclass(frozen=True)
 class Description:
-    """A ready-made model.
+    """The arguments from which a built-in model can be rebuilt.
 
     Attributes:
-        name: The model, as `model.name` calls it.
-        input_shape: Shape of an input sample that the layers were made for.
+        name: The value of `model.name`.
+        input_shape: Shape of one input sample.
     """
 
     name: str
@@ -37,33 +37,33 @@ class Description:
 
 
 class DescribedLayers(list[Layer]):
-    """The layers of a ready-made model: a list like any other."""
+    """The list of layers of a built-in model, with the arguments that built it."""
 
     def __init__(self, layers: Iterable[Layer], description: Description) -> None:
         super().__init__(layers)
-        self._made = tuple(self)
+        self._original = tuple(self)
         self._description = description
 
     def description(self, input_shape: tuple[int, ...]) -> Description | None:
-        """What a model of these layers is; None: the list or the shape has changed since."""
-        same = tuple(self) == self._made and input_shape == self._description.input_shape
+        """Return the description, or None if the list or the input shape has changed."""
+        same = tuple(self) == self._original and input_shape == self._description.input_shape
         return self._description if same else None
 
 
 def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> Description | None:
-    """What a model of these layers is; None: no ready-made one."""
+    """Return the description of a built-in model, or None for any other layers."""
     return layers.description(input_shape) if isinstance(layers, DescribedLayers) else None
 
 
 # Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
 GradientsReady = Callable[[int, int], None]
-# Takes the gradient of the output; returns that of the input, where the model computes it.
+# Takes the output gradient; returns the input gradient if the model computes it.
 ModelBackward = Callable[[Array, GradientsReady | None], "Array | None"]
 
 
 @dataclass(frozen=True)
 class Ends:
-    """What goes into the first layer of a whole model, and comes out of its last.
+    """The input and output of the full model, of which a rank may hold only some stages.
 
     Attributes:
         takes_ids: Whether the inputs are integers.
@@ -76,10 +76,10 @@ class Ends:
 
 @dataclass(frozen=True)
 class Chunk:
-    """Layers that samples pass one after another.
+    """A contiguous run of layers, such as one pipeline stage.
 
     Attributes:
-        layers: The first of the model's layers, and the one behind the last.
+        layers: Index range [start, stop) in `Model.layers`.
         takes_ids: Whether the inputs are integers.
     """
 
@@ -93,41 +93,56 @@ class Chunk:
 class Model:
     """A sequence of layers and their parameters.
 
-    Parameters are zero until `parameters.initialize(seed)`, or until they are filled by hand. The
-    first training pass initializes what is still zero then, from seed 0.
+    Parameters are zero until `parameters.initialize(seed)` is called or values are assigned. If
+    they are still zero at the first training pass, they are initialized with seed 0.
 
     Args:
         layers: The layers, which are named by kind and number (conv2d1, dense1, dense2, ...).
+        input_shape: Shape of one input sample, channels last.
+        ops: The backend; see `create_ops`.
         dtype: Dtype of parameters and gradients, float32 or float64.
-        compute_dtype: Dtype of activations and matrix products. On a CPU bfloat16 is that of the
-            factors of products only; float16 needs a GPU.
-        input_gradient: Backward also returns the gradient of the input, valid until its memory is
-            used by the next forward pass.
-        frozen: Parameters that are not trained: names, or patterns of names ("conv*"); the name of
-            a layer stands for all that is in it.
-        part: Positions of the layers that this model has, in one or several chunks that follow one
-            another only in the whole model; None: all. Their names, their initial parameters and
-            their random masks are those of the whole model.
+        compute_dtype: Dtype of activations and matmuls (mixed precision). On a CPU, bfloat16
+            applies only to matmul operands, and float16 is not supported.
+        input_gradient: Make the backward pass return the input gradient, which is valid until the
+            next forward pass.
+        frozen: Names or glob patterns ("conv*") of parameters that are not trained. The name of a
+            layer selects all its parameters.
+        part: For pipeline parallelism, the index ranges of the layers on this rank. None selects
+            all layers. Names, initial parameters and random masks match the full model.
 
     Attributes:
-        chunks: Parts of the model that samples pass apart from each other.
-        ends: What goes into the whole model, and comes out of it.
+        chunks: One `Chunk` for each range in `part`.
+        ends: Input and output shapes of the full model.
         parameters: Flat buffers of parameters and gradients.
         runtime: State of the run that the layers depend on.
-        ranges: First and last trainable parameter of each layer, or None.
+        ranges: Names of the first and last trainable parameter of each layer, or None.
         takes_ids: Whether the inputs are integers.
-        field_dtypes: The input fields that it takes as "int64" or "bool", by name.
-        needs_collective: Whether a training pass of the whole model communicates with other ranks.
-        always_collective: Whether every pass does, also outside training.
-        defers_gradients: Whether `runtime.later` can take the work for parameter gradients.
-        capturable: Whether a CUDA graph can replay a pass.
-        recordable: Whether `Ops.record` can repeat one on a CPU.
-        description: What ready-made model it is; None: it is no such one, or only a part of one.
+        field_dtypes: The input fields that the model takes as "int64" or "bool", by name.
+        needs_collective: Whether a training pass of the full model communicates with other ranks.
+        always_collective: Whether evaluation passes also communicate with other ranks.
+        defers_gradients: Whether the computation of parameter gradients can be deferred through
+            `runtime.later`.
+        capturable: Whether a pass can be captured in a CUDA graph.
+        recordable: Whether `Ops.record` can replay a pass on a CPU.
+        description: The `Description` of a complete built-in model, otherwise None.
 
     Raises:
-        BackendError: The backend cannot compute in these dtypes.
+        BackendError: The backend does not support these dtypes.
         ConfigError: A layer object is used twice.
-        ShapeError: A layer does not accept the output of the one before it.
+        ShapeError: A layer does not accept the output of the previous layer.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl.backend import create_ops
+        >>> from mpidl.nn import Dense, Model
+        >>> model = Model([Dense(8, relu=True), Dense(2)], (4,), create_ops("numpy"))
+        >>> model.parameters.initialize(0)
+        >>> outputs, backward = model.forward(np.ones((3, 4)), train=True)
+        >>> outputs.shape
+        (3, 2)
+        >>> backward(np.ones_like(outputs))
+        >>> model.parameters.gradient("dense2.bias").tolist()
+        [3.0, 3.0]
     """
 
     def __init__(
@@ -143,38 +158,38 @@ class Model:
         part: Sequence[range] | None = None,
     ) -> None:
         ops, compute_dtype = _choose_types(ops, dtype, compute_dtype)
-        every = list(layers)
+        all_layers = list(layers)
         self.description = None if part else describe_layers(layers, tuple(input_shape))
-        parts = [range(len(every))] if part is None else list(part)
-        fuse(every)
-        declared, shapes = _declare(every, input_shape, frozen, input_gradient, part is None)
-        own = [declared[index] for one in parts for index in one]
-        for number, layer in enumerate(chain.from_iterable(one.walk() for one in every)):
+        parts = [range(len(all_layers))] if part is None else list(part)
+        fuse(all_layers)
+        declared, shapes = _declare(all_layers, input_shape, frozen, input_gradient, part is None)
+        local_specs = [declared[index] for indices in parts for index in indices]
+        for number, layer in enumerate(chain.from_iterable(top.walk() for top in all_layers)):
             layer.number = number
-        self.layers = [every[index] for one in parts for index in one]
+        self.layers = [all_layers[index] for indices in parts for index in indices]
         self.input_shape, self.output_shape = shapes[parts[0].start], shapes[parts[-1].stop]
         self.ops = ops
         self.input_gradient = input_gradient or any(map(is_learned, declared[: parts[0].start]))
         self._passes = ActivationPool(ops)
         self.runtime = Runtime(self._passes.free[0], model=weakref.ref(self))
-        self.ranges = [_range(specs) for specs in own]
-        self.chunks = _chunks(parts, shapes, every)
+        self.ranges = [_range(specs) for specs in local_specs]
+        self.chunks = _chunks(parts, shapes, all_layers)
         self._shapes = {chunk.input_shape for chunk in self.chunks}
-        specs = list(chain.from_iterable(own))
+        specs = list(chain.from_iterable(local_specs))
         self._parameter_shapes = {spec.name: spec.shape for spec in specs}
-        whole = Layout.of([spec.whole for spec in chain.from_iterable(declared)])
-        ties = Ties.of(own, [chunk.layers for chunk in self.chunks])
+        full_layout = Layout.of([spec.whole for spec in chain.from_iterable(declared)])
+        ties = Ties.of(local_specs, [chunk.layers for chunk in self.chunks])
         self.parameters = FlatParameters(
-            specs, ops, dtype, compute_dtype=compute_dtype, whole=whole, ties=ties
+            specs, ops, dtype, compute_dtype=compute_dtype, whole=full_layout, ties=ties
         )
         self._tied = {
             layer.name: [spec.name for spec in specs if spec.tied]
-            for layer, specs in zip(self.layers, own, strict=True)
+            for layer, specs in zip(self.layers, local_specs, strict=True)
         }
         for layer in self.layers:
             layer.bind(ops, self.parameters, self.runtime)
         self.takes_ids = any(chunk.takes_ids for chunk in self.chunks)
-        self._describe(every, shapes)
+        self._describe(all_layers, shapes)
         self.defers_gradients = all(
             layer.defers_gradients or layer.name not in self.parameters.holders
             for layer in self.walk()
@@ -182,42 +197,42 @@ class Model:
         self.capturable = all(layer.capturable for layer in self.walk())
         self.recordable = not any(ties.shared) and all(layer.recordable for layer in self.walk())
 
-    def _describe(self, every: Sequence[Layer], shapes: Sequence[Shape]) -> None:
-        """What the whole model is, of which this may be a part."""
-        layers = [layer for one in every for layer in one.walk()]
+    def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
+        """Record the properties of the full model, of which this rank may hold a part."""
+        layers = [layer for top in all_layers for layer in top.walk()]
         self.ends = Ends(shapes[0], shapes[-1], any(layer.takes_ids for layer in layers))
-        self.field_dtypes = dict(every[0].field_dtypes) if every else {}
+        self.field_dtypes = dict(all_layers[0].field_dtypes) if all_layers else {}
         self.needs_collective = any(layer.needs_collective for layer in layers)
         self.always_collective = any(layer.always_collective for layer in layers)
 
     def admit(self, layers: Sequence[Layer], input_shape: Shape) -> Shape:
-        """Take samples of another shape too, with the same parameters: parts of the samples.
+        """Allow a second input shape, such as patches of a sample, with the same parameters.
 
         Args:
-            layers: The same layers, made for that shape.
+            layers: New instances of the model's layers, built for `input_shape`.
 
         Returns:
-            Shape of an output sample.
+            The shape of an output sample.
 
         Raises:
-            ShapeError: They would have other parameters.
+            ShapeError: The parameter shapes depend on the input shape.
         """
         layers = list(layers)
         fuse(layers)
         declared, shapes = declare_layers(layers, tuple(input_shape))
         for spec in chain.from_iterable(declared):
-            own = self._parameter_shapes.get(spec.name)
-            if own != spec.shape:
+            current = self._parameter_shapes.get(spec.name)
+            if current != spec.shape:
                 raise ShapeError(
-                    f"{spec.name} has the shape {own} for samples of shape {self.input_shape}, "
+                    f"{spec.name} has the shape {current} for samples of shape {self.input_shape}, "
                     f"but {spec.shape} for {tuple(input_shape)}",
-                    remedy="choose a model that is convolutional throughout",
+                    remedy="choose a fully convolutional model",
                 )
         self.accept(input_shape)
         return shapes[-1]
 
     def accept(self, shape: Shape) -> None:
-        """Let samples of another shape pass, for which the layers are known to be right."""
+        """Allow another input shape without checking it against the layers."""
         self._shapes.add(tuple(shape))
 
     @property
@@ -226,7 +241,7 @@ class Model:
         return self.layers[-2 if self.layers[-1].kind == LOSS else -1]
 
     def walk(self) -> Iterator[Layer]:
-        """All layers, including nested ones."""
+        """Yield all layers, including nested ones."""
         for layer in self.layers:
             yield from layer.walk()
 
@@ -236,14 +251,13 @@ class Model:
         """Compute the output of a batch.
 
         Args:
-            x: The batch, (n, *input_shape), or samples of another shape that was admitted. Views,
-                other floating-point dtypes, and host arrays for a GPU are copied. Several fields
-                are a `FieldBatch`, or rows of all their elements.
+            x: The batch, (n, *input_shape), or a shape that was passed to `admit`. Non-contiguous
+                arrays, other floating-point dtypes and host arrays for a GPU are copied. Pass
+                several fields as a `FieldBatch`, or flattened and concatenated into rows.
             train: Keep the activations until the backward pass has finished; several passes may be
-                in flight. Otherwise, and afterwards, the next forward pass may overwrite output
-                and activations.
-            until: Name of the layer whose output is wanted; None: the last.
-            chunk: Which of `chunks` the samples pass.
+                in flight. Otherwise the next forward pass may overwrite the output and activations.
+            until: Name of the layer whose output is returned. None runs all layers.
+            chunk: Index of the entry of `chunks` to run.
 
         Returns:
             The output and the backward pass, which can be called once. It takes the gradient of
@@ -252,7 +266,7 @@ class Model:
         Raises:
             ShapeError: The shape or the dtype of the samples does not fit the model.
         """
-        x = self._usable(x, takes_ids=self.chunks[chunk].takes_ids)
+        x = self._prepare_input(x, takes_ids=self.chunks[chunk].takes_ids)
         if tuple(x.shape[1:]) not in self._shapes:
             raise ShapeError(
                 f"the model takes samples of shape {self.input_shape}, but got "
@@ -260,8 +274,8 @@ class Model:
                 remedy="shard the data in the model's shape, or change the model",
             )
         self.parameters.refresh(train=train)
-        this = self._passes.begin(self.runtime.key, until)
-        self.runtime.activations = this.activations
+        current = self._passes.begin(self.runtime.key, until)
+        self.runtime.activations = current.activations
         steps: list[Backward] = []
         storage = self.parameters.storage
         start, stop = self.chunks[chunk].layers
@@ -272,29 +286,29 @@ class Model:
             if layer.name == until:
                 break
         if not train:
-            this.release()
+            current.release()
 
         def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
-            this.begin_backward()
-            before, self.runtime.key = self.runtime.key, this.key
-            self.runtime.activations = this.activations
+            current.begin_backward()
+            before, self.runtime.key = self.runtime.key, current.key
+            self.runtime.activations = current.activations
             self._clear_shared(chunk)
             try:
                 # layers overwrite the gradient that they receive
                 writable = getattr(dy.flags, "writeable", True)
                 return self._propagate(steps, dy if writable else dy.copy(), ready, start)
             finally:
-                if self.runtime.key == this.key:  # else `ready` has begun another pass
+                if self.runtime.key == current.key:  # else `ready` has begun another pass
                     self.runtime.key = before
                 if (later := self.runtime.later) is None:
-                    this.release()
+                    current.release()
                 else:
-                    later.append(this.release)
+                    later.append(current.release)
 
         return x, backward
 
     def _last_step(self, layer: Layer, step: Backward, y: Array) -> Backward:
-        """The backward pass of a layer, with a ReLU that the next one, which has not run, does."""
+        """Return a layer's backward, including a ReLU gradient fused into a skipped layer."""
         if not getattr(layer, "relu_gradient_is_fused", False):
             return step
 
@@ -305,7 +319,7 @@ class Model:
         return backward
 
     def _clear_shared(self, chunk: int) -> None:
-        """Zero the gradients that several layers add to, before the first of them does."""
+        """Zero the gradients of tied parameters before any layer accumulates into them."""
         names, later = self.parameters.ties.shared[chunk], self.runtime.later
 
         def clear() -> None:
@@ -337,8 +351,8 @@ class Model:
                 ready(slots[names[0]].start, slots[names[1]].stop)
         return gradient if first or self.input_gradient else None
 
-    def _usable(self, x: Any, *, takes_ids: bool) -> Array:
-        """`x` as layers need it: contiguous on the device, in the compute dtype, or int64 ids."""
+    def _prepare_input(self, x: Any, *, takes_ids: bool) -> Array:
+        """Return `x` as a contiguous device array in the compute dtype, or as int64 ids."""
         xp = self.ops.xp
         fields = self.layers[0].field_shapes if self.layers else None
         if isinstance(x, FieldBatch):
@@ -350,7 +364,7 @@ class Model:
         wanted = np.dtype(np.int64) if takes_ids else self.parameters.compute_dtype
         kinds = "iu" if takes_ids else "fiub"
         if given.dtype.kind not in kinds and given.dtype not in self.ops.half_types:
-            numbers = "ids (whole numbers)" if takes_ids else "real numbers"
+            numbers = "integer ids" if takes_ids else "real numbers"
             raise ShapeError(
                 f"the model takes {numbers}, but got {given.dtype}",
                 where=f"layer {self.layers[0].name}",
@@ -369,15 +383,16 @@ def _declare(
     input_gradient: bool,
     ends_early: bool,
 ) -> tuple[list[list[ParameterSpec]], list[Shape]]:
-    """As `declare_layers`, with patterns of `frozen` that are checked.
+    """Call `declare_layers` and validate the patterns in `frozen`.
 
-    Where backward passes do not end early, other ranks have layers and wait for their gradients.
+    In a pipeline (`ends_early` is False) the backward pass cannot stop at frozen layers, because
+    earlier stages wait for their gradients.
     """
-    found = declare_layers(layers, tuple(shape), input_gradient=input_gradient, frozen=frozen)
+    result = declare_layers(layers, tuple(shape), input_gradient=input_gradient, frozen=frozen)
     if frozen and not ends_early:
-        need_gradients(layers, found[0])
-    check_patterns(chain.from_iterable(found[0]), frozen)
-    return found
+        need_gradients(layers, result[0])
+    check_patterns(chain.from_iterable(result[0]), frozen)
+    return result
 
 
 def declare_layers(
@@ -387,29 +402,29 @@ def declare_layers(
     input_gradient: bool = False,
     frozen: Sequence[str] = (),
 ) -> tuple[list[list[ParameterSpec]], list[Shape]]:
-    """Name the layers of a model.
+    """Name the layers of a model and collect their parameters and shapes.
 
     Args:
         shape: Shape of an input sample.
-        input_gradient: The gradient of the input is wanted.
-        frozen: See `Model`.
+        input_gradient: Whether the gradient of the model's input is needed.
+        frozen: Names or patterns of frozen parameters.
 
     Returns:
-        The parameters of each layer, also tied ones; the shape of an input sample of each, and of
-        an output sample of the last.
+        The parameters of each layer (including tied ones), and the input shape of each layer
+        followed by the output shape of the model.
 
     Raises:
-        ConfigError: A parameter is tied to one that is not there.
+        ConfigError: A parameter is tied to a parameter that does not exist.
     """
     declared: list[list[ParameterSpec]] = []
     shapes = [shape]
     for layer, name in zip(layers, number_layers(layers), strict=True):
         layer.name = name
         output_shape = layer.output_shape(shapes[-1])
-        own = freeze((spec.inside(name) for spec in layer.declare(shapes[-1])), frozen)
-        check_tied(own, declared, name)
+        specs = freeze((spec.inside(name) for spec in layer.declare(shapes[-1])), frozen)
+        check_tied(specs, declared, name)
         layer.needs_input_gradient = input_gradient or any(map(_trained, declared))
-        declared.append(own)
+        declared.append(specs)
         shapes.append(output_shape)
     return declared, shapes
 
@@ -417,7 +432,7 @@ def declare_layers(
 def _chunks(
     parts: Sequence[range], shapes: Sequence[Shape], layers: Sequence[Layer]
 ) -> list[Chunk]:
-    """The chunks of a model that has some layers of a whole one."""
+    """Return one `Chunk` for each range of layers."""
     edges = [0, *accumulate(map(len, parts))]
     ids = [
         any(inner.takes_ids for index in part for inner in layers[index].walk()) for part in parts
@@ -433,7 +448,7 @@ def _trained(specs: Sequence[ParameterSpec]) -> list[str]:
 
 
 def _range(specs: Sequence[ParameterSpec]) -> tuple[str, str] | None:
-    """The first and the last trainable parameter of a layer."""
+    """Return the names of the first and last trainable parameter of a layer."""
     trained = _trained(specs)
     return (trained[0], trained[-1]) if trained else None
 
@@ -441,7 +456,7 @@ def _range(specs: Sequence[ParameterSpec]) -> tuple[str, str] | None:
 def _choose_types(
     ops: Ops, dtype: DTypeLike, compute_dtype: DTypeLike | None
 ) -> tuple[Ops, DTypeLike]:
-    """The backend as a model uses it, and the dtype of its activations."""
+    """Return the backend configured for the compute dtype, and the dtype of activations."""
     compute = np.dtype(dtype if compute_dtype is None else compute_dtype)
     _check_dtypes(ops, np.dtype(dtype), compute)
     return (ops.rounding(compute), dtype) if compute in ops.factor_types else (ops, compute)
@@ -449,12 +464,12 @@ def _choose_types(
 
 def _check_dtypes(ops: Ops, dtype: np.dtype[Any], compute: np.dtype[Any]) -> None:
     if dtype not in (np.float32, np.float64):
-        raise BackendError(f"no kernels for models of {dtype}", remedy="use float32 or float64")
+        raise BackendError(f"unsupported parameter dtype {dtype}", remedy="use float32 or float64")
     known = (*ops.half_types, *ops.factor_types)
     if compute != dtype and (dtype != np.float32 or compute not in known):
         remedy = (
             "use bfloat16 or float32 (train.precision); float16 needs a GPU (backend.name = "
-            "'cupy'), and 16 bits need float32 parameters"
+            "'cupy'), and mixed precision needs float32 parameters"
         )
         if dtype == np.float32 and ops.half_types:
             remedy = (

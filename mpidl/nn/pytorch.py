@@ -1,4 +1,4 @@
-"""PyTorch modules that compute with our kernels, and their weights back."""
+"""Conversion between PyTorch modules and models that run on mpidl's kernels."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ def from_torch(
     synchronized: bool = True,
     samples: Any = None,
 ) -> Model:
-    """Make a model of our layers that computes what a PyTorch module does, with its weights.
+    """Convert a PyTorch module, with its weights, to an equivalent model of mpidl's layers.
 
-    Outputs and gradients are first compared with those of the module, at several batch sizes.
+    Outputs and gradients are first verified against the module at several batch sizes.
 
     Args:
         module: A `torch.nn.Module` with one output; it is not changed.
-        shape: Shape of an input sample, channels last: (28, 28, 1) for images. Of several inputs
-            those by argument; the model takes rows then, with all elements of one input behind the
-            other.
-        ops: The backend; by default that of the first GPU, or of the processors.
-        synchronized: Let batch norms take their statistics over the batches of all ranks.
-        samples: Real samples for that comparison, as the model takes them: (n, *shape), or a
-            dictionary of such arrays. Random inputs of several scales are tried in any case.
+        shape: Shape of an input sample, channels last: (28, 28, 1) for images. For several inputs,
+            a mapping from argument name to shape; the model then takes rows in which the flattened
+            inputs are concatenated.
+        ops: The backend. Defaults to the first GPU if there is one, otherwise the CPU.
+        synchronized: Use synchronized batch norm, with statistics over all ranks.
+        samples: Real samples for the verification, (n, *shape), or a dictionary of such arrays.
+            Random inputs of several scales are always tested too.
 
     Raises:
-        ConfigError: An operation has no counterpart, Python code decides what a pass computes, or
-            the results differ. The message names the operation, attribute or line.
+        ConfigError: An operation is not supported, the computation depends on Python control flow
+            or state, or the results differ. The message names the operation, attribute or line.
     """
     load_extra("torch", "from_torch")
     from mpidl.nn.torch.convert.check import check_agreement
@@ -78,30 +78,30 @@ def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int
 
 
 def _inputs(shape: Sequence[int] | Mapping[str, Sequence[int]]) -> tuple[tuple[int, ...], Any]:
-    """Shape of a whole sample, and how the module takes it."""
+    """Return the shape of a packed sample, and its mapping to the module's arguments."""
     from mpidl.nn.torch.arguments import Arguments
 
     if not isinstance(shape, Mapping):
         return tuple(shape), Arguments()
-    fields = {name: tuple(one) for name, one in shape.items()}
+    fields = {name: tuple(size) for name, size in shape.items()}
     return (sum(map(math.prod, fields.values())),), Arguments(fields, tuple(fields))
 
 
 def to_torch(
     model: Model, module: Any, shape: Mapping[str, Sequence[int]] | None = None
 ) -> dict[str, Any]:
-    """The weights of a model under the names that they have in its module.
+    """Return the weights of a converted model as a `state_dict` of the PyTorch module.
 
     Args:
-        model: Made by `from_torch` of this module, or of another with the same operations.
+        model: The result of `from_torch` for this module, or for one with the same operations.
         module: The module; it is not changed.
-        shape: Shapes of several inputs, as `from_torch` got them.
+        shape: For several inputs, the shapes that were passed to `from_torch`.
 
     Returns:
         A `state_dict` for `module.load_state_dict`.
 
     Raises:
-        ConfigError: The model has other parameters.
+        ConfigError: The parameters of the model do not match the module.
     """
     load_extra("torch", "to_torch")
     from mpidl.nn.torch.convert.conversion import Conversion
@@ -114,8 +114,8 @@ def to_torch(
     names = [*model.parameters.slots, *model.parameters.state_slots]
     if set(names) != set(sources):
         raise ConfigError(
-            "the model has other parameters than this module",
+            "the parameters of the model do not match this module",
             where=title,
-            remedy="give the module that the model was made of",
+            remedy="pass the module from which the model was converted",
         )
     return ConvertedWeights(module, conversion.arguments, sources).state_dict(model)

@@ -1,4 +1,4 @@
-"""What layers declare as their parameters, and where these lie in the flat buffers."""
+"""Parameter declarations, initializers, and the layout of parameters in the flat buffers."""
 
 from __future__ import annotations
 
@@ -18,38 +18,36 @@ Initializer = Callable[[np.random.Generator, tuple[int, ...], int], NDArray[Any]
 
 
 def zeros(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
-    """All zero."""
     return np.zeros(shape)
 
 
 def he_normal(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
-    """Normal with standard deviation sqrt(2 / fan_in), before a ReLU (He et al., 2015)."""
+    """Draw from N(0, 2 / fan_in), for layers followed by a ReLU (He et al., 2015)."""
     return np.asarray(generator.standard_normal(shape) * np.sqrt(2.0 / fan_in))
 
 
 def lecun_normal(
     generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
 ) -> NDArray[Any]:
-    """Normal with standard deviation sqrt(1 / fan_in), without a ReLU (LeCun et al., 1998)."""
+    """Draw from N(0, 1 / fan_in), for layers without a ReLU (LeCun et al., 1998)."""
     return np.asarray(generator.standard_normal(shape) * np.sqrt(1.0 / fan_in))
 
 
 def ones(generator: np.random.Generator, shape: tuple[int, ...], fan_in: int) -> NDArray[Any]:
-    """All one."""
     return np.ones(shape)
 
 
 def small_normal(
     generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
 ) -> NDArray[Any]:
-    """Normal with standard deviation 0.02 (Radford et al., 2019)."""
+    """Draw normal values with standard deviation 0.02 (Radford et al., 2019)."""
     return np.asarray(generator.standard_normal(shape) * 0.02)
 
 
 def fan_uniform(
     generator: np.random.Generator, shape: tuple[int, ...], fan_in: int
 ) -> NDArray[Any]:
-    """Uniform in +- sqrt(1 / fan_in), usual for recurrent layers."""
+    """Draw uniform values within +-sqrt(1 / fan_in), as is usual for recurrent layers."""
     return np.asarray(generator.uniform(-1, 1, shape) * np.sqrt(1.0 / fan_in))
 
 
@@ -68,15 +66,16 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class ParameterPart:
-    """A range along one axis of a parameter.
+    """The shard of a model-parallel parameter that one rank holds: a range along one axis.
 
     Attributes:
-        view: Another shape of the whole parameter, which has the axis that is cut: (width, 3,
-            heads, dim) for (width, 3 * width).
-        axis: The axis of `view` that is cut.
-        start: The first index that belongs to the part.
-        stop: The index behind the last one of the part.
-        among: Axis of the mesh whose ranks have the other parts, see `mpidl.parallel.mesh`.
+        whole: Shape of the full parameter.
+        view: The full parameter reshaped to expose the sharded axis, for example (width, 3, heads,
+            dim) for (width, 3 * width).
+        axis: The sharded axis of `view`.
+        start: First index of the shard along that axis.
+        stop: End index of the shard (exclusive).
+        among: The mesh axis over which the parameter is sharded; see `mpidl.parallel.mesh`.
     """
 
     whole: Shape
@@ -88,35 +87,34 @@ class ParameterPart:
 
     @property
     def size(self) -> int:
-        """Number of elements of the part."""
         return math.prod(self.whole) // max(self.view[self.axis], 1) * (self.stop - self.start)
 
     def take(self, whole: Any) -> Any:
-        """The part of an array that has the shape of the whole parameter, flat."""
+        """Return this shard of a full-size array, flattened."""
         cut = (slice(None),) * self.axis + (slice(self.start, self.stop),)
         return whole.reshape(self.view)[cut].reshape(-1)
 
     def put(self, part: Any, whole: Any) -> None:
-        """Write a part, of any shape, to its place in the whole, which is contiguous."""
+        """Write a shard of any shape into its position in a contiguous full-size array."""
         cut = (slice(None),) * self.axis + (slice(self.start, self.stop),)
         place = whole.reshape(self.view)[cut]
         place[...] = part.reshape(place.shape)
 
     @cached_property
     def _steps(self) -> tuple[int, int]:
-        """Elements of one index of the axis, and of all of them."""
+        """The number of elements per index of the sharded axis, and per whole axis."""
         inner = math.prod(self.view[self.axis + 1 :])
         return inner, inner * self.view[self.axis]
 
     def count_before(self, element: int) -> int:
-        """How many of the first `element` elements of the whole parameter the part has."""
+        """Return how many of the parameter's first `element` elements are in this shard."""
         inner, row = self._steps
         rows, rest = divmod(element, row)
         width = (self.stop - self.start) * inner
         return rows * width + min(max(rest - self.start * inner, 0), width)
 
     def contains(self, start: int, stop: int) -> NDArray[np.bool_]:
-        """Which of the elements [start, stop) of the whole parameter the part has."""
+        """Return a mask of the parameter's elements [start, stop) that are in this shard."""
         inner, row = self._steps
         index = np.arange(start, stop) % row // inner
         return (self.start <= index) & (index < self.stop)
@@ -128,22 +126,22 @@ ALIGNMENT = 16  # elements: each float32 parameter starts on a 64-byte line
 @with_former_names
 @dataclass(frozen=True)
 class ParameterSpec:
-    """What a layer declares.
+    """The declaration of one parameter of a layer.
 
     Attributes:
-        name: Unique within the layer.
-        init: The initializer (see mpidl.nn.specs).
-        fan_in: Number of inputs of an output, for the initializer.
-        trainable: False for state without gradient, such as running means; it lies in a buffer of
-            its own.
-        exact: Layers use it in full precision where they multiply with 16-bit copies of others;
-            vectors always are.
-        slab: Which part of a parameter this is that several ranks divide; None: a whole one.
-        tied: It belongs to a layer before this one, and the name is that in the model (see
-            `mpidl.nn.tied`).
-        draw: Gives the initial values for a seed, in place of the initializer.
-        frozen: It would be trainable, but is to stay as it is.
-        on_demand: Its layer gathers it from the shards of ZeRO when an operation reads it.
+        name: Name of the parameter, unique within the layer.
+        shape: Shape of the parameter, or of the local shard.
+        init: Name of the initializer, a key of `mpidl.nn.specs.INITIALIZERS`.
+        fan_in: Number of inputs per output, for the initializer.
+        trainable: False for state without a gradient, such as running means, which is stored in a
+            separate buffer.
+        exact: Use the parameter in full precision under mixed precision. Vectors always are.
+        slab: The local shard of a model-parallel parameter, or None if it is not sharded.
+        tied: Whether an earlier layer owns the parameter. `name` is then its full name in the
+            model.
+        draw: Function that returns the initial values for a seed. Overrides `init`.
+        frozen: Whether a normally trainable parameter is excluded from training.
+        on_demand: Whether the layer gathers the parameter from its ZeRO shards when it is read.
     """
 
     name: str
@@ -159,48 +157,48 @@ class ParameterSpec:
     on_demand: bool = False
 
     def inside(self, layer: str) -> ParameterSpec:
-        """As the layer declares it that this one is in."""
+        """Return the spec with its name prefixed by the name of the enclosing layer."""
         return self if self.tied else replace(self, name=f"{layer}.{self.name}")
 
     @property
     def whole(self) -> ParameterSpec:
-        """The parameter that this is a part of."""
+        """The spec of the full, unsharded parameter."""
         return self if self.slab is None else replace(self, shape=self.slab.whole, slab=None)
 
     @property
     def has_copy(self) -> bool:
-        """Whether a 16-bit copy of it is made where the model computes with one."""
+        """Whether mixed precision keeps a 16-bit copy of the parameter."""
         return (self.trainable or self.frozen) and not self.exact and len(self.shape) > 1
 
     @property
     def size(self) -> int:
-        """Number of elements."""
         return int(np.prod(self.shape, dtype=np.int64))
 
 
 @dataclass(frozen=True)
 class Slot:
-    """Where a parameter lies in the flat buffer: elements [start, stop)."""
+    """The position of a parameter in a flat buffer: elements [start, stop)."""
 
     spec: ParameterSpec
     start: int
     stop: int
 
     def view(self, flat: Array) -> Array:
-        """Its elements of a flat buffer, in the shape of the parameter."""
+        """Return the parameter's elements of a flat buffer, in the parameter's shape."""
         return flat[self.start : self.stop].reshape(self.spec.shape)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where all parameters and state of a model lie.
+    """The positions of all parameters and state of a model in the flat buffers.
 
     Attributes:
-        slots: Place of each parameter in the flat buffer.
-        length: Length of that buffer.
-        state_slots: Place of what is not trainable in a buffer of its own; frozen ones are last.
-        state_length: Length of that buffer.
-        names: All of them, in an order that does not depend on what is frozen.
+        slots: Position of each trainable parameter in the parameter buffer.
+        length: Length of the parameter buffer.
+        state_slots: Position of each non-trainable array in the state buffer. Frozen parameters
+            come last.
+        state_length: Length of the state buffer.
+        names: Names of all parameters and state, in an order that freezing does not change.
     """
 
     slots: dict[str, Slot]
@@ -211,20 +209,20 @@ class Layout:
 
     @cached_property
     def numbers(self) -> dict[str, int]:
-        """The place of each among the names."""
+        """The index of each name in `names`."""
         return {name: number for number, name in enumerate(self.names)}
 
     @property
     def count(self) -> int:
-        """Number of parameters, padding not counted."""
+        """The number of trainable elements, excluding padding."""
         return sum(slot.spec.size for slot in self.slots.values())
 
     @classmethod
     def of(cls, specs: Sequence[ParameterSpec]) -> Layout:
-        """The layout of parameters, in the order of the layers; tied ones lie in one place."""
-        own = [spec for spec in specs if not spec.tied]
-        trained = [spec for spec in own if spec.trainable or spec.frozen]
-        state = [spec for spec in own if not spec.trainable and not spec.frozen]
+        """Lay out parameters in layer order. Tied parameters are stored once."""
+        untied = [spec for spec in specs if not spec.tied]
+        trained = [spec for spec in untied if spec.trainable or spec.frozen]
+        state = [spec for spec in untied if not spec.trainable and not spec.frozen]
         return cls(
             *_lay_out([spec for spec in trained if not spec.frozen]),
             *_lay_out([*state, *(spec for spec in trained if spec.frozen)]),
@@ -232,37 +230,37 @@ class Layout:
         )
 
     def thaw(self) -> Layout:
-        """The layout if nothing was frozen."""
-        every = self.slots | self.state_slots
-        specs = [every[name].spec for name in self.names]
+        """Return the layout that the model would have without frozen parameters."""
+        slots = self.slots | self.state_slots
+        specs = [slots[name].spec for name in self.names]
         return Layout.of(
-            [replace(one, trainable=one.trainable or one.frozen, frozen=False) for one in specs]
+            [replace(spec, trainable=spec.trainable or spec.frozen, frozen=False) for spec in specs]
         )
 
     @property
     def frozen(self) -> dict[str, Slot]:
-        """What is frozen, in the buffer of what is not trainable."""
+        """The slots of the frozen parameters in the state buffer."""
         return {name: slot for name, slot in self.state_slots.items() if slot.spec.frozen}
 
     @property
     def statistics(self) -> int:
-        """Elements of that buffer before what is frozen."""
+        """The number of elements of the state buffer that precede the frozen parameters."""
         return min([slot.start for slot in self.frozen.values()], default=self.state_length)
 
 
 def layers_of(names: Iterable[str]) -> frozenset[str]:
-    """The layers, also outer ones, that parameters of these names belong to."""
-    found: set[str] = set()
+    """Return the names of all layers, including enclosing ones, that hold these parameters."""
+    layers: set[str] = set()
     for name in names:
         layer = name.rpartition(".")[0]
-        while layer and layer not in found:
-            found.add(layer)
+        while layer and layer not in layers:
+            layers.add(layer)
             layer = layer.rpartition(".")[0]
-    return frozenset(found)
+    return frozenset(layers)
 
 
 def _lay_out(specs: Sequence[ParameterSpec]) -> tuple[dict[str, Slot], int]:
-    """Where each lies, and the length of all."""
+    """Return an aligned slot for each parameter, and the total length."""
     slots: dict[str, Slot] = {}
     end = 0
     for spec in specs:

@@ -17,15 +17,17 @@ if TYPE_CHECKING:
 
 
 class Storage(ABC):
-    """Memory for the values and gradients of a model.
+    """The memory that holds the parameter values and gradients of a model.
+
+    The default is `WholeStorage`. ZeRO supplies a sharded implementation.
 
     Attributes:
-        values: (n,) of the whole model; (0,) where they do not lie on this rank for good.
-        gradients: (n,) or (0,), likewise.
-        message: The gradients and the spare elements behind them, contiguous.
-        gathers_in_passes: Whether the ranks gather parameters together in the middle of a pass.
-            Then all of them run the same number of passes, and an error on one cannot wait for the
-            end of the step: the others wait in the pass.
+        values: All parameter values, (n,). Empty if they are sharded.
+        gradients: All gradients, (n,). Empty if they are sharded.
+        message: The gradients followed by spare elements, as one contiguous array.
+        gathers_in_passes: Whether ranks all-gather parameters during a pass. All ranks must then
+            run the same number of passes, and an error cannot be deferred to the end of the step,
+            because the other ranks would block in the pass.
     """
 
     values: Array
@@ -35,15 +37,15 @@ class Storage(ABC):
 
     @abstractmethod
     def value(self, slot: Slot) -> Array:
-        """The values of a parameter, in its shape."""
+        """Return the values of a parameter, in its shape."""
 
     @abstractmethod
     def gradient(self, slot: Slot) -> Array:
-        """The gradient of a parameter, in its shape."""
+        """Return the gradient of a parameter, in its shape."""
 
     @abstractmethod
     def gradient_range(self, start: int, stop: int) -> list[Array]:
-        """Where the gradients [start, stop) lie, once backward has written them."""
+        """Return views of the gradients [start, stop) after backward has written them."""
 
     def assign(self, slot: Slot, values: Array) -> None:
         """Set a parameter, or the part of it that this rank stores."""
@@ -54,42 +56,39 @@ class Storage(ABC):
         return nullcontext()
 
     def enter(self, layer: str, *tied: str) -> None:
-        """A pass comes to a layer of the model itself (not one inside another).
+        """Prepare for a pass through a top-level layer.
 
         Args:
-            tied: Parameters of other layers that it uses too.
+            tied: Parameters of other layers that the layer also uses.
         """
 
 
 class WholeStorage(Storage):
-    """Everything in the memory of this rank, or in memory that it shares with others.
+    """Unsharded storage, in this rank's private memory or in shared memory.
 
     Args:
-        values: (n,).
-        message: (n + spare,).
+        values: The parameter buffer, (n,).
+        message: The gradient buffer followed by spare elements, (n + spare,).
     """
 
     def __init__(self, values: Array, message: Array) -> None:
         self.values = values
         self.message = message
         self.gradients = message[: values.size]
-        self._values: dict[str, Array] = {}  # views, by parameter: layers ask in every pass
+        self._values: dict[str, Array] = {}  # cached views, by parameter name
         self._gradients: dict[str, Array] = {}
 
     def value(self, slot: Slot) -> Array:
-        """A view."""
         view = self._values.get(slot.spec.name)
         if view is None:
             view = self._values[slot.spec.name] = slot.view(self.values)
         return view
 
     def gradient(self, slot: Slot) -> Array:
-        """A view."""
         view = self._gradients.get(slot.spec.name)
         if view is None:
             view = self._gradients[slot.spec.name] = slot.view(self.gradients)
         return view
 
     def gradient_range(self, start: int, stop: int) -> list[Array]:
-        """One view."""
         return [self.gradients[start:stop]]

@@ -1,7 +1,7 @@
-"""Tied parameters: one that several layers use, as the embedding and the outputs of most GPTs.
+"""Tied parameters, such as the weight that the embedding and output layer of a GPT share.
 
-It belongs to the first of these layers. The others declare it under its name in the model, with
-`ParameterSpec.tied`. All add their gradients.
+The first layer that uses a tied parameter owns it. Later layers declare it under its full name with
+`ParameterSpec.tied`. All layers accumulate into its gradient.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class TiedCopy:
-    """A copy of a parameter for layers that lie in another stage than the one that has it.
+    """A local copy of a tied parameter that another pipeline stage owns.
 
     Attributes:
-        value: What layers compute with; it is renewed before each step.
-        gradient: What these layers have added since it was given back.
+        value: The values, refreshed before each step.
+        gradient: The gradient accumulated since it was last sent to the owner.
     """
 
     value: Array
@@ -33,13 +33,13 @@ class TiedCopy:
 
 @dataclass(frozen=True)
 class Ties:
-    """Which parameters of a model several layers use.
+    """The tied parameters of a model, per chunk.
 
     Attributes:
-        shared: For each chunk of the model, those that several of its layers use. Their gradients
-            are zeroed before a backward pass, so that each layer can add to them.
-        lent: For each chunk, those that it uses and another rank has. Where several chunks do, they
-            are with the first: backward passes come to it last.
+        shared: For each chunk, the parameters that several of its layers use. Their gradients are
+            zeroed before a backward pass, so that each layer can accumulate into them.
+        lent: For each chunk, the tied parameters that another rank owns. A parameter that several
+            chunks use is listed with the first, which the backward pass reaches last.
     """
 
     shared: tuple[tuple[str, ...], ...] = ()
@@ -49,15 +49,15 @@ class Ties:
     def of(
         cls, declared: Sequence[Sequence[ParameterSpec]], chunks: Iterable[tuple[int, int]]
     ) -> Ties:
-        """Those of the layers of a rank.
+        """Collect the tied parameters of the layers on this rank.
 
         Args:
-            chunks: The first layer of each chunk, and the one behind its last.
+            chunks: The layer range [start, stop) of each chunk.
 
         Raises:
-            ConfigError: The rank has the parameter in another chunk.
+            ConfigError: Another chunk on this rank owns a tied parameter.
         """
-        own = {spec.name for spec in chain.from_iterable(declared) if not spec.tied}
+        owned = {spec.name for spec in chain.from_iterable(declared) if not spec.tied}
         shared: list[tuple[str, ...]] = []
         lent: dict[str, None] = {}
         borrowed: list[tuple[ParameterSpec, ...]] = []
@@ -65,11 +65,12 @@ class Ties:
             specs = list(chain.from_iterable(declared[start:stop]))
             here = {spec.name for spec in specs if not spec.tied}
             tied = {spec.name: spec for spec in specs if spec.tied}
-            for name in tied.keys() & (own - here):
+            for name in tied.keys() & (owned - here):
                 raise ConfigError(
                     f"layers that are tied by {name} are in two stages of the same rank",
                     setting="parallel.chunks",
-                    remedy="set parallel.chunks = 1, or cut the model otherwise (parallel.cut_at)",
+                    remedy="set parallel.chunks = 1, or choose other stage boundaries "
+                    "(parallel.cut_at)",
                 )
             shared.append(tuple(name for name in tied if name in here))
             borrowed.append(tuple(s for name, s in tied.items() if name not in {*here, *lent}))
@@ -80,31 +81,31 @@ class Ties:
 def check_tied(
     specs: Iterable[ParameterSpec], before: Sequence[Sequence[ParameterSpec]], layer: str
 ) -> None:
-    """Refuse a tied parameter that no layer before this one has, or has otherwise.
+    """Check that an earlier layer owns each tied parameter, with the same shape and sharding.
 
     Args:
-        before: What those before it do.
+        before: The parameters of each earlier layer.
 
     Raises:
-        ConfigError: On all ranks.
+        ConfigError: The check fails. Raised on all ranks.
     """
     for spec in specs:
         if not spec.tied:
             continue
-        known = {one.name: one for one in chain.from_iterable(before) if not one.tied}
-        own = known.get(spec.name)
-        if own is None:
+        known = {other.name: other for other in chain.from_iterable(before) if not other.tied}
+        original = known.get(spec.name)
+        if original is None:
             raise ConfigError(
-                f"it is tied to {spec.name}, which no layer before it has",
+                f"the layer is tied to {spec.name}, which no earlier layer declares",
                 where=f"layer {layer}",
-                remedy="put the layer that it is tied to into the same model, before this one and "
-                "not inside the same layer",
+                remedy="place the layer that owns the parameter earlier in the same model, in a "
+                "different top-level layer",
                 agreed=True,
             )
-        if (own.shape, own.slab) != (spec.shape, spec.slab):
+        if (original.shape, original.slab) != (spec.shape, spec.slab):
             raise ConfigError(
-                f"it is tied to {spec.name}, but the ranks divide the two otherwise",
+                f"the layer is tied to {spec.name}, but the two are sharded differently",
                 where=f"layer {layer}",
-                remedy="leave both out of the rules of the model (split)",
+                remedy="remove both layers from the model's sharding rules (split)",
                 agreed=True,
             )

@@ -1,4 +1,4 @@
-"""A model that goes on from its own outputs: unrolled over several steps in time."""
+"""Autoregressive rollout of a model over several time steps, with backpropagation through time."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ Shape = tuple[int, ...]
 
 
 class Forward(Protocol):
-    """What a step or an evaluation passes samples through: a model, or a model unrolled."""
+    """The interface of a `Model` or `Unrolled` model that training and evaluation call."""
 
     output_shape: Shape
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """See `Model.forward`."""
+        """Compute the output of a batch; see `Model.forward`."""
 
 
 class Unrolled:
-    """A model of the next frame, whose outputs become its inputs again (n, steps, *frame).
+    """A next-frame model that is applied autoregressively, with outputs (n, steps, *frame).
 
-    Backpropagation goes through all steps: each pass gives the gradient of its input to the
-    outputs that the input was made of. Layers write parameter gradients, so those of the passes
-    are added up in a buffer of the size of the model; they are final in the last pass. Random masks
-    are the same in all steps.
+    Backpropagation goes through all steps: the input gradient of each step is added to the output
+    gradients of the earlier steps that produced the input. Layers overwrite parameter gradients, so
+    these are accumulated in an extra buffer of the size of the model and become final in the last
+    backward pass. Random masks are the same in all steps.
 
     Args:
-        model: From the last frames, (n, ..., history * channels) with the newest at the end, to
-            the next, (n, ..., channels). To train it over several steps it must be a model with
-            `input_gradient`. Further input channels follow the frames: static ones, then forcings.
-        steps: Frames that follow one another.
-        history: Frames of an input.
-        forcings: Number of the last input channels, which are known in advance for each step.
+        model: Maps the latest frames (n, ..., history * channels), newest last, to the next frame
+            (n, ..., channels). Static channels and then forcings may follow the frames. Training
+            over several steps requires `input_gradient=True`.
+        steps: Number of frames to predict.
+        history: Number of frames in one input.
+        forcings: Number of trailing input channels that are known in advance for each step.
 
     Attributes:
-        output_shape: (steps, ..., channels).
+        output_shape: Shape of an output sample, (steps, ..., channels).
     """
 
     def __init__(self, model: Model, steps: int, history: int = 1, forcings: int = 0) -> None:
@@ -55,16 +55,16 @@ class Unrolled:
         self._sum: Array | None = None  # parameter gradients of the passes so far
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """Compute the frames that follow.
+        """Predict the next `steps` frames.
 
         Args:
             x: Inputs of the first step, (n, *model.input_shape), with the forcings of each later
-                step as further channels.
-            train: Keep what the backward pass needs.
+                step appended as channels.
+            train: Keep the activations for the backward pass.
 
         Returns:
-            Outputs (n, *output_shape), valid until the next call, and the backward pass. That
-            returns nothing but the gradients of parameters.
+            The outputs (n, *output_shape), valid until the next call, and the backward pass, which
+            computes only parameter gradients.
         """
         passes: list[ModelBackward] = []
         shape = (len(x), *self.output_shape)
@@ -90,7 +90,7 @@ class Unrolled:
         return outputs, backward_all
 
     def _shift(self, x: Array, frame: Array, number: int) -> Array:
-        """The input of the next step: without the oldest frame, with `frame` as the newest."""
+        """Return the next input: drop the oldest frame and append `frame`."""
         following = self._space.get(f"x{number}", x.shape, frame.dtype)
         channels = frame.shape[-1]
         end = self.history * channels
@@ -108,20 +108,20 @@ class Unrolled:
             return
         gradient = self._space.get("gradient", dy.shape, dy.dtype)
         gradient[...] = dy
-        own = self._space.get("own", (len(dy), *self.model.output_shape), dy.dtype)
+        dframe = self._space.get("own", (len(dy), *self.model.output_shape), dy.dtype)
         for step in reversed(range(self.steps)):
-            own[...] = gradient[:, step]
-            dx = passes[step](own, self._collector(step, ready))
+            dframe[...] = gradient[:, step]
+            dx = passes[step](dframe, self._collector(step, ready))
             if step:
-                self._pass_on(dx, gradient, step)
+                self._add_input_gradient(dx, gradient, step)
 
-    def _pass_on(self, dx: Array | None, gradient: Array, step: int) -> None:
-        """Add the gradient of the input of a step to those of the outputs that it was made of."""
+    def _add_input_gradient(self, dx: Array | None, gradient: Array, step: int) -> None:
+        """Add a step's input gradient to the gradients of the frames in its history."""
         if dx is None:
             raise ShapeError(
                 "the model does not compute the gradient of its input",
                 where="model",
-                remedy="build it with input_gradient=True; models of ids cannot be unrolled",
+                remedy="build it with input_gradient=True; token models cannot be unrolled",
             )
         channels = self.model.output_shape[-1]
         for index in range(self.history):
@@ -130,7 +130,7 @@ class Unrolled:
                 gradient[:, source] += dx[..., index * channels : (index + 1) * channels]
 
     def _collector(self, step: int, ready: GradientsReady | None) -> GradientsReady:
-        """Adds up what the pass of a step has written, as soon as each layer has."""
+        """Return a callback that accumulates a step's parameter gradients layer by layer."""
         parameters = self.model.parameters
         if self._sum is None:
             self._sum = parameters.ops.xp.zeros(parameters.length, parameters.dtype)
@@ -154,7 +154,7 @@ class Unrolled:
 
 
 class FrameLoss(Loss):
-    """The mean of the losses of the frames of a sample, (n, frames, ...)."""
+    """A loss that averages a per-frame loss over the frames of samples (n, frames, ...)."""
 
     targets = "values"
 
@@ -166,9 +166,9 @@ class FrameLoss(Loss):
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if output_shape[:1] != target_shape[:1]:
             raise ShapeError(
-                f"{output_shape[0]} frames are compared with {target_shape[0]}",
+                f"expected {output_shape[0]} target frames, got {target_shape[0]}",
                 where="loss",
-                remedy="give as many target frames as the model is unrolled for",
+                remedy="pass one target frame per unrolled step",
             )
         self.frame.check(output_shape[1:], target_shape[1:])
 
@@ -182,13 +182,13 @@ class FrameLoss(Loss):
         frames = outputs.shape[1]
         rows = outputs.reshape(-1, *outputs.shape[2:])
         self.frame.gradient_scale = self.gradient_scale
-        found = self.frame.compute(
+        result = self.frame.compute(
             rows, targets.reshape(len(rows), *targets.shape[2:]), scale / frames
         )
         return LossResult(
-            found.gradient.reshape(outputs.shape),
+            result.gradient.reshape(outputs.shape),
             len(outputs),
-            found.losses,
-            found.elements_per_sample * frames,
-            weight=found.weight,
+            result.losses,
+            result.elements_per_sample * frames,
+            weight=result.weight,
         )

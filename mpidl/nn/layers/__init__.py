@@ -1,1 +1,1 @@
-"""Layers, one family a file."""
+"""The built-in layers, grouped by family."""

@@ -15,20 +15,20 @@ def check_activation(name: str) -> None:
     """Check that there is a kernel for an activation function.
 
     Raises:
-        ConfigError: There is none of that name.
+        ConfigError: The name is unknown.
     """
     if name not in ACTIVATIONS:
         raise ConfigError(f"unknown activation {name!r}", remedy=nearest(name, ACTIVATIONS))
 
 
 class Activation(Layer):
-    """y = act(x), elementwise.
+    """An elementwise activation function, y = act(x).
 
     Args:
         name: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
 
     Attributes:
-        feeds_dense: See `mpidl.nn.Dense`.
+        feeds_dense: Whether a `Dense` layer is the only consumer of the output.
     """
 
     kind = "activation"
@@ -46,19 +46,21 @@ class Activation(Layer):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         activations = self.runtime.activations
-        lent = activations.activated_before(x)
-        if lent is not None and lent.kind == self.function == "relu":
-            y = x  # the product before has applied it
+        fused = activations.activated_before(x)
+        if fused is not None and fused.kind == self.function == "relu":
+            y = x  # the preceding matmul has already applied the ReLU
         else:
-            y, lent = self.workspace.get("y", x.shape, x.dtype), None
+            y, fused = self.workspace.get("y", x.shape, x.dtype), None
             self.ops.act_forward(x, y, self.function)
             if train and self.feeds_dense and self.function in self.ops.fused_gradients:
-                # what products take of a ReLU comes from a product alone
+                # Only a matmul can produce the mask that a fused ReLU backward needs.
                 rows = x.reshape(-1, x.shape[-1])
-                lent = None if self.function == "relu" else activations.lend(y, self.function, rows)
+                fused = (
+                    None if self.function == "relu" else activations.lend(y, self.function, rows)
+                )
 
         def backward(dy: Array) -> Array:
-            if lent is None or not lent.is_passed:
+            if fused is None or not fused.is_passed:
                 self.ops.act_backward(dy, x, y, dy, self.function)
             return dy
 
@@ -66,7 +68,7 @@ class Activation(Layer):
 
 
 class ReLU(Activation):
-    """y = max(x, 0), elementwise."""
+    """The rectified linear unit, y = max(x, 0)."""
 
     kind = "relu"
     recordable = True
@@ -115,11 +117,11 @@ class Dropout(Layer):
 
     Args:
         rate: Probability of dropping an element, in [0, 1).
-        whole: What is dropped as a whole: "channels" of a sample (Tompson et al., 2015), "samples"
-            (stochastic depth: Huang et al., 2016), or nothing ("").
+        whole: The unit that is dropped: "channels" (spatial dropout, Tompson et al., 2015),
+            "samples" (stochastic depth, Huang et al., 2016), or "" for single elements.
 
     Raises:
-        ConfigError: There is no such rate, or no such whole.
+        ConfigError: `rate` or `whole` is invalid.
     """
 
     kind = "dropout"
@@ -127,9 +129,13 @@ class Dropout(Layer):
 
     def __init__(self, rate: float = 0.1, *, whole: str = "") -> None:
         if not 0 <= rate < 1:
-            raise ConfigError(f"the dropout rate is {rate}", remedy="choose one in [0, 1)")
+            raise ConfigError(
+                f"the dropout rate must be in [0, 1), got {rate}", remedy="choose a valid rate"
+            )
         if whole not in WHOLES:
-            raise ConfigError(f"dropout of whole {whole!r}", remedy=nearest(whole, WHOLES))
+            raise ConfigError(
+                f"unknown dropout unit whole={whole!r}", remedy=nearest(whole, WHOLES)
+            )
         super().__init__()
         self.recordable = not whole
         self.rate = rate
@@ -163,7 +169,7 @@ class Dropout(Layer):
 
 
 class Clip(Layer):
-    """y = min(max(x, low), high), elementwise; from 0 to 6 it is ReLU6.
+    """Elementwise clamping, y = min(max(x, low), high). The defaults give ReLU6.
 
     Args:
         low: The smallest output.

@@ -14,7 +14,7 @@ from mpidl.nn.specs import ParameterSpec
 
 
 class Heads(NamedTuple):
-    """Arrays over tokens and heads, (n, t, heads, dim): of activations or of their gradients."""
+    """Queries, keys and values, or their gradients, each of shape (n, t, heads, dim)."""
 
     q: Array
     k: Array
@@ -22,28 +22,28 @@ class Heads(NamedTuple):
 
 
 class Attention:
-    """Lets queries meet keys and values: those of the same rank.
+    """Scaled dot-product attention over the tokens on this rank.
 
-    `mpidl.parallel.layers.ring` does so among ranks that have different tokens.
+    Ring attention overrides it for sequences that are sharded over ranks.
     """
 
     def forward(self, ops: Ops, x: Heads, out: Array, lse: Array, *, causal: bool) -> None:
-        """See `mpidl.backend.contract.sequence.SequenceOps.attention_forward`."""
+        """Write the attention output to `out` and the log-sum-exp of the scores to `lse`."""
         ops.attention_forward(*x, out, lse, scale=x.q.shape[-1] ** -0.5, causal=causal)
 
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
     ) -> None:
-        """See `mpidl.backend.contract.sequence.SequenceOps.attention_backward`."""
+        """Write the gradients of queries, keys and values to `dx`."""
         scale = x.q.shape[-1] ** -0.5
         ops.attention_backward(dout, *x, out, lse, *dx, scale=scale, causal=causal)
 
 
 class DroppedAttention(Attention):
-    """Drops weights of keys, for which all of them have to be in memory.
+    """Attention with dropout on the weights. Materializes the full attention matrix.
 
     Args:
-        layer: Has the rate and the memory.
+        layer: The layer that supplies the dropout rate and the workspace.
     """
 
     def __init__(self, layer: SelfAttention) -> None:
@@ -54,37 +54,37 @@ class DroppedAttention(Attention):
         ops.dropout(x, out, 1 - self._layer.rate, key, self._layer.number * STREAMS)
 
     def forward(self, ops: Ops, x: Heads, out: Array, lse: Array, *, causal: bool) -> None:
-        q, k, v = (one.transpose(0, 2, 1, 3) for one in x)  # (n, heads, t, dim)
+        q, k, v = (array.transpose(0, 2, 1, 3) for array in x)  # (n, heads, t, dim)
         n, heads, tokens, dim = q.shape
         memory, shape = self._layer.workspace, (n, heads, tokens, k.shape[2])
-        shares = memory.get("shares", shape, q.dtype)
+        weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        ops.xp.matmul(q, k.transpose(0, 1, 3, 2), out=shares)
-        ops.xp.multiply(shares, dim**-0.5, out=shares)
+        ops.xp.matmul(q, k.transpose(0, 1, 3, 2), out=weights)
+        ops.xp.multiply(weights, dim**-0.5, out=weights)
         if causal:
-            later = ops.xp.triu(ops.xp.ones(shape[2:], bool), 1 + shape[3] - tokens)
-            shares[:, :, later] = -np.inf
-        rows = shares.reshape(n * heads * tokens, shape[3])
+            future = ops.xp.triu(ops.xp.ones(shape[2:], bool), 1 + shape[3] - tokens)
+            weights[:, :, future] = -np.inf
+        rows = weights.reshape(n * heads * tokens, shape[3])
         ops.softmax_forward(rows, rows)
-        self._drop(ops, shares, kept)
+        self._drop(ops, weights, kept)
         out[...] = ops.xp.matmul(kept, v).transpose(0, 2, 1, 3)
 
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
     ) -> None:
-        q, k, v, given = (one.transpose(0, 2, 1, 3) for one in (*x, dout))
-        shape, memory, turn = (*q.shape[:3], k.shape[2]), self._layer.workspace, (0, 1, 3, 2)
-        shares = memory.get("shares", shape, q.dtype)
+        q, k, v, dmixed = (array.transpose(0, 2, 1, 3) for array in (*x, dout))
+        shape, memory, swap = (*q.shape[:3], k.shape[2]), self._layer.workspace, (0, 1, 3, 2)
+        weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        dx.v[...] = ops.xp.matmul(kept.transpose(turn), given).transpose(0, 2, 1, 3)
-        slope = memory.passing("slope", shape, q.dtype)
-        ops.xp.matmul(given, v.transpose(turn), out=slope)
-        self._drop(ops, slope, slope)
+        dx.v[...] = ops.xp.matmul(kept.transpose(swap), dmixed).transpose(0, 2, 1, 3)
+        dweights = memory.passing("slope", shape, q.dtype)
+        ops.xp.matmul(dmixed, v.transpose(swap), out=dweights)
+        self._drop(ops, dweights, dweights)
         rows = (-1, shape[3])
-        ops.softmax_backward(slope.reshape(rows), shares.reshape(rows), slope.reshape(rows))
-        ops.xp.multiply(slope, q.shape[3] ** -0.5, out=slope)
-        dx.q[...] = ops.xp.matmul(slope, k).transpose(0, 2, 1, 3)
-        dx.k[...] = ops.xp.matmul(slope.transpose(turn), q).transpose(0, 2, 1, 3)
+        ops.softmax_backward(dweights.reshape(rows), weights.reshape(rows), dweights.reshape(rows))
+        ops.xp.multiply(dweights, q.shape[3] ** -0.5, out=dweights)
+        dx.q[...] = ops.xp.matmul(dweights, k).transpose(0, 2, 1, 3)
+        dx.k[...] = ops.xp.matmul(dweights.transpose(swap), q).transpose(0, 2, 1, 3)
 
 
 class SelfAttention(Layer):
@@ -94,14 +94,14 @@ class SelfAttention(Layer):
         heads: Number of heads; must divide the width.
         causal: Mask later tokens.
         bias: Whether the projections add biases.
-        dropout: Probability of dropping a weight of a key, in training.
+        dropout: Dropout probability of the attention weights during training.
 
     Attributes:
-        attention: How queries meet keys.
-        rate: The probability of dropping a weight.
+        attention: The attention implementation.
+        rate: The dropout probability.
 
     Raises:
-        ConfigError: There is no such probability.
+        ConfigError: `dropout` is not in [0, 1).
     """
 
     kind = "self_attention"
@@ -113,7 +113,9 @@ class SelfAttention(Layer):
     ) -> None:
         super().__init__()
         if not 0 <= dropout < 1:
-            raise ConfigError(f"the dropout rate is {dropout}", remedy="choose one in [0, 1)")
+            raise ConfigError(
+                f"the dropout rate must be in [0, 1), got {dropout}", remedy="choose a valid rate"
+            )
         self.heads = heads
         self.causal = causal
         self.bias = bias
@@ -151,7 +153,7 @@ class SelfAttention(Layer):
         dim = width // self.heads
         rows = x.reshape(-1, width)
         qkv = self.project("qkv", rows)
-        heads = qkv.shape[1] // (3 * dim)  # of this rank, where several divide them
+        heads = qkv.shape[1] // (3 * dim)  # local heads under tensor parallelism
         arrays = _split(qkv, (n, t, 3, heads, dim))
         mixed = self.workspace.get("mixed", (n, t, heads, dim), x.dtype)
         lse = self.workspace.get("lse", (n, heads, t), accumulator(x.dtype))
@@ -181,11 +183,11 @@ class SelfAttention(Layer):
 
     @property
     def own_heads(self) -> int:
-        """Heads of this rank, where several divide them."""
+        """The number of heads on this rank; fewer than `heads` under tensor parallelism."""
         return self.heads
 
     def project(self, name: str, x: Array) -> Array:
-        """One of the two linear projections, "qkv" or "out", of rows."""
+        """Apply the linear projection `name` ("qkv" or "out") to a matrix of rows."""
         weight = self.value(f"{name}.weight")
         y = self.workspace.get(name, (x.shape[0], weight.shape[1]), x.dtype)
         self.ops.dense_forward(x, weight, self._bias(name), y, relu=False)
@@ -207,6 +209,6 @@ class SelfAttention(Layer):
 
 
 def _split(qkv: Array, shape: Shape) -> Heads:
-    """Views of queries, keys and values in an array that can have the shape (n, t, 3, ...)."""
+    """Return views of the queries, keys and values in `qkv`, reshaped to (n, t, 3, ...)."""
     whole = qkv.reshape(shape)
     return Heads(whole[:, :, 0], whole[:, :, 1], whole[:, :, 2])

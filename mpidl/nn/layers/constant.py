@@ -1,4 +1,4 @@
-"""What does not depend on the samples."""
+"""Layers that supply or apply constants: coordinate grids, learned tensors and affine maps."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from mpidl.nn.specs import ParameterSpec
 
 
 class Coordinates(Layer):
-    """x (n, *size, c) with one more channel for each axis: (n, *size, c + axes).
+    """Appends one coordinate channel per axis: x (n, *size, c) to y (n, *size, c + axes).
 
-    Point i of s along an axis has the coordinate i / s there, as in the grid embedding of
-    neuraloperator. So convolutions know where the edges are.
+    Point i of s along an axis has the coordinate i / s, as in the grid embedding of neuraloperator.
+    This lets convolutions depend on position, such as the distance to a boundary.
 
     Attributes:
-        part: Which part of the rows this rank has, of how many.
+        part: (index, count) of this rank's block of rows under spatial parallelism.
     """
 
     kind = "coordinates"
@@ -36,7 +36,7 @@ class Coordinates(Layer):
         return (*shape[:-1], shape[-1] + len(shape) - 1)
 
     def grid(self, size: Shape) -> NDArray[np.float64]:
-        """The coordinates (*size, axes) of this rank's points."""
+        """Return the coordinates (*size, axes) of this rank's points."""
         index, parts = self.part
         axes = [np.arange(length) / length for length in size]
         axes[0] = (index + axes[0]) / parts
@@ -62,10 +62,11 @@ class Coordinates(Layer):
 
 
 class Constant(Layer):
-    """y (1, *shape) = weight, whatever the input: for the joins of a `LayerGraph`.
+    """A learned or fixed tensor y (1, *shape) that ignores its input, for use in a `LayerGraph`.
 
     Args:
-        values: The weight, if it is fixed; it is no parameter then.
+        shape: Shape of the tensor, without the batch axis.
+        values: Fixed values. If omitted, the tensor is a trainable parameter.
     """
 
     kind = "constant"
@@ -75,7 +76,7 @@ class Constant(Layer):
         super().__init__()
         self.shape = shape
         self.values = values
-        self._held: Array | None = None
+        self._on_device: Array | None = None
 
     def output_shape(self, shape: Shape) -> Shape:
         return self.shape
@@ -87,14 +88,16 @@ class Constant(Layer):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         if self.values is None:
-            held = self.value("weight")
+            values = self.value("weight")
         else:
             dtype = self.parameters.compute_dtype
-            if self._held is None or self._held.dtype != dtype:
-                self._held = self.ops.to_device(np.asarray(self.values, np.float64)).astype(dtype)
-            held = self._held
+            if self._on_device is None or self._on_device.dtype != dtype:
+                self._on_device = self.ops.to_device(np.asarray(self.values, np.float64)).astype(
+                    dtype
+                )
+            values = self._on_device
         y = self.workspace.get("y", (1, *self.shape), self.parameters.compute_dtype)
-        y[...] = held
+        y[...] = values
 
         def backward(dy: Array) -> None:
             if self.values is None:
@@ -104,11 +107,11 @@ class Constant(Layer):
 
 
 class Affine(Layer):
-    """y = factor * x + shift, with the same two numbers for all elements.
+    """An elementwise affine map with fixed scalars, y = factor * x + shift.
 
     Args:
-        factor: The first.
-        shift: The second.
+        factor: The multiplier.
+        shift: The offset.
     """
 
     kind = "affine"

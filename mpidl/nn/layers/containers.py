@@ -1,11 +1,11 @@
-"""Samples of several fields: their batches, and layers for each field."""
+"""Container layers, which run other layers in sequence, in parallel or with recomputation."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from math import prod
 
 import numpy as np
@@ -22,13 +22,13 @@ from mpidl.nn.specs import ParameterSpec
 
 
 def fuse(layers: Sequence[Layer]) -> None:
-    """Fuse adjacent layers of a sequence; called once for every sequence of layers.
+    """Fuse adjacent layers of a sequence. Called once for every sequence of layers.
 
-    A max-pool that directly follows a convolution with ReLU applies the gradient of that ReLU while
-    it scatters its own gradient: one pass over the large array instead of two. Likewise a dense
-    layer behind an activation, where the backend has products that do so.
+    A max-pool that directly follows a convolution with ReLU applies the ReLU backward while it
+    scatters its gradient, which saves one pass over the large array. A dense layer fuses the
+    backward of a preceding activation into its matmul, if the backend supports that.
     """
-    for layer in layers:  # it may have been fused in a former model, with another neighbor
+    for layer in layers:  # reset fusions left over from an earlier model
         if isinstance(layer, Conv2D):
             layer.relu_gradient_is_fused = False
         elif isinstance(layer, MaxPool2D):
@@ -53,7 +53,7 @@ class Composite(Layer, base=True):
 
     Args:
         parts: The inner layers.
-        names: Their names; by default kind and number.
+        names: Names of the sublayers. Defaults to kind and number.
 
     Attributes:
         is_parallel: Whether every part receives the input of the layer and their outputs are
@@ -61,7 +61,7 @@ class Composite(Layer, base=True):
     """
 
     capturable = True
-    defers_gradients = True  # the layers inside say so themselves
+    defers_gradients = True  # each sublayer has its own flag
     is_parallel = True
 
     def __init__(self, parts: Sequence[Layer], names: Sequence[str] | None = None) -> None:
@@ -72,11 +72,11 @@ class Composite(Layer, base=True):
         return self.parts
 
     def input_shapes(self, shape: Shape) -> list[Shape]:
-        """Shape of the input of each part."""
+        """Return the input shape of each sublayer."""
         return [shape] * len(self.parts)
 
     def _part_shape(self, name: str, part: Layer, shape: Shape) -> Shape:
-        """Output shape of a part; sets its name first, for error messages."""
+        """Return the output shape of a sublayer, after naming it for error messages."""
         part.name = f"{self.name}.{name}"
         return part.output_shape(shape)
 
@@ -92,9 +92,9 @@ class Composite(Layer, base=True):
         return sum(part.flops(before) for (_, part), before in zip(self.parts, shapes, strict=True))
 
     def activation_elements(self, shape: Shape) -> int:
-        own = super().activation_elements(shape) if self.is_parallel else 0
+        output = super().activation_elements(shape) if self.is_parallel else 0
         shapes = self.input_shapes(shape)
-        return own + sum(
+        return output + sum(
             part.activation_elements(before)
             for (_, part), before in zip(self.parts, shapes, strict=True)
         )
@@ -114,7 +114,7 @@ class Sequential(Composite):
     """A sequence of layers as one layer.
 
     Args:
-        names: Their names; by default kind and number.
+        names: Names of the layers. Defaults to kind and number.
     """
 
     kind = "sequential"
@@ -153,12 +153,12 @@ class Sequential(Composite):
 
 
 def as_layer(layers: Layer | Sequence[Layer]) -> Layer:
-    """The layer itself, or a `Sequential` of several layers."""
+    """Return a single layer unchanged, or wrap a sequence of layers in `Sequential`."""
     return layers if isinstance(layers, Layer) else Sequential(layers)
 
 
 class Residual(Composite):
-    """y = act(body(x) + shortcut(x)) (He et al., 2016).
+    """A residual block, y = act(body(x) + shortcut(x)) (He et al., 2016).
 
     Args:
         body: One or more layers.
@@ -187,7 +187,8 @@ class Residual(Composite):
             shapes.append(shape)
         if shapes[0] != shapes[1]:
             raise ShapeError(
-                f"the output of the body has shape {shapes[0]}, that of the shortcut {shapes[1]}",
+                f"body and shortcut must have the same output shape, got {shapes[0]} and "
+                f"{shapes[1]}",
                 where=f"layer {self.name}",
                 remedy="use a shortcut with the output shape of the body, for example a 1x1 "
                 "convolution with its stride",
@@ -195,14 +196,14 @@ class Residual(Composite):
         return shapes[0]
 
     def _last_norm(self) -> BatchNorm | None:
-        """The batch norm that ends the body, which can add the shortcut."""
+        """Return the batch norm at the end of the body, if it can fuse the residual add."""
         last = self.parts[0][1]
         while type(last) is Sequential and last.parts:
             last = last.parts[-1][1]
         return last if isinstance(last, BatchNorm) and not last.has_relu else None
 
     def _forward_joined(self, norm: BatchNorm, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        """As `forward`, with a sum and a ReLU that take no pass of their own."""
+        """Run the block with the add and the ReLU fused into the final batch norm."""
         other, other_back = (
             self.parts[1][1].forward(x, train=train) if len(self.parts) > 1 else (x, None)
         )
@@ -213,7 +214,7 @@ class Residual(Composite):
             norm.adds = None
 
         def backward(dy: Array) -> Array | None:
-            dy = self.ops.xp.ascontiguousarray(dy)  # the body leaves that of the sum there
+            dy = self.ops.xp.ascontiguousarray(dy)  # overwritten with the gradient of the sum
             dx = body_back(dy)
             shortcut_dx = other_back(dy) if other_back else dy
             return self._sum_gradients(dx, shortcut_dx)
@@ -221,7 +222,7 @@ class Residual(Composite):
         return y, backward
 
     def _sum_gradients(self, dx: Array | None, shortcut_dx: Array | None) -> Array | None:
-        """The gradient of the input, where it is needed; `dx` is changed."""
+        """Add the shortcut gradient to `dx` in place, or return None if not needed."""
         if dx is None or shortcut_dx is None or not self.needs_input_gradient:
             return None
         self.ops.add(dx, shortcut_dx.reshape(dx.shape), dx, relu=False)
@@ -255,19 +256,21 @@ class Concat(Composite):
 
     Args:
         parts: The branches; `Identity` for the input itself.
-        names: Their names; by default kind and number.
+        names: Names of the branches. Defaults to kind and number.
     """
 
     kind = "concat"
 
     def output_shape(self, shape: Shape) -> Shape:
-        return self._joined_shape([self._part_shape(name, one, shape) for name, one in self.parts])
+        return self._joined_shape(
+            [self._part_shape(name, part, shape) for name, part in self.parts]
+        )
 
     def _joined_shape(self, shapes: Sequence[Shape]) -> Shape:
-        """Shape of the outputs of all branches together."""
+        """Return the shape of the concatenated branch outputs."""
         if any(other[:-1] != shapes[0][:-1] for other in shapes):
             raise ShapeError(
-                f"the outputs of the branches have shapes {shapes}",
+                f"cannot concatenate branch outputs with shapes {shapes}",
                 where=f"layer {self.name}",
                 remedy="make all sizes but the last equal",
             )
@@ -275,7 +278,7 @@ class Concat(Composite):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         pairs = zip(self.parts, self._inputs(x), strict=True)
-        results = [part.forward(own, train=train) for (_, part), own in pairs]
+        results = [part.forward(branch_x, train=train) for (_, part), branch_x in pairs]
         widths = [output.shape[-1] for output, _ in results]
         y = self.workspace.get("y", (*results[0][0].shape[:-1], sum(widths)), x.dtype)
         edges = [sum(widths[:index]) for index in range(len(widths) + 1)]
@@ -290,19 +293,19 @@ class Concat(Composite):
                 gradient = step(part)
                 if gradient is None or not self.needs_input_gradient:
                     continue
-                # of an identity: nobody else has it
-                own = total is None and gradient is part and part.shape == x.shape
-                total = part if own else self._add(total, gradient, index, x)
+                # An identity branch returns our scratch array, which can become the accumulator.
+                reuse = total is None and gradient is part and part.shape == x.shape
+                total = part if reuse else self._add(total, gradient, index, x)
             return total
 
         return y, backward
 
     def _inputs(self, x: Array) -> list[Array]:
-        """What each branch receives."""
+        """Return the input of each branch."""
         return [x] * len(self.parts)
 
     def _add(self, total: Array | None, gradient: Array, index: int, x: Array) -> Array:
-        """Add the gradient of what branch `index` has received to that of `x`, if there is one."""
+        """Accumulate the input gradient of branch `index` into `total`, which may be None."""
         if total is None:
             total = self.workspace.passing("dx", x.shape, x.dtype)
             total[...] = gradient
@@ -312,7 +315,7 @@ class Concat(Composite):
 
 
 class Identity(Layer):
-    """y = x."""
+    """A layer that returns its input unchanged."""
 
     kind = "identity"
     capturable = True
@@ -339,7 +342,7 @@ class Recompute(Composite):
     """
 
     kind = "recompute"
-    defers_gradients = False  # the next block overwrites what that work would read
+    defers_gradients = False  # the next block overwrites the activations that deferred work reads
 
     def __init__(self, body: Layer | Sequence[Layer]) -> None:
         super().__init__([as_layer(body)], ["body"])
@@ -399,7 +402,7 @@ class FieldBatch:
 
     @classmethod
     def of_rows(cls, rows: Array, fields: Mapping[str, Shape]) -> FieldBatch:
-        """Return the fields of the rows that `PerField` takes."""
+        """Split rows of concatenated fields, as `PerField` takes them, into a batch."""
         ends = accumulate(map(prod, fields.values()))
         return cls(
             {
@@ -431,16 +434,17 @@ class FieldBatch:
 
 
 class PerField(Concat):
-    """Passes each field of a sample through layers of its own, and concatenates their outputs.
+    """Applies separate layers to each field of a sample and concatenates their outputs.
 
-    The first layer of a model whose samples are rows with all elements of their fields, one field
-    behind the other.
+    Use it as the first layer of a model with several input fields. Its input is one row per sample,
+    in which the flattened fields are concatenated.
 
     Args:
-        fields: Shapes of the fields by name, as the function of the model gets them.
+        fields: Shape of each field by name, as passed to the model function.
+        branches: The layers for each field, by name.
 
     Attributes:
-        branches_take_ids: Whether each field is one of whole numbers.
+        branches_take_ids: For each field, whether its branch takes integer ids.
     """
 
     kind = "per_field"
@@ -451,12 +455,12 @@ class PerField(Concat):
         super().__init__([Sequential(branches[name]) for name in fields], list(fields))
         self._shapes = list(fields.values())
         self._ends = list(accumulate(map(prod, self._shapes)))
-        inner = [[one for one in part.walk() if one.takes_ids] for _, part in self.parts]
-        self.branches_take_ids = [bool(found) for found in inner]
+        inner = [[layer for layer in part.walk() if layer.takes_ids] for _, part in self.parts]
+        self.branches_take_ids = [bool(id_layers) for id_layers in inner]
         pairs = zip(fields, self.branches_take_ids, strict=True)
         self.field_dtypes = {name: "int64" for name, takes_ids in pairs if takes_ids}
-        for one in (one for found in inner for one in found):
-            one.takes_ids = False  # a whole sample is a row of real numbers
+        for layer in chain.from_iterable(inner):
+            layer.takes_ids = False  # the model's input row is floating point
 
     def input_shapes(self, shape: Shape) -> list[Shape]:
         return self._shapes
@@ -465,19 +469,19 @@ class PerField(Concat):
         if shape != (self._ends[-1],):
             raise self.shape_error(shape, f"the fields have {self._ends[-1]} elements")
         pairs = zip(self.parts, self._shapes, strict=True)
-        return self._joined_shape([self._part_shape(*part, own) for part, own in pairs])
+        return self._joined_shape([self._part_shape(*part, field) for part, field in pairs])
 
     def _inputs(self, x: Array) -> list[Array]:
-        found = []
+        inputs = []
         for index, (shape, end) in enumerate(zip(self._shapes, self._ends, strict=True)):
             dtype = np.dtype(np.int64) if self.branches_take_ids[index] else x.dtype
             part = self.workspace.get(f"x{index}", (len(x), prod(shape)), dtype)
             part[...] = x[:, end - prod(shape) : end]
-            found.append(part.reshape(len(x), *shape))
-        return found
+            inputs.append(part.reshape(len(x), *shape))
+        return inputs
 
     def _add(self, total: Array | None, gradient: Array, index: int, x: Array) -> Array:
-        """Gradients of fields lie one behind the other, as the fields do."""
+        """Write the gradient of field `index` into its columns of the input gradient."""
         if total is None:
             total = self.workspace.passing("dx", x.shape, x.dtype)
             total[...] = 0  # tokens have no gradient

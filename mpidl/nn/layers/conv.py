@@ -1,4 +1,4 @@
-"""Convolutions of one to three dimensions, channels last."""
+"""Convolution and pooling layers, channels last."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class _Pool2D(Layer, base=True):
         self.pad = pad
         if 2 * pad > kernel:
             raise ConfigError(
-                f"padding {pad} is more than half of the window size {kernel}",
-                remedy="choose a smaller padding, or some windows contain nothing else",
+                f"padding must be at most half of the window size {kernel}, got {pad}",
+                remedy="choose a smaller padding, so that no window contains only padding",
             )
 
     def _geometry(self, shape: Shape) -> PoolGeometry:
@@ -50,8 +50,8 @@ class MaxPool2D(_Pool2D):
         pad: Pixels added on each side, which are never the maximum.
 
     Attributes:
-        applies_relu_gradient: Whether the backward pass includes the ReLU of the layer before it;
-            set by `mpidl.nn.layers.containers`.
+        applies_relu_gradient: Whether the backward pass includes the ReLU of the previous layer.
+            Set by `fuse`.
     """
 
     kind = "max_pool2d"
@@ -117,7 +117,7 @@ class AvgPool2D(_Pool2D):
 
 
 class GlobalAvgPool(Layer):
-    """Mean of x (n, ..., c) over all positions, y (n, c)."""
+    """Global average pooling: the mean of x (n, ..., c) over all positions, y (n, c)."""
 
     kind = "global_avg_pool"
     capturable = True
@@ -150,11 +150,11 @@ AXES = {
 
 
 class _Conv(Layer, base=True):
-    """Base of the convolutions, by im2col and matrix products; see Conv2D for the arguments.
+    """Base class of convolutions (im2col and matmul). See `Conv2D` for the arguments.
 
     Attributes:
-        relu_gradient_is_fused: Whether the backward pass of the next layer includes the ReLU; set
-            by `mpidl.nn.layers.containers`.
+        relu_gradient_is_fused: Whether the backward pass of the next layer includes this layer's
+            ReLU. Set by `fuse`.
     """
 
     capturable = True
@@ -189,7 +189,8 @@ class _Conv(Layer, base=True):
         sizes = (value,) * self.dimensions if isinstance(value, int) else tuple(value)
         if len(sizes) != self.dimensions:
             raise ConfigError(
-                f"{value} does not fit a convolution over {self.dimensions} axes",
+                f"expected one value per axis of a convolution over {self.dimensions} axes, got "
+                f"{value}",
                 where=type(self).__name__,
                 remedy=f"give one number for all axes, or {self.dimensions} numbers",
             )
@@ -199,7 +200,7 @@ class _Conv(Layer, base=True):
         return (fill,) * (3 - self.dimensions) + value
 
     def _geometry(self, shape: Shape) -> ConvGeometry:
-        """Geometry for the general kernels, which always have three axes."""
+        """Return the geometry for the general kernels, which always have three axes."""
         return ConvGeometry(
             self._pad_to_3d(shape[:-1], 1),
             shape[-1],
@@ -224,7 +225,7 @@ class _Conv(Layer, base=True):
         if min(out) < 1:
             raise self.shape_error(
                 shape,
-                f"the kernel {self.kernel_size} with padding {self.pads} is larger",
+                f"the kernel {self.kernel_size} with padding {self.pads} is larger than the input",
             )
         return (*out, self.channels)
 
@@ -261,7 +262,7 @@ class _Conv(Layer, base=True):
         return y, backward
 
     def convolve(self, x: Array, y: Array, bias: Array | None, **more: Any) -> None:
-        """y = act(x convolved with the weight + bias); `more` is for `ops.conv_forward`."""
+        """Write act(conv(x, weight) + bias) to `y`; `more` is passed to `ops.conv_forward`."""
         g = self._geometry(x.shape[1:])
         self.ops.conv_forward(x, self.value("weight"), bias, y, g, relu=self.has_relu, **more)
 
@@ -275,9 +276,9 @@ class _Conv(Layer, base=True):
 
 
 class Conv1D(_Conv):
-    """y (n, steps, channels) = act(x (n, steps, c) * weight (kernel, c / groups, channels) + bias).
+    """A 1-D convolution from x (n, steps, c) to y (n, steps, channels).
 
-    Arguments as of `Conv2D`, for one axis.
+    The weight has shape (kernel, c / groups, channels). See `Conv2D` for the arguments.
     """
 
     kind = "conv1d"
@@ -286,9 +287,9 @@ class Conv1D(_Conv):
 
 
 class Conv3D(_Conv):
-    """y (n, d, h, w, channels) = act(x (n, d, h, w, c) convolved with weight + bias).
+    """A 3-D convolution from x (n, d, h, w, c) to y (n, d, h, w, channels).
 
-    weight is (kd, kh, kw, c / groups, channels). Arguments as of `Conv2D`, for three axes.
+    The weight has shape (kd, kh, kw, c / groups, channels). See `Conv2D` for the arguments.
     """
 
     kind = "conv3d"
@@ -297,19 +298,25 @@ class Conv3D(_Conv):
 
 
 class Conv2D(_Conv):
-    """y (n, oh, ow, channels) = act(x (n, h, w, c) convolved with weight + bias).
+    """A 2-D convolution from x (n, h, w, c) to y (n, oh, ow, channels).
 
-    weight is (kh, kw, c / groups, channels).
+    The weight has shape (kh, kw, c / groups, channels). `kernel`, `stride`, `pad` and `dilation`
+    each take one integer for all axes, or one per axis.
 
     Args:
         channels: Number of output channels.
-        kernel: Kernel size; like the next three one number for all axes, or one per axis.
+        kernel: Kernel size.
         stride: Stride of the kernel.
         pad: Zeros added on each side; "same" keeps height and width (odd kernels, stride 1).
         dilation: Distance between adjacent kernel elements.
         groups: Number of blocks of channels that are convolved separately.
         bias: Whether to add a bias.
         relu: Apply a ReLU to the output.
+
+    Example:
+        >>> from mpidl.nn import Conv2D
+        >>> Conv2D(16, 3, stride=2, relu=True).output_shape((28, 28, 1))
+        (14, 14, 16)
     """
 
     kind = "conv2d"
@@ -326,7 +333,7 @@ class ConvTranspose2D(Layer):
     Args:
         channels: Number of output channels.
         kernel: Height and width of the kernel.
-        stride: Stride of the convolution whose gradient this is: the upsampling factor.
+        stride: The upsampling factor.
         pad: Pixels removed on each side of the output.
         output_pad: Pixels added at the bottom and on the right: fewer than the stride.
         bias: Whether to add a bias.
@@ -360,8 +367,9 @@ class ConvTranspose2D(Layer):
         self.has_relu = relu
         if not 0 <= output_pad < stride:
             raise ConfigError(
-                f"output_pad is {output_pad}, and the stride {stride}",
-                remedy="choose fewer pixels than the stride",
+                f"output_pad must be at least 0 and less than stride; got output_pad={output_pad}, "
+                f"stride={stride}",
+                remedy="choose a smaller output_pad or a larger stride",
             )
 
     def output_shape(self, shape: Shape) -> Shape:

@@ -17,26 +17,31 @@ if TYPE_CHECKING:
 
 
 class Dense(Layer):
-    """y (..., units) = act(x (..., inputs) @ weight (inputs, units) + bias (units)).
+    """A fully connected layer, y (..., units) = act(x (..., inputs) @ weight + bias).
 
     Args:
         units: Number of outputs.
         relu: Short for activation="relu".
         activation: Activation function, a key of `mpidl.backend.contract.basic.ACTIVATIONS`.
         bias: Whether to add a bias.
-        init: Weight initializer, a key of `mpidl.nn.specs.INITIALIZERS`; by default he_normal
-            with a ReLU, else lecun_normal.
-        tied: An embedding before this layer whose weight is used here too, transposed: an output
-            for each token (Press and Wolf, 2017).
+        init: Weight initializer, a key of `mpidl.nn.specs.INITIALIZERS`. Defaults to he_normal with
+            a ReLU, otherwise lecun_normal.
+        tied: An earlier embedding whose transposed weight this layer shares (weight tying, Press
+            and Wolf, 2017).
 
     Attributes:
-        feeds_dense: Whether its output goes to a dense layer and nowhere else; set by
-            `mpidl.nn.layers.containers`, as the next.
-        rectifies: Whether a ReLU follows, and then a dense layer: the product applies that ReLU
-            where the backend has such products, which then changes nothing any more.
+        feeds_dense: Whether another dense layer is the only consumer of the output. Set by `fuse`.
+        rectifies: Whether a ReLU layer and a dense layer follow, so that this layer's matmul can
+            apply the ReLU if the backend supports it. Set by `fuse`.
 
     Raises:
-        ConfigError: There are not as many outputs as embeddings.
+        ConfigError: `units` differs from the vocabulary size of the tied embedding.
+
+    Example:
+        >>> from mpidl.nn import Dense
+        >>> layer = Dense(10, activation="gelu")
+        >>> [(spec.name, spec.shape) for spec in layer.declare((32,))]
+        [('weight', (32, 10)), ('bias', (10,))]
     """
 
     kind = "dense"
@@ -58,7 +63,7 @@ class Dense(Layer):
         if tied is not None and tied.rows != units:
             raise ConfigError(
                 f"a dense layer of {units} outputs is tied to an embedding of {tied.rows} tokens",
-                remedy="give it as many outputs as there are tokens",
+                remedy="set units to the vocabulary size of the embedding",
             )
         if relu:
             activation = "relu"
@@ -81,7 +86,7 @@ class Dense(Layer):
                 "a dense layer needs vectors (put a flatten layer before it) or sequences of them",
             )
         if self.tied is not None and shape[-1] != self.tied.width:
-            raise self.shape_error(shape, f"{self.tied.name} has vectors of {self.tied.width}")
+            raise self.shape_error(shape, f"{self.tied.name} has width {self.tied.width}")
         return (*shape[:-1], self.units)
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
@@ -93,12 +98,12 @@ class Dense(Layer):
 
     @property
     def is_linear(self) -> bool:
-        """Whether it adds a bias and applies no activation."""
+        """Whether the layer adds a bias and applies no activation."""
         return self.bias and not self.has_relu and self.activation is None
 
     @property
     def table(self) -> str:
-        """Name of the embedding's weight in the model, where this layer is tied to one."""
+        """The full name of the tied embedding's weight, or "" if the layer is not tied."""
         return "" if self.tied is None else f"{self.tied.name}.weight"
 
     def value(self, name: str) -> Array:
@@ -108,12 +113,12 @@ class Dense(Layer):
 
     def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
         super().bind(ops, parameters, runtime)
-        self.is_frozen &= self.tied is None  # else it also has a part in the gradient of the table
+        self.is_frozen &= self.tied is None  # a tied layer adds to the embedding's gradient
         if getattr(self.tied, "runtime", runtime) is not runtime:
             raise ConfigError(
-                "it is tied to an embedding of another model",
+                "the layer is tied to an embedding of another model",
                 where=f"layer {self.name}",
-                remedy="tie it to one of the same model",
+                remedy="tie the layer to an embedding of the same model",
             )
 
     def flops(self, shape: Shape) -> float:
@@ -122,8 +127,8 @@ class Dense(Layer):
     def activation_elements(self, shape: Shape) -> int:
         return math.prod(self.output_shape(shape)) * (2 if self.activation else 1)
 
-    def _lends(self, *, train: bool) -> str:
-        """The activation through which the next product may take its gradient; empty: none."""
+    def _fusable_activation(self, *, train: bool) -> str:
+        """Return the activation whose backward the next layer's matmul can fuse, or ""."""
         kind = "relu" if self.has_relu or self.rectifies else self.activation or ""
         is_read = self.feeds_dense or self.rectifies
         is_last = self.runtime.activations.until == self.name
@@ -131,13 +136,15 @@ class Dense(Layer):
             kind if train and is_read and not is_last and kind in self.ops.fused_gradients else ""
         )
 
-    def _compute(self, rows: Array, z: Array, lends: str) -> tuple[Array, Any]:
-        """The output for rows; `z` becomes what the activation is applied to.
+    def _compute(self, rows: Array, z: Array, fusable: str) -> tuple[Array, Any]:
+        """Compute the output for `rows`, and write the pre-activation to `z`.
 
-        Also what the product of the next layer takes of the activation `lends`; see `Activated`.
+        Returns:
+            The output, and the array that the next layer needs to fuse the backward of the
+            activation `fusable` (or None).
         """
         weight, bias = self.value("weight"), self.addend("bias") if self.bias else None
-        if lends == "relu" and bias is not None:
+        if fusable == "relu" and bias is not None:
             return z, self.ops.dense_rectified(rows, weight, bias, z, self.workspace.get)
         if not self.activation:
             self.ops.dense_forward(rows, weight, bias, z, relu=self.has_relu)
@@ -148,31 +155,34 @@ class Dense(Layer):
         else:
             self.ops.dense_forward(rows, weight, bias, z, relu=False)
             self.ops.act_forward(z, y, self.activation)
-        return y, z if lends not in ("", "relu") else None
+        return y, z if fusable not in ("", "relu") else None
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         rows = x.reshape(-1, x.shape[-1])
         z = self.workspace.get("z", (rows.shape[0], self.units), x.dtype)
-        before, lends = self.runtime.activations.activated_before(x), self._lends(train=train)
-        y, kept = self._compute(rows, z, lends)
+        before, fusable = (
+            self.runtime.activations.activated_before(x),
+            self._fusable_activation(train=train),
+        )
+        y, kept = self._compute(rows, z, fusable)
         output = y.reshape(*x.shape[:-1], self.units)
-        lent = None if kept is None else self.runtime.activations.lend(output, lends, kept)
+        fused = None if kept is None else self.runtime.activations.lend(output, fusable, kept)
 
         def backward(dy: Array) -> Array | None:
             dy = dy.reshape(z.shape)
-            if lent is None or not lent.is_passed:
-                self._pass_activation(dy, z, y)
-            weight, factor = self.value("weight"), self.ops.align_rows(dy, rows.shape[1])
+            if fused is None or not fused.is_passed:
+                self._activation_backward(dy, z, y)
+            weight, aligned_dy = self.value("weight"), self.ops.align_rows(dy, rows.shape[1])
             dx = None
             if self.needs_input_gradient:
-                dx = self._input_gradient(factor, weight, rows, before).reshape(x.shape)
-            self.compute_gradients(lambda: self._parameter_gradients(rows, weight, dy, factor))
+                dx = self._input_gradient(aligned_dy, weight, rows, before).reshape(x.shape)
+            self.compute_gradients(lambda: self._parameter_gradients(rows, weight, dy, aligned_dy))
             return dx
 
         return output, backward
 
-    def _pass_activation(self, dy: Array, z: Array, y: Array) -> None:
-        """Turn the gradient of the output into that of z, in place."""
+    def _activation_backward(self, dy: Array, z: Array, y: Array) -> None:
+        """Convert the output gradient to the pre-activation gradient, in place."""
         if self.has_relu:
             self.ops.relu_backward(dy, y, dy)
         elif self.activation:
@@ -181,7 +191,7 @@ class Dense(Layer):
     def _input_gradient(
         self, dy: Array, weight: Array, rows: Array, before: Activated | None
     ) -> Array:
-        """The gradient of rows, or of what the activation `before` them was applied to."""
+        """Return the input gradient, fusing the backward of the activation `before`."""
         dx = self.workspace.passing("dx", rows.shape, rows.dtype)
         if before is not None:
             before.is_passed = self.ops.matmul_back(dy, weight.T, dx, before.kind, before.kept)
@@ -189,13 +199,15 @@ class Dense(Layer):
             self.ops.matmul(dy, weight.T, dx)
         return dx
 
-    def _parameter_gradients(self, rows: Array, weight: Array, dy: Array, factor: Array) -> None:
-        """`factor` is dy, in memory that suits products."""
+    def _parameter_gradients(
+        self, rows: Array, weight: Array, dy: Array, aligned_dy: Array
+    ) -> None:
+        """Write the parameter gradients; `aligned_dy` is `dy` aligned for matmuls."""
         dbias = self.gradient("bias") if self.bias else None
         if self.tied is None:
-            self.ops.dense_backward(rows, weight, factor, self.gradient("weight"), dbias, None)
+            self.ops.dense_backward(rows, weight, aligned_dy, self.gradient("weight"), dbias, None)
             return
         table = self.parameters.tied_gradient(self.table)
-        self.ops.matmul(factor.T, rows, table, accumulate=True)
+        self.ops.matmul(aligned_dy.T, rows, table, accumulate=True)
         if dbias is not None:
             self.ops.column_sums(dy, dbias)

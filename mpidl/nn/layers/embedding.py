@@ -13,10 +13,11 @@ from mpidl.nn.specs import ParameterSpec
 
 
 class Positions(Layer, base=True):
-    """Base of layers that have a learned embedding of each position.
+    """Base class of layers with a learned positional embedding.
 
     Attributes:
-        choose: Which positions this rank has of samples of a length; None: all.
+        choose: Under sequence parallelism, maps a sequence length to this rank's positions. None
+            selects all positions.
         extra_positions: Rows of the table beyond the sample length. Only generation uses them.
     """
 
@@ -25,7 +26,7 @@ class Positions(Layer, base=True):
     defers_gradients = True
 
     def add_positions(self, name: str, x: Array, y: Array) -> None:
-        """y (n, t, width) = x + table."""
+        """Write x + the position table to y (n, t, width)."""
         table = self.value(name)
         if self.extra_positions:
             table = table[: -self.extra_positions]
@@ -34,33 +35,33 @@ class Positions(Layer, base=True):
         self.ops.xp.add(x, table, out=y)
 
     def sum_positions(self, name: str, dy: Array) -> None:
-        """Write the gradient of the table, from that of the output."""
+        """Write the gradient of the position table, given the output gradient."""
         gradient = self.gradient(name)
         if self.extra_positions:
             gradient[-self.extra_positions :] = 0
             gradient = gradient[: -self.extra_positions]
-        rows = dy.reshape(len(dy), math.prod(dy.shape[1:]))  # also where there are none
+        rows = dy.reshape(len(dy), math.prod(dy.shape[1:]))  # -1 would fail on an empty batch
         if self.choose is None:
             self.ops.column_sums(rows, gradient.reshape(-1))
             return
-        own = self.workspace.get(f"d{name}", dy.shape[1:], gradient.dtype)
-        self.ops.column_sums(rows, own.reshape(-1))
+        local = self.workspace.get(f"d{name}", dy.shape[1:], gradient.dtype)
+        self.ops.column_sums(rows, local.reshape(-1))
         gradient[...] = 0
         low = 0
         for block in self.choose(len(gradient)):
             high = low + block.stop - block.start
-            gradient[block] = own[low:high]
+            gradient[block] = local[low:high]
             low = high
 
 
 class Embedding(Positions):
-    """y (n, t, width) = weight[x], x (n, t) int64 in [0, rows).
+    """A token embedding, y (n, t, width) = weight[x] for int64 x (n, t) in [0, rows).
 
     Args:
         rows: Number of embeddings: the size of the vocabulary.
         width: Size of each embedding.
         positions: Add a learned positional embedding (Radford et al., 2019).
-        padding: A token whose embedding is not trained; None: all are.
+        padding: Index of a padding token whose embedding is not trained, or None.
         extra_positions: Positional embeddings to keep beyond the sample length, for generation.
     """
 
@@ -97,7 +98,7 @@ class Embedding(Positions):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y = self.workspace.get("y", (*x.shape, self.width), self.parameters.compute_dtype)
-        if x.dtype.kind != "i":  # of a row of real numbers
+        if x.dtype.kind != "i":  # ids that were packed into a floating-point row
             x = x.astype(np.int64)
         self.ops.embedding_forward(self.value("weight"), x, y)
         if self.positions:
@@ -110,7 +111,7 @@ class Embedding(Positions):
                     dweight[...] = 0
                 kept = None if self.padding is None else dweight[self.padding].copy()
                 self.ops.embedding_backward(dy, x, dweight)
-                if kept is not None:  # what other layers that use the weight have added
+                if kept is not None:  # keep the contribution of tied layers
                     dweight[self.padding] = kept
                 if self.positions:
                     self.sum_positions("positions", dy)
@@ -148,7 +149,7 @@ class PositionalEmbedding(Positions):
 
 
 class ClassToken(Layer):
-    """A learned token before each sequence: y (n, t + 1, width) of x (n, t, width)."""
+    """Prepends a learned token to each sequence: x (n, t, width) to y (n, t + 1, width)."""
 
     kind = "class_token"
     capturable = True

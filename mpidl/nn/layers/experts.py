@@ -1,4 +1,4 @@
-"""A mixture of experts: feed-forward networks of which each token passes a few."""
+"""Sparse mixture-of-experts layer with top-k routing."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ ACTIVATION = "gelu_tanh"
 
 @dataclass(frozen=True)
 class Routes:
-    """Which tokens go to which experts.
+    """The assignment of tokens to experts.
 
     Attributes:
-        shares: (tokens, experts) softmax of the router.
-        choice: (tokens, k) the experts of each token, the best first.
-        slots: (k * tokens,) rows of the experts' inputs that they go to, all first choices before
-            the second ones; the last row of all for those that find no room.
-        busy: (experts,) share of the choices that each has got.
-        room: Rows of each expert.
+        shares: (tokens, experts) router probabilities.
+        choice: (tokens, k) experts of each token, best first.
+        slots: (k * tokens,) row of the expert input buffer for each assignment, with all first
+            choices before the second choices. Dropped assignments point to one extra last row.
+        busy: (experts,) fraction of the assignments that each expert received.
+        room: Capacity of each expert, in rows.
     """
 
     shares: Array
@@ -36,25 +36,25 @@ class Routes:
 
 
 class MixtureOfExperts(Layer):
-    """y (n, t, width) = sum over the k best experts of share * expert(x).
+    """A sparse mixture of experts: y (n, t, width) = sum of p * expert(x) over the top k experts.
 
-    A linear router gives each token a share of each expert. In training an expert takes at most
-    `capacity` times the tokens that it would have if all had equally many; what finds no room is 0
-    here, and goes on through the residual connection around the layer (Fedus et al., 2022, Switch
-    transformers). Outside training there is room for all, so that a sample does not depend on the
-    others of its batch.
+    A linear router computes the probability p of each expert for each token. In training, an expert
+    takes at most `capacity` times its even share of the tokens. Tokens over capacity are dropped:
+    their output is 0, so only the surrounding residual connection carries them (Fedus et al., 2022,
+    Switch Transformers). Evaluation drops no tokens, so that a sample does not depend on the rest
+    of its batch.
 
     Args:
         experts: Number of feed-forward networks.
-        hidden: Size of their hidden layers.
-        k: Experts of each token.
-        capacity: Room of an expert, as a multiple of its equal share of the tokens.
-        balance: Weight of the loss that keeps the experts equally busy. Its gradient is added; the
-            loss that is reported does not include it.
+        hidden: Hidden size of each expert.
+        k: Number of experts per token.
+        capacity: Capacity factor: the token limit of an expert, as a multiple of an even share.
+        balance: Weight of the auxiliary load-balancing loss. It affects the gradients but is not
+            included in the reported loss.
 
     Attributes:
-        average: Replaces an array (n,) by its mean over the ranks that have other tokens of the
-            same samples; None: this rank has all.
+        average: Under sequence parallelism, averages an array (n,) in place over the ranks that
+            hold the other tokens of the same samples. Otherwise None.
     """
 
     kind = "mixture_of_experts"
@@ -72,8 +72,8 @@ class MixtureOfExperts(Layer):
         super().__init__()
         if not 1 <= k <= experts:
             raise ConfigError(
-                f"each token cannot pass {k} of {experts} experts",
-                remedy="choose at least 1, and at most all of them",
+                f"k must be between 1 and the number of experts ({experts}), got {k}",
+                remedy="change k or the number of experts",
             )
         self.experts = experts
         self.hidden = hidden
@@ -109,17 +109,17 @@ class MixtureOfExperts(Layer):
         routes = self._route(rows, train=train)
         token = xp.tile(xp.arange(len(rows)), self.k)
         inbox = self._scatter(rows[token], routes)
-        outputs, step = self._work(self.to_experts(inbox))
-        found = self._gather(self.from_experts(outputs, routes.room), routes)
+        outputs, step = self._run_experts(self.to_experts(inbox))
+        expert_outputs = self._gather(self.from_experts(outputs, routes.room), routes)
         picked = xp.take_along_axis(routes.shares, routes.choice, axis=1).T.reshape(-1, 1)
         picked = picked.astype(x.dtype, copy=False)
         y = self.workspace.get("y", rows.shape, x.dtype)
-        y[...] = (picked * found).reshape(self.k, len(rows), width).sum(axis=0)
+        y[...] = (picked * expert_outputs).reshape(self.k, len(rows), width).sum(axis=0)
 
         def backward(dy: Array) -> Array | None:
-            every = dy.reshape(rows.shape)[token]
-            dpicked = (every * found).sum(axis=1).reshape(self.k, len(rows))
-            dinbox = step(self.to_experts(self._scatter(picked * every, routes)))
+            dy_per_choice = dy.reshape(rows.shape)[token]
+            dpicked = (dy_per_choice * expert_outputs).sum(axis=1).reshape(self.k, len(rows))
+            dinbox = step(self.to_experts(self._scatter(picked * dy_per_choice, routes)))
             dx = self.workspace.passing("dx", rows.shape, x.dtype)
             back = self._gather(self.from_experts(dinbox, routes.room), routes)
             dx[...] = back.reshape(self.k, len(rows), width).sum(axis=0)
@@ -132,15 +132,15 @@ class MixtureOfExperts(Layer):
         return y.reshape(x.shape), backward
 
     def to_experts(self, inbox: Array) -> Array:
-        """Rows (experts, room, width) for all experts, as the experts of this rank get them."""
+        """Dispatch rows (experts, room, width) to the ranks that hold the experts."""
         return inbox
 
     def from_experts(self, outputs: Array, room: int) -> Array:
-        """The way back."""
+        """Return expert outputs to the ranks of their tokens; undoes `to_experts`."""
         return outputs
 
     def agree_on_room(self, room: int) -> int:
-        """The room that an expert has for each rank."""
+        """Return the capacity that each expert reserves per rank."""
         return room
 
     def _route(self, rows: Array, *, train: bool) -> Routes:
@@ -148,39 +148,40 @@ class MixtureOfExperts(Layer):
         logits = self.workspace.get("logits", (count, self.experts), rows.dtype)
         router = self.value("router.weight").astype(rows.dtype, copy=False)
         self.ops.dense_forward(rows, router, None, logits, relu=False)
-        shares: Any = self.workspace.get("shares", logits.shape, rows.dtype)
-        self.ops.softmax_forward(logits, shares, log=False)
-        choice = xp.argsort(-shares, axis=1)[:, : self.k]
+        probabilities: Any = self.workspace.get("shares", logits.shape, rows.dtype)
+        self.ops.softmax_forward(logits, probabilities, log=False)
+        choice = xp.argsort(-probabilities, axis=1)[:, : self.k]
         flat = choice.T.reshape(-1)
         chosen = flat[:, None] == xp.arange(self.experts)
         loads = chosen.sum(axis=0)
+        # Position of each assignment in its expert's queue; first choices are queued first.
         place = (xp.cumsum(chosen, axis=0) - 1)[xp.arange(len(flat)), flat]
-        own = math.ceil(self.capacity * self.k * count / self.experts)
+        limit = math.ceil(self.capacity * self.k * count / self.experts)
         if not train:
-            own = int(loads.max()) if count else 0
-        room = self.agree_on_room(max(own, 1))
-        slots = xp.where(place < own, flat * room + place, self.experts * room)
+            limit = int(loads.max()) if count else 0
+        room = self.agree_on_room(max(limit, 1))
+        slots = xp.where(place < limit, flat * room + place, self.experts * room)
         busy = loads / max(len(flat), 1)
         if train and self.average is not None:
             self.average(busy)
-        return Routes(shares, choice, slots, busy, room)
+        return Routes(probabilities, choice, slots, busy, room)
 
     def _scatter(self, rows: Array, routes: Routes) -> Array:
-        """Put a row of each choice in its slot: (experts, room, width)."""
+        """Scatter one row per assignment into a buffer (experts, room, width)."""
         size = self.experts * routes.room
         inbox: Array = self.ops.xp.zeros((size + 1, rows.shape[1]), rows.dtype)
         inbox[routes.slots] = rows
         return inbox[:size].reshape(self.experts, routes.room, -1)
 
     def _gather(self, outputs: Array, routes: Routes) -> Array:
-        """The row of each choice; zeros for those without room."""
+        """Return the output row of each assignment, or zeros if it was dropped."""
         flat = outputs.reshape(self.experts * routes.room, -1)
         empty = self.ops.xp.zeros((1, flat.shape[1]), flat.dtype)
-        found: Array = self.ops.xp.concatenate([flat, empty])[routes.slots]
-        return found
+        rows: Array = self.ops.xp.concatenate([flat, empty])[routes.slots]
+        return rows
 
-    def _work(self, x: Array) -> tuple[Array, Callable[[Array], Array]]:
-        """The feed-forward networks, each on its rows: (experts of this rank, rows, width)."""
+    def _run_experts(self, x: Array) -> tuple[Array, Callable[[Array], Array]]:
+        """Apply each local expert to its rows of x (local experts, rows, width)."""
         xp, ops = self.ops.xp, self.ops
         names = ("up.weight", "up.bias", "down.weight", "down.bias")
         up, up_bias, down, down_bias = (self.value(name) for name in names)
@@ -206,13 +207,13 @@ class MixtureOfExperts(Layer):
         return y, backward
 
     def _route_back(self, rows: Array, routes: Routes, dpicked: Array, samples: int) -> Array:
-        """Gradients of the router, from those of the shares and from the balance."""
+        """Backpropagate through the router, including the load-balancing loss."""
         xp, count = self.ops.xp, max(len(rows), 1)
         dshares = xp.zeros(routes.shares.shape, rows.dtype)
-        every = xp.arange(len(rows))
+        tokens = xp.arange(len(rows))
         for index in range(self.k):
-            dshares[every, routes.choice[:, index]] += dpicked[index]
-        # the loss is experts * sum(share of the tokens * mean share of the router)
+            dshares[tokens, routes.choice[:, index]] += dpicked[index]
+        # Load-balancing loss: experts * sum(fraction of tokens * mean router probability).
         weight = self.balance * self.runtime.sample_weight * samples
         dshares += (weight * self.experts / count * routes.busy).astype(rows.dtype)
         dlogits = xp.empty_like(dshares)

@@ -1,4 +1,4 @@
-"""Layers whose results go several ways."""
+"""A directed acyclic graph of layers, and the join operations that combine several inputs."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.layers.containers import Composite, Identity, as_layer
 from mpidl.nn.parameters import FlatParameters
 
-# Takes the gradient of the result, which it may overwrite; gives those of what was joined.
+# Backward of a join: takes the output gradient, which it may overwrite; returns input gradients.
 Split = Callable[[Array], "list[Array]"]
 
 
 class Space(NamedTuple):
-    """What a join computes with.
+    """The backend and workspace of one join.
 
     Attributes:
-        memory: What the layer keeps in the current pass.
-        number: Tells the joins of a layer apart.
+        memory: Workspace of the graph layer in the current pass.
+        number: Index of the node, which keeps the array names of different joins distinct.
     """
 
     ops: Ops
@@ -32,20 +32,20 @@ class Space(NamedTuple):
     number: int
 
     def get(self, name: str, shape: Shape, dtype: object) -> Array:
-        """Memory until the backward pass is over."""
+        """Return an array that stays valid until the backward pass has finished."""
         return self.memory.get(f"{name}{self.number}", shape, dtype)  # type: ignore[arg-type]
 
     def passing(self, name: str, shape: Shape, dtype: object) -> Array:
-        """Memory for a gradient."""
+        """Return a short-lived array for a gradient."""
         return self.memory.passing(f"{name}{self.number}", shape, dtype)  # type: ignore[arg-type]
 
 
 class Join(NamedTuple):
-    """A way to make one array of several.
+    """An operation that combines several arrays into one.
 
     Attributes:
-        shape: Shape of a sample of the result, from those of what is joined; raises ValueError.
-        forward: Gives the result and what splits its gradient.
+        shape: Maps the input sample shapes to the output sample shape, or raises ValueError.
+        forward: Returns the result and its backward function.
     """
 
     shape: Callable[[Sequence[Shape]], Shape]
@@ -57,11 +57,11 @@ def _broadcast(shapes: Sequence[Shape]) -> Shape:
 
 
 def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
-    """The gradient of part `index`, an array of `shape` that was repeated along some axes."""
+    """Sum a gradient over the axes along which input `index`, of `shape`, was broadcast."""
     if gradient.shape == shape:
         return gradient
     n, *inner = gradient.shape
-    if shape[0] != n:  # one for all samples
+    if shape[0] != n:  # broadcast over the batch
         whole = space.passing(f"one{index}.", (1, *inner), gradient.dtype)
         sums = space.passing(f"sums{index}.", (math.prod(inner),), accumulator(gradient.dtype))
         space.ops.column_sums(gradient.reshape(n, sums.size), sums)
@@ -74,8 +74,8 @@ def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
         mean *= positions
         return mean.reshape(shape)
     axes = tuple(axis for axis, size in enumerate(shape) if size == 1 and gradient.shape[axis] != 1)
-    found: Array = gradient.sum(axis=axes).reshape(shape) if axes else gradient
-    return found
+    summed: Array = gradient.sum(axis=axes).reshape(shape) if axes else gradient
+    return summed
 
 
 def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
@@ -87,40 +87,40 @@ def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
 
     def split(dy: Array) -> list[Array]:
         dy = dy.reshape(shape)
-        found = []
+        gradients = []
         for index, part in enumerate(parts):
-            own = dy
-            if part.shape == shape and index:  # what gets a gradient may overwrite it
-                own = space.passing(f"dy{index}.", shape, dy.dtype)
-                own[...] = dy
-            found.append(own)
-        pairs = enumerate(zip(found, parts, strict=True))
-        return [_sum_to(space, own, part.shape, index) for index, (own, part) in pairs]
+            dpart = dy
+            if part.shape == shape and index:  # copy, since each consumer may overwrite it
+                dpart = space.passing(f"dy{index}.", shape, dy.dtype)
+                dpart[...] = dy
+            gradients.append(dpart)
+        pairs = enumerate(zip(gradients, parts, strict=True))
+        return [_sum_to(space, dpart, part.shape, index) for index, (dpart, part) in pairs]
 
     return y, split
 
 
 def _multiply(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
-    one, other = parts
-    shape, xp = _broadcast([one.shape, other.shape]), space.ops.xp
-    y = space.get("y", shape, one.dtype)
-    xp.multiply(one, other, out=y)
+    left, right = parts
+    shape, xp = _broadcast([left.shape, right.shape]), space.ops.xp
+    y = space.get("y", shape, left.dtype)
+    xp.multiply(left, right, out=y)
 
     def split(dy: Array) -> list[Array]:
         dy = dy.reshape(shape)
-        found = []
-        for index, (part, factor) in enumerate(((one, other), (other, one))):
-            own = space.passing(f"dy{index}.", shape, dy.dtype)
-            xp.multiply(dy, factor, out=own)
-            found.append(_sum_to(space, own, part.shape, index))
-        return found
+        gradients = []
+        for index, (part, factor) in enumerate(((left, right), (right, left))):
+            dpart = space.passing(f"dy{index}.", shape, dy.dtype)
+            xp.multiply(dy, factor, out=dpart)
+            gradients.append(_sum_to(space, dpart, part.shape, index))
+        return gradients
 
     return y, split
 
 
 def _joined(shapes: Sequence[Shape]) -> Shape:
     if any(other[:-1] != shapes[0][:-1] for other in shapes):
-        raise ValueError("all sizes but the last have to be equal")
+        raise ValueError("all sizes but the last must be equal")
     return (*shapes[0][:-1], sum(other[-1] for other in shapes))
 
 
@@ -133,34 +133,34 @@ def _concat(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
         y[..., place] = part
 
     def split(dy: Array) -> list[Array]:
-        dy, found = dy.reshape(y.shape), []
+        dy, gradients = dy.reshape(y.shape), []
         for index, (part, place) in enumerate(zip(parts, places, strict=True)):
-            own = space.passing(f"dy{index}.", (count, *part.shape[1:]), dy.dtype)
-            own[...] = dy[..., place]
-            found.append(_sum_to(space, own, part.shape, index))
-        return found
+            dpart = space.passing(f"dy{index}.", (count, *part.shape[1:]), dy.dtype)
+            dpart[...] = dy[..., place]
+            gradients.append(_sum_to(space, dpart, part.shape, index))
+        return gradients
 
     return y, split
 
 
 def _product_shape(shapes: Sequence[Shape]) -> Shape:
-    one, other = shapes
-    if len(one) < 2 or one[:-2] != other[:-2] or one[-1] != other[-2]:
-        raise ValueError("the matrices do not fit each other")
-    return (*one[:-1], other[-1])
+    left, right = shapes
+    if len(left) < 2 or left[:-2] != right[:-2] or left[-1] != right[-2]:
+        raise ValueError("the inner and batch dimensions of the matrices must match")
+    return (*left[:-1], right[-1])
 
 
 def _matmul(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
-    one, other = parts
-    a, b = one.reshape(-1, *one.shape[-2:]), other.reshape(-1, *other.shape[-2:])
-    y = space.get("y", (*one.shape[:-1], other.shape[-1]), one.dtype)
+    left, right = parts
+    a, b = left.reshape(-1, *left.shape[-2:]), right.reshape(-1, *right.shape[-2:])
+    y = space.get("y", (*left.shape[:-1], right.shape[-1]), left.dtype)
     stack = (len(a), *y.shape[-2:])
     space.ops.matmul_each(a, b, y.reshape(stack))
 
     def split(dy: Array) -> list[Array]:
         dy = dy.reshape(stack)
-        da = space.passing("da", one.shape, dy.dtype)
-        db = space.passing("db", other.shape, dy.dtype)
+        da = space.passing("da", left.shape, dy.dtype)
+        db = space.passing("db", right.shape, dy.dtype)
         space.ops.matmul_each(dy, b.transpose(0, 2, 1), da.reshape(a.shape))
         space.ops.matmul_each(a.transpose(0, 2, 1), dy, db.reshape(b.shape))
         return [da, db]
@@ -171,7 +171,7 @@ def _matmul(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
 def _attended(shapes: Sequence[Shape]) -> Shape:
     q, k, v = shapes
     if len(q) != 3 or k != v or q[1:] != k[1:]:
-        raise ValueError("queries, keys and values have to be (tokens, heads, size)")
+        raise ValueError("queries, keys and values must have the shape (tokens, heads, size)")
     return q
 
 
@@ -185,14 +185,14 @@ def _attention(causal: bool) -> Callable[[Space, Sequence[Array]], tuple[Array, 
         space.ops.attention_forward(q, k, v, out, lse, scale=scale, causal=causal)
 
         def split(dy: Array) -> list[Array]:
-            found = [
+            gradients = [
                 space.passing(f"dy{index}.", part.shape, part.dtype)
                 for index, part in enumerate(parts)
             ]
             space.ops.attention_backward(
-                *(dy.reshape(q.shape), q, k, v, out, lse, *found), scale=scale, causal=causal
+                *(dy.reshape(q.shape), q, k, v, out, lse, *gradients), scale=scale, causal=causal
             )
-            return found
+            return gradients
 
         return out, split
 
@@ -210,12 +210,12 @@ JOINS: dict[str, Join] = {
 
 
 class Node(NamedTuple):
-    """Layers in a `LayerGraph`.
+    """One node of a `LayerGraph`.
 
     Attributes:
-        layers: One after another; none: the result is what was joined.
-        inputs: Whose results they get: 0 is the input of the graph, i the i-th node.
-        join: How several inputs become one; see `LayerGraph`.
+        layers: Layers that are applied in sequence to the joined inputs. May be empty.
+        inputs: Sources of the inputs: 0 is the input of the graph, and i is the i-th node.
+        join: The operation that combines several inputs; see `LayerGraph`.
     """
 
     layers: Sequence[Layer] = ()
@@ -224,17 +224,17 @@ class Node(NamedTuple):
 
 
 class LayerGraph(Composite):
-    """Layers whose results go to several others, as in densely connected networks.
+    """A directed acyclic graph of layers, for architectures such as DenseNet.
 
-    A node joins its inputs by "add", "multiply" (both repeat axes of size 1), "concat" (along the
-    last axis), "matmul" (of the last two axes), or "attention" and "causal_attention" (queries,
-    keys and values (tokens, heads, size)). `Residual` and `Concat` are faster where they suffice.
+    A node joins its inputs by "add" or "multiply" (with broadcasting), "concat" (along the last
+    axis), "matmul" (over the last two axes), or "attention" and "causal_attention" (queries, keys
+    and values of shape (tokens, heads, size)). `Residual` and `Concat` are faster if they suffice.
 
     Args:
-        nodes: Each behind those whose results it gets. The last gives the output.
+        nodes: The nodes in topological order. The last node produces the output.
 
     Raises:
-        ConfigError: A node has inputs that cannot be.
+        ConfigError: A node has invalid inputs or an unknown join.
     """
 
     kind = "layer_graph"
@@ -248,22 +248,23 @@ class LayerGraph(Composite):
                 raise ConfigError(f"unknown join {node.join!r}", remedy=nearest(node.join, JOINS))
             if (len(node.inputs) > 1) != bool(node.join) or max(node.inputs, default=-1) > index:
                 raise ConfigError(
-                    f"node {index + 1} of a LayerGraph has the inputs {node.inputs}",
-                    remedy="name nodes before it, and how several are joined (join)",
+                    f"node {index + 1} of a LayerGraph has invalid inputs {node.inputs}",
+                    remedy="refer only to earlier nodes, and set join exactly if there are several "
+                    "inputs",
                 )
 
     def _shapes(self, shape: Shape) -> tuple[list[Shape], list[Shape]]:
-        """What each node passes through its layers, and all results from the input on."""
+        """Return each node's joined input shape, and the shapes of the input and all outputs."""
         joined, results = [], [shape]
         for (name, part), node in zip(self.parts, self.nodes, strict=True):
-            own = [results[index] for index in node.inputs]
+            shapes = [results[index] for index in node.inputs]
             try:
-                joined.append(JOINS[node.join].shape(own) if node.join else own[0])
+                joined.append(JOINS[node.join].shape(shapes) if node.join else shapes[0])
             except ValueError as error:
                 raise ShapeError(
-                    f"samples of the shapes {own} cannot be joined by {node.join!r}: {error}",
+                    f"samples of the shapes {shapes} cannot be joined by {node.join!r}: {error}",
                     where=f"layer {self.name}.{name}",
-                    remedy="change the layers before it",
+                    remedy="change the layers that produce these inputs",
                 ) from error
             results.append(self._part_shape(name, part, joined[-1]))
         return joined, results
@@ -277,8 +278,8 @@ class LayerGraph(Composite):
     def activation_elements(self, shape: Shape) -> int:
         pairs = zip(self.nodes, self.input_shapes(shape), self.parts, strict=True)
         return sum(
-            part.activation_elements(own) + (math.prod(own) if node.join else 0)
-            for node, own, (_, part) in pairs
+            part.activation_elements(joined) + (math.prod(joined) if node.join else 0)
+            for node, joined, (_, part) in pairs
         )
 
     def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
@@ -288,8 +289,8 @@ class LayerGraph(Composite):
             part.name = f"{self.name}.{name}"
             part.needs_input_gradient = any(self._needed[index] for index in node.inputs)
             part.bind(ops, parameters, runtime)
-            has_own = any(key.startswith(f"{part.name}.") for key in parameters.slots)
-            self._needed.append(part.needs_input_gradient or has_own)
+            has_parameters = any(key.startswith(f"{part.name}.") for key in parameters.slots)
+            self._needed.append(part.needs_input_gradient or has_parameters)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         results = [x]
@@ -298,8 +299,8 @@ class LayerGraph(Composite):
             joined, split = results[node.inputs[0]], None
             if node.join:
                 space = Space(self.ops, self.workspace, number)
-                own = [results[index] for index in node.inputs]
-                joined, split = JOINS[node.join].forward(space, own)
+                inputs = [results[index] for index in node.inputs]
+                joined, split = JOINS[node.join].forward(space, inputs)
             y, step = part.forward(joined, train=train)
             results.append(y)
             steps.append((step, split))
@@ -307,29 +308,29 @@ class LayerGraph(Composite):
         def backward(dy: Array) -> Array | None:
             gradients: list[Array | None] = [*[None] * len(steps), dy]
             for number in range(len(steps) - 1, -1, -1):
-                given, (step, split) = gradients[number + 1], steps[number]
-                found = None if given is None else step(given)
-                if found is not None:
-                    shares = split(found) if split else [found]
-                    self._pass_on(gradients, self.nodes[number].inputs, shares, results)
+                dy_node, (step, split) = gradients[number + 1], steps[number]
+                djoined = None if dy_node is None else step(dy_node)
+                if djoined is not None:
+                    dinputs = split(djoined) if split else [djoined]
+                    self._accumulate(gradients, self.nodes[number].inputs, dinputs, results)
             return gradients[0]
 
         return results[-1], backward
 
-    def _pass_on(
+    def _accumulate(
         self,
         gradients: list[Array | None],
         inputs: Sequence[int],
-        shares: Sequence[Array],
+        dinputs: Sequence[Array],
         results: Sequence[Array],
     ) -> None:
-        """Add the gradients of what a node has got to those of the nodes that gave it."""
-        for index, share in zip(inputs, shares, strict=True):
+        """Add the input gradients of a node to the output gradients of its sources."""
+        for index, gradient in zip(inputs, dinputs, strict=True):
             if not self._needed[index]:
                 continue
-            share = share.reshape(results[index].shape)
+            gradient = gradient.reshape(results[index].shape)
             total = gradients[index]
             if total is None:
-                gradients[index] = share
+                gradients[index] = gradient
             else:
-                self.ops.add(total, share, total, relu=False)
+                self.ops.add(total, gradient, total, relu=False)

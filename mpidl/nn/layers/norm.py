@@ -1,4 +1,4 @@
-"""Layer norm, RMS norm and group norm; for batch norm see `batch_norm`."""
+"""Batch, layer, RMS and group normalization."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ class BatchNorm(Layer):
         relu: Apply a ReLU to the output.
         momentum: Weight of the latest batch in the running mean and (unbiased) variance.
         eps: Added to the variance.
-        synchronized: Take the statistics over the batches of all ranks: one small all-reduce in
-            each forward and each backward pass. Otherwise every rank has its own, and the running
-            statistics are averaged over the ranks where they are used.
+        synchronized: Compute statistics over the batches of all ranks, with one small all-reduce in
+            each forward and backward pass. Otherwise statistics are per rank, and the running
+            statistics are averaged over ranks before use.
 
     Attributes:
-        adds: While a pass goes forward: what is added to the output, and whether a ReLU follows.
-            The gradient of the output then becomes that of the addend, in place.
+        adds: Set by `Residual` during a forward pass: the array to add to the output, and whether a
+            ReLU follows. The backward pass then overwrites the output gradient with the gradient of
+            that array.
     """
 
     kind = "batch_norm"
@@ -92,7 +93,7 @@ class BatchNorm(Layer):
         return y, backward
 
     def _reduction(self) -> Callable[[Array], None] | None:
-        """Sums a float64 array over the ranks that share statistics, in place."""
+        """Return the in-place all-reduce for the statistics, or None if they are local."""
         return self.runtime.reduce if self.needs_collective else None
 
 
@@ -150,7 +151,7 @@ class LayerNorm(Layer):
 
 
 class RMSNorm(LayerNorm):
-    """Division by the root mean square over the last axis, with scale (Zhang and Sennrich, 2019).
+    """Root mean square normalization over the last axis, with scale (Zhang and Sennrich, 2019).
 
     Args:
         eps: Added to the mean square.
@@ -215,5 +216,5 @@ class GroupNorm(Layer):
         return y, backward
 
     def _division(self) -> tuple[int, Callable[[Array], Array] | None]:
-        """How many ranks have parts of each sample, and what sums an array over them."""
+        """Return the number of ranks that share each sample, and a sum over these ranks."""
         return 1, None

@@ -41,7 +41,7 @@ class _Recurrent(Layer, base=True):
         return shape[0] * self.units * (self.gates + 2)
 
     def _input_gates(self, x: Array) -> Array:
-        """Contribution (t, n, gates * units) of the inputs to the gates, one product for all."""
+        """Return the input term (t, n, gates * units) of all steps, with one matmul."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
         time_major[...] = x.transpose(1, 0, 2)
@@ -56,7 +56,7 @@ class _Recurrent(Layer, base=True):
         return gates
 
     def _output(self, h: Array) -> Array:
-        """Output of the layer from the states h (t + 1, n, units)."""
+        """Return the layer's output, given the states h (t + 1, n, units)."""
         if not self.sequences:
             return h[-1]
         y = self.workspace.get("y", (h.shape[1], h.shape[0] - 1, self.units), h.dtype)
@@ -64,7 +64,7 @@ class _Recurrent(Layer, base=True):
         return y
 
     def _state_gradients(self, dy: Array, steps: int) -> Array:
-        """Gradients (t, n, units) of the states with respect to the output alone."""
+        """Return the direct gradient (t, n, units) of each state, without recurrence."""
         dy_steps = self.workspace.get("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
         dy_steps[...] = dy.transpose(1, 0, 2) if self.sequences else 0
         if not self.sequences:
@@ -72,7 +72,7 @@ class _Recurrent(Layer, base=True):
         return dy_steps
 
     def _state_weights(self, h: Array, dgates: Array) -> None:
-        """Gradients of the recurrent weights, one product for all steps."""
+        """Write the gradients of the recurrent weights, with one matmul for all steps."""
         flat = dgates.reshape(-1, self.gates * self.units)
         states = h[:-1].reshape(len(flat), self.units)
         self.ops.matmul(states.T, flat, self.gradient("h.weight"))
@@ -80,7 +80,7 @@ class _Recurrent(Layer, base=True):
             self.ops.column_sums(flat, self.gradient("h.bias"))
 
     def _input_gradient(self, dgates: Array, x: Array) -> Array | None:
-        """Gradients of the input weights; returns that of the input."""
+        """Write the gradients of the input weights, and return the input gradient."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
         dx = (
@@ -147,7 +147,7 @@ class LSTM(_Recurrent):
 class GRU(_Recurrent):
     """Gated recurrent unit (Cho et al., 2014): x (n, steps, inputs).
 
-    The reset gate is applied after the recurrent product, as in cuDNN.
+    The reset gate is applied after the recurrent matmul, as in cuDNN.
 
     Args:
         units: Size of the state.

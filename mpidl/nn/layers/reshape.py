@@ -1,4 +1,4 @@
-"""Layers that only change the shape."""
+"""Layers without parameters that reshape, permute, select or resample the axes of a sample."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from mpidl.nn.layer import Backward, Layer, Shape
 
 
 class AlongAxis(Layer):
-    """y = matrix @ x along one axis of a sample.
+    """A fixed linear map along one axis of a sample, y = matrix @ x.
 
-    One matrix takes a part of an axis, another turns it round, pads, repeats or interpolates it.
+    The matrix can express slicing, flipping, padding, repetition or interpolation.
 
     Args:
-        axis: Number of the axis from 0, without that of the batch.
-        matrix: (outputs, inputs), fixed.
+        axis: Index of the axis, not counting the batch axis.
+        matrix: The constant matrix, (outputs, inputs).
 
     Raises:
-        ConfigError: It is no matrix.
+        ConfigError: `matrix` is not two-dimensional.
     """
 
     kind = "along_axis"
@@ -33,28 +33,29 @@ class AlongAxis(Layer):
         super().__init__()
         if np.ndim(matrix) != 2:
             raise ConfigError(
-                f"the matrix of AlongAxis has {np.ndim(matrix)} axes", remedy="give it two"
+                f"the matrix of AlongAxis must have 2 axes, got {np.ndim(matrix)}",
+                remedy="pass an array of shape (outputs, inputs)",
             )
         self.axis = axis
         self.matrix = np.asarray(matrix, np.float64)
         self._runs = _runs(self.matrix)
-        self._held: Array | None = None
+        self._on_device: Array | None = None
 
     def output_shape(self, shape: Shape) -> Shape:
         outputs, inputs = self.matrix.shape
         if self.axis >= len(shape) or shape[self.axis] != inputs:
-            raise self.shape_error(shape, f"axis {self.axis} has to have the size {inputs}")
+            raise self.shape_error(shape, f"axis {self.axis} must have size {inputs}")
         return (*shape[: self.axis], outputs, *shape[self.axis + 1 :])
 
     def _stack(self, x: Array) -> Array:
-        """(samples and axes before, this axis, axes behind)."""
+        """Reshape `x` to (batch and leading axes, this axis, trailing axes)."""
         before = math.prod(x.shape[: self.axis + 1])
         return x.reshape(before, x.shape[self.axis + 1], math.prod(x.shape[self.axis + 2 :]))
 
     def _weights(self, dtype: Any) -> Array:
-        if self._held is None or self._held.dtype != dtype:
-            self._held = self.ops.to_device(self.matrix).astype(dtype)
-        return self._held
+        if self._on_device is None or self._on_device.dtype != dtype:
+            self._on_device = self.ops.to_device(self.matrix).astype(dtype)
+        return self._on_device
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y = self.workspace.get("y", (len(x), *self.output_shape(x.shape[1:])), x.dtype)
@@ -64,53 +65,56 @@ class AlongAxis(Layer):
         else:
             if sum(to.stop - to.start for to, _, _ in self._runs) < len(self.matrix):
                 target[...] = 0
-            for to, of, step in self._runs:
-                target[:, to] = source[:, of][:, ::step]
+            for to, origin, step in self._runs:
+                target[:, to] = source[:, origin][:, ::step]
 
         def backward(dy: Array) -> Array:
             dx = self.workspace.passing("dx", x.shape, x.dtype)
-            given, found = self._stack(dy.reshape(y.shape)), self._stack(dx)
+            dtarget, dsource = self._stack(dy.reshape(y.shape)), self._stack(dx)
             if self._runs is None:
-                self.ops.matmul_each(self._weights(x.dtype).T, given, found)
+                self.ops.matmul_each(self._weights(x.dtype).T, dtarget, dsource)
                 return dx
-            found[...] = 0
-            for to, of, step in self._runs:
-                found[:, of] += given[:, to][:, ::step]
+            dsource[...] = 0
+            for to, origin, step in self._runs:
+                dsource[:, origin] += dtarget[:, to][:, ::step]
             return dx
 
         return y, backward
 
 
-MOST_RUNS = 4  # copies that are faster than a product
+MOST_RUNS = 4  # up to this many slice copies are faster than a matmul
 
 
 def _runs(matrix: NDArray[Any]) -> list[tuple[slice, slice, int]] | None:
-    """Parts of the outputs that are parts of the inputs: (to, of, 1 or -1); None: too many."""
+    """Express a selection matrix as slice copies: (output slice, input slice, direction 1 or -1).
+
+    Returns None if the matrix does not only select, or needs more than `MOST_RUNS` copies.
+    """
     if not np.isin(matrix, (0, 1)).all() or (matrix.sum(axis=1) > 1).any():
         return None
     sources = np.where(matrix.any(axis=1), matrix.argmax(axis=1), -1).tolist()
-    found: list[list[int]] = []  # first output, first input, count, step
-    for to, of in enumerate(sources):
-        if of < 0:
+    spans: list[list[int]] = []  # first output, first input, count, step
+    for to, origin in enumerate(sources):
+        if origin < 0:
             continue
-        last = found[-1] if found else None
+        last = spans[-1] if spans else None
         if last is not None and last[0] + last[2] == to:
-            step = of - (last[1] + (last[2] - 1) * last[3])
+            step = origin - (last[1] + (last[2] - 1) * last[3])
             if abs(step) == 1 and (last[2] == 1 or step == last[3]):
                 last[2], last[3] = last[2] + 1, step
                 continue
-        found.append([to, of, 1, 1])
-    if len(found) > MOST_RUNS:
+        spans.append([to, origin, 1, 1])
+    if len(spans) > MOST_RUNS:
         return None
     runs = []
-    for to, of, count, step in found:
-        low = of if step > 0 else of - count + 1
+    for to, origin, count, step in spans:
+        low = origin if step > 0 else origin - count + 1
         runs.append((slice(to, to + count), slice(low, low + count), step))
     return runs
 
 
 class Reshape(Layer):
-    """y (n, *shape) = x, without a copy.
+    """Reshapes each sample to `shape`, without a copy.
 
     Args:
         shape: Shape of an output sample.
@@ -141,7 +145,7 @@ class Reshape(Layer):
 
 
 class Flatten(Reshape):
-    """y (n, size) = x, without a copy."""
+    """Flattens each sample to a vector, without a copy."""
 
     kind = "flatten"
     recordable = True
@@ -151,7 +155,7 @@ class Flatten(Reshape):
 
 
 class Permute(Layer):
-    """The axes of a sample in another order: a copy.
+    """Permutes the axes of each sample, with a copy.
 
     Args:
         order: Axis i of an output sample is axis order[i] of the input, from 0.
@@ -167,7 +171,7 @@ class Permute(Layer):
 
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) != len(self.order):
-            raise self.shape_error(shape, f"the layer orders {len(self.order)} axes")
+            raise self.shape_error(shape, f"the layer permutes {len(self.order)} axes")
         return tuple(shape[axis] for axis in self.order)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
@@ -184,10 +188,10 @@ class Permute(Layer):
 
 
 class Pick(Layer):
-    """One element of the first axis of a sample, such as a token: y (n, ...) = x[:, index].
+    """Selects one index of a sample's first axis, such as a token: y (n, ...) = x[:, index].
 
     Args:
-        index: From 0; negative ones count from the end.
+        index: The index to select. Negative values count from the end.
     """
 
     kind = "pick"
@@ -199,7 +203,9 @@ class Pick(Layer):
 
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) < 2 or not -shape[0] <= self.index < shape[0]:
-            raise self.shape_error(shape, f"the layer picks element {self.index} of several")
+            raise self.shape_error(
+                shape, f"the layer needs two or more axes and index {self.index} on the first"
+            )
         return shape[1:]
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:

@@ -33,7 +33,7 @@ class SpectralConv(Layer):
 
     @property
     def capturable(self) -> bool:  # type: ignore[override]
-        """Whether all of it are products with matrices."""
+        """Whether the transforms run as matmuls, which a CUDA graph can capture."""
         return self.modes <= self.ops.matrix_modes
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -63,9 +63,9 @@ class SpectralConv(Layer):
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         return self._by_matrices(x) if self.capturable else self._by_fast_transforms(x)
 
-    # --- products with matrices, on GPUs ---
+    # --- DFT as matmuls, on GPUs ---
     def _by_matrices(self, x: Array) -> tuple[Array, Backward]:
-        """Modes are laid out as (n, 2, kept, channels): real parts, then imaginary parts."""
+        """Run with DFT matmuls. Modes are (n, 2, kept, channels): real, then imaginary."""
         size, space, dtype = x.shape[1:-1], self.workspace, self.parameters.dtype
         if size not in self._transforms:
             self._transforms[size] = Waves(self.ops, size, self.modes, dtype)
@@ -92,7 +92,7 @@ class SpectralConv(Layer):
         return y, backward
 
     def _compose(self, waves: Waves, modes: Array, field: Array, *, inverse: bool = True) -> None:
-        """Into a field of any floating-point dtype."""
+        """Transform modes into `field`, which may have any floating-point dtype."""
         if field.dtype == modes.dtype:
             waves.compose(modes, field, self.workspace, inverse=inverse)
             return
@@ -108,7 +108,7 @@ class SpectralConv(Layer):
         multiply(_by_mode(x[:, 1:]), imaginary, _by_mode(out[:, :1]), **_sign(not conjugate))
 
     def _write_products(self, low: Array, dmixed: Array) -> None:
-        """The gradient of the weight from the modes of the input and the gradient of the result."""
+        """Write the weight gradient, given the input modes and the output mode gradient."""
         dweight = self.gradient("weight").reshape(2, low.shape[2], low.shape[3], self.channels)
         x, multiply = _by_mode(low).transpose(0, 2, 1), self.ops.matmul_each
         real, imaginary = (_by_mode(part).transpose(0, 2, 1) for part in (low[:, :1], low[:, 1:]))
@@ -116,7 +116,7 @@ class SpectralConv(Layer):
         multiply(real, _by_mode(dmixed[:, 1:]), dweight[1])
         multiply(imaginary, _by_mode(dmixed[:, :1]), dweight[1], subtract=True)
 
-    # --- fast transforms ---
+    # --- FFT ---
     def _by_fast_transforms(self, x: Array) -> tuple[Array, Backward]:
         xp = self.ops.xp
         size = self._size(x.shape[1:-1])
@@ -142,17 +142,17 @@ class SpectralConv(Layer):
         return y, backward
 
     def _size(self, size: Shape) -> Shape:
-        """Size of the whole field, of which this rank has `size`."""
+        """Return the size of the full field, given the local `size` on this rank."""
         return size
 
     def _spectrum(self, x: Array, size: Shape) -> Array:
-        """The kept modes of a field x (n, *size, c): (modes, n, c)."""
-        # Fourier transforms keep full precision where activations have 16 bits
+        """Return the kept modes (modes, n, c) of a field x (n, *size, c)."""
+        # FFTs run in full precision, even under mixed precision.
         exact = x.astype(self.parameters.dtype, copy=False)
         return self._low(self.ops.xp.fft.rfftn(exact, axes=tuple(range(1, 1 + len(size)))))
 
     def _field(self, low: Array, size: Shape, out: Array) -> None:
-        """The field that has these modes (modes, n, c), into out (n, *size, c)."""
+        """Write the inverse transform of the modes (modes, n, c) to out (n, *size, c)."""
         axes = tuple(range(1, 1 + len(size)))
         out[...] = self.ops.xp.fft.irfftn(self._embed(low, len(out), size), s=size, axes=axes)
 
@@ -162,7 +162,7 @@ class SpectralConv(Layer):
         dweight[1] = gradient.imag.reshape(dweight[1].shape)
 
     def _low(self, spectrum: Array) -> Array:
-        """The kept modes of a spectrum, one matrix per mode: (modes, n, c)."""
+        """Return the kept modes of a spectrum, one matrix per mode: (modes, n, c)."""
         m, xp = self.modes, self.ops.xp
         if spectrum.ndim == 3:
             kept = spectrum[:, :m]
@@ -173,7 +173,7 @@ class SpectralConv(Layer):
         return low
 
     def _embed(self, low: Array, n: int, size: Shape) -> Array:
-        """The spectrum (n, ..., c) that has these modes and zeros elsewhere."""
+        """Return a spectrum (n, ..., c) with these modes and zeros elsewhere."""
         m, xp = self.modes, self.ops.xp
         kept = low.transpose(1, 0, 2).reshape(n, *self._kept(len(size)), low.shape[-1])
         spectrum: Array = xp.zeros((n, *size[:-1], size[-1] // 2 + 1, low.shape[-1]), low.dtype)
@@ -185,10 +185,10 @@ class SpectralConv(Layer):
         return spectrum
 
     def _multiplicity(self, size: Shape) -> Array:
-        """Number of modes of the full spectrum that each kept mode represents, (modes, 1, 1).
+        """Return how many modes of the full spectrum each kept mode represents, (modes, 1, 1).
 
-        Two, but one where the last frequency is 0 or the Nyquist frequency, which is its own
-        conjugate.
+        The count is 1 if the last frequency is 0 or the Nyquist frequency, which are their own
+        conjugates, and otherwise 2.
         """
         xp, kept = self.ops.xp, self._kept(len(size))
         last = xp.arange(self.modes)
@@ -199,7 +199,7 @@ class SpectralConv(Layer):
 
 
 def _by_mode(modes: Array) -> Array:
-    """Modes (n, parts, kept, c) as a stack of matrices (kept, n * parts, c), without a copy."""
+    """View modes (n, parts, kept, c) as a stack of matrices (kept, n * parts, c)."""
     _, parts, kept, channels = modes.shape
     rows = modes.reshape(-1, kept, channels) if parts > 1 else modes[:, 0]
     return rows.transpose(1, 0, 2)

@@ -28,15 +28,14 @@ class LossResult:
     The sums are computed on access, so that the backward pass need not wait for the GPU.
 
     Attributes:
-        gradient: Gradient of the mean loss of the global batch with respect to the outputs, of
-            their shape.
+        gradient: Gradient of the global batch's mean loss with respect to the outputs.
         count: Number of samples.
         losses: (rows,) losses of the samples, or of the positions of all samples.
         elements_per_sample: Divisor that makes the sum of `losses` a sum over samples.
         correct_mask: (rows,) uint8, 1 for correct predictions; None for losses without classes.
-        known_mask: (rows,) uint8, 1 where there is a target; None: everywhere.
-        weight: How many rows the mean of `losses` stands for in the mean of the global batch; None:
-            as many as there are.
+        known_mask: (rows,) uint8, 1 for rows with a target. None if every row has a target.
+        weight: Weight, in rows, of the mean of `losses` in the mean of the global batch. None means
+            the number of rows.
     """
 
     gradient: Array
@@ -49,7 +48,7 @@ class LossResult:
 
     @property
     def present(self) -> float:
-        """Samples, each by the share of its positions that have a target."""
+        """The sample count, weighted by the fraction of targets that are not ignored."""
         if self.weight is not None:
             return self.weight / self.elements_per_sample
         if self.known_mask is None:
@@ -76,17 +75,17 @@ class LossResult:
         return int(self.correct_mask.sum(dtype=np.int64)) / self.elements_per_sample
 
     def write_present(self, ops: Ops, out: Array) -> None:
-        """Leave `present` in device memory (1,), as `write`."""
+        """Write `present` to the device array `out` (1,), without a host sync."""
         if self.known_mask is None:
             out[...] = self.present
         else:
             ops.sum_into(self.known_mask, out, 1 / self.elements_per_sample)
 
     def write(self, ops: Ops, out: Array) -> None:
-        """Leave `total` and `correct` in device memory, without waiting for the device.
+        """Write `total` and `correct` to device memory, without a host sync.
 
         Args:
-            out: (2,), overwritten.
+            out: Device array (2,) that receives both values.
         """
         share = 1 / self.elements_per_sample
         ops.sum_into(self.losses, out[:1], share * self._factor)
@@ -97,29 +96,31 @@ class LossResult:
 
 
 class Loss(ABC):
-    """Base of losses, which are means over the samples of the global batch.
+    """Base class of losses. A loss is a mean over the samples of the global batch.
 
     Args:
+        ops: The backend.
         options: Fields of `Options`, by keyword.
 
     Attributes:
-        targets: Kind of targets: "classes" (indices, int64) or "values" (real numbers).
-        gradient_scale: Factor of the gradient, for 16-bit arithmetic (`mpidl.optim.LossScaler`).
-        capturable: Whether a CUDA graph can replay it.
-        recordable: Whether `Ops.record` can repeat it on a CPU: it does nothing but what operations
-            of the backend do.
-        runtime: Gives the key of random numbers in a user's code; None: a constant key.
-        is_own: Whether it is somebody's own code, which is tried before a run begins.
-        has_weights: Whether results may have a `weight`. A caller that cannot add weights up clears
-            it, and gets means.
-        depends_on_split: Whether its trial found that micro-batches do not add up to the batch.
+        targets: Kind of targets: "classes" (int64 indices) or "values" (floats).
+        gradient_scale: Loss scale for mixed precision; see `mpidl.optim.LossScaler`.
+        capturable: Whether the loss can be captured in a CUDA graph.
+        recordable: Whether `Ops.record` can replay the loss on a CPU: it only calls backend
+            operations.
+        runtime: Supplies the random key for user code. With None, the key is constant.
+        is_own: Whether the loss is user code, which is tested before a run starts.
+        has_weights: Whether results may have a `weight`. A caller that cannot accumulate weights
+            sets it to False and gets plain means.
+        depends_on_split: Whether the test found that the result depends on how the batch is split
+            into micro-batches.
 
     Raises:
-        ConfigError: An option is unknown or impossible.
+        ConfigError: An option is unknown or invalid.
     """
 
     class Options(Section, frozen=True):
-        """Options of every loss: none."""
+        """Base class of the options of a loss."""
 
     targets: ClassVar[Literal["classes", "values"]]
     capturable: ClassVar[bool] = True
@@ -147,7 +148,9 @@ class Loss(ABC):
         Raises:
             ShapeError: The targets do not fit the outputs.
         """
-        if not isinstance(targets, self.ops.xp.ndarray):  # as a model takes its inputs
+        if not isinstance(
+            targets, self.ops.xp.ndarray
+        ):  # accept host arrays, as Model.forward does
             targets = self.ops.to_device(np.asarray(targets))
         if len(outputs) != len(targets):
             raise ShapeError(
@@ -169,11 +172,11 @@ class Loss(ABC):
             target_shape: Shape of the target of a sample.
 
         Raises:
-            ShapeError: They cannot.
+            ShapeError: The shapes are incompatible.
         """
 
     def try_on(self, call: Callable[[Loss], object]) -> None:
-        """Let `call` compute a trial loss, which should leave no trace on this object."""
+        """Run a test computation, `call(loss)`, without changing the state of this loss."""
         call(self)
 
     def check_outputs(self, output_shape: Shape) -> None:
@@ -183,12 +186,12 @@ class Loss(ABC):
             output_shape: Shape of the output of a sample.
 
         Raises:
-            ConfigError: They do not.
+            ConfigError: An option is incompatible with the output shape.
         """
 
     @abstractmethod
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
-        """Dtype of the targets for outputs of `dtype`."""
+        """Return the dtype of the targets for outputs of `dtype`."""
 
     @abstractmethod
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
@@ -197,21 +200,21 @@ class Loss(ABC):
         Args:
             outputs: Outputs of the model, (n, ...).
             targets: Targets, (n, ...).
-            scale: Factor of the gradient of the sum over the samples.
+            scale: Factor applied to the gradient of the summed loss.
         """
 
 
 class RegressionLoss(Loss):
-    """Base of losses between outputs and real targets of the same shape: vectors, series, fields.
+    """Base class of losses between outputs and continuous targets of the same shape.
 
     Attributes:
         kind: Name of the loss in the kernel `pair_loss`.
-        threshold: Parameter `delta` of that kernel.
+        threshold: The `delta` argument of `pair_loss`.
         averages_elements: Whether the loss of a sample is the mean over its elements.
-        leaves_out: Whether it can leave out targets that are missing.
-        whole_samples: Whether it needs all rows of a sample at once.
-        present: Share of the targets that are there, in all data, which makes up for the others:
-            these are NaN, and left out; None: there are none.
+        leaves_out: Whether the loss can mask out missing targets.
+        whole_samples: Whether the loss needs whole samples, which rules out spatial sharding.
+        present: Fraction of the dataset's targets that are not NaN, or None if none is missing. NaN
+            targets are masked out, and the loss is divided by this fraction.
     """
 
     targets = "values"
@@ -225,11 +228,11 @@ class RegressionLoss(Loss):
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if squeeze(output_shape) != squeeze(target_shape):
             raise ShapeError(
-                f"the model's outputs have shape {tuple(output_shape)}, the targets "
+                f"the model's outputs have shape {tuple(output_shape)}, but the targets have shape "
                 f"{tuple(target_shape)}",
                 where="loss",
-                remedy="make them equal: change the last layer of the model or the targets of the "
-                "data set, or choose a loss for classes (cross_entropy)",
+                remedy="change the last layer of the model or the targets of the dataset, or "
+                "choose a classification loss (cross_entropy)",
             )
 
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
@@ -244,10 +247,10 @@ class RegressionLoss(Loss):
         return LossResult(gradient.reshape(outputs.shape), samples, losses, elements)
 
     def _compare(self, rows: Array, targets: Array, scale: float) -> tuple[Array, Array]:
-        """Losses and gradient of rows."""
+        """Return the loss of each row, and the gradient."""
         losses = self.workspace.get("losses", (len(rows),), accumulator(rows.dtype))
         gradient = self.workspace.get("gradient", rows.shape, rows.dtype)
-        if self.present is not None:  # no error where there is no target
+        if self.present is not None:  # replace missing targets by the outputs: zero error
             xp, scale = self.ops.xp, scale / self.present
             targets = xp.where(xp.isnan(targets), rows.astype(targets.dtype), targets)
         self.ops.pair_loss(
@@ -259,26 +262,26 @@ class RegressionLoss(Loss):
 
 
 class WeightedOptions(Loss.Options, frozen=True):
-    """Options of a loss whose channels may have weights.
+    """Options of a loss with per-channel weights.
 
     Attributes:
-        weights: Factors of the losses of the channels, the last axis of an output; none: all 1.
+        weights: Loss weight of each output channel (the last axis). Empty means all 1.
     """
 
     weights: tuple[NotNegativeNumber, ...] = ()
 
     def check(self, place: Place) -> None:
-        """Some weight must count."""
+        """Check that at least one weight is positive."""
         if self.weights and not any(self.weights):
             raise place.error(
                 f"{place.name('weights')} are all 0",
                 "weights",
-                remedy="give one above 0, or leave them out",
+                remedy="make at least one weight positive, or omit the setting",
             )
 
 
 class WeightedLoss(RegressionLoss):
-    """Base of losses that are a mean over elements, whose channels may have weights.
+    """Base class of elementwise losses with optional per-channel weights.
 
     Their options are `WeightedOptions`.
     """
@@ -292,7 +295,7 @@ class WeightedLoss(RegressionLoss):
 
     @property
     def recordable(self) -> bool:  # type: ignore[override]
-        """Where nothing is weighted or missing."""
+        """Whether the loss can be replayed: it has no weights and no missing targets."""
         plain = self.present is None and not self.options.weights
         return plain and type(self).compute is WeightedLoss.compute
 

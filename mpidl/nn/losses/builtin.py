@@ -1,4 +1,4 @@
-"""Relative H1 error: of a function and its derivatives."""
+"""The built-in losses for classification, regression and fields."""
 
 from __future__ import annotations
 
@@ -26,13 +26,15 @@ Weight = Annotated[float, Meta(ge=0)]
 
 
 class CrossEntropy(Loss):
-    """Softmax cross-entropy of logits (n, ..., classes) and class indices (n, ...), int64.
+    """Softmax cross-entropy of logits (n, ..., classes) and int64 class indices (n, ...).
 
-    Targets may also be floating shares of all classes (n, ..., classes): of samples that are mixed.
+    Targets may also be class probabilities (n, ..., classes), as mixup produces.
+
     The loss of a sample is the mean over its positions (tokens, pixels). A position with a negative
-    label has loss 0 and no gradient, but counts in that mean: how many there are in the whole batch
-    is known only when all ranks have met. Results say how many count where `lacks_labels` is set,
-    and a training step then makes it the mean over these.
+    label is ignored: it has zero loss and gradient. It still counts in that mean, because the
+    global number of valid labels is known only after the all-reduce. If `lacks_labels` is set,
+    results report the number of valid labels, and the training step rescales to the mean over
+    these.
 
     Attributes:
         lacks_labels: Whether some labels are negative.
@@ -42,10 +44,10 @@ class CrossEntropy(Loss):
         """Options of cross_entropy.
 
         Attributes:
-            label_smoothing: Share of the target that is spread over all classes (Szegedy et al.,
-                2016).
-            class_weights: Factor of the loss of each class, for classes of different size; [] for
-                none. The mean is over samples, not over weights.
+            label_smoothing: Label smoothing: the fraction of the target that is spread evenly over
+                all classes (Szegedy et al., 2016).
+            class_weights: Loss weight of each class, for class imbalance. Empty means all 1. The
+                loss is divided by the number of samples, not by the sum of weights.
         """
 
         label_smoothing: Share = 0.0
@@ -58,17 +60,17 @@ class CrossEntropy(Loss):
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
         weights = self.options.class_weights
-        # the last is that of positions without a class: index -1
+        # The trailing 0 is the weight of ignored positions, which use index -1.
         self.weights = ops.to_device(np.array([*weights, 0.0])) if weights else None
 
     @property
     def is_plain(self) -> bool:
-        """Whether no option changes it."""
+        """Whether all options have their default values."""
         return self.options == self.Options()
 
     @property
     def recordable(self) -> bool:  # type: ignore[override]
-        """Where nothing is weighted or missing."""
+        """Whether the loss can be replayed: it has no weights and no ignored labels."""
         plain = self.weights is None and not self.lacks_labels
         return plain and type(self).compute is CrossEntropy.compute
 
@@ -78,28 +80,30 @@ class CrossEntropy(Loss):
         self.check(outputs.shape[1:], targets.shape[1:-1])
         if outputs.shape != targets.shape:
             raise ShapeError(
-                f"the model's outputs have shape {tuple(outputs.shape)}, the shares of classes "
+                f"the model's outputs have shape {tuple(outputs.shape)}, but the class "
+                "probabilities have shape "
                 f"{tuple(targets.shape)}",
                 where="loss",
-                remedy="give a share for each class",
+                remedy="pass one probability per class",
             )
         return self.compute(outputs, targets, self.gradient_scale / max(global_count, 1))
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if not output_shape or squeeze(output_shape[:-1]) != squeeze(target_shape):
             raise ShapeError(
-                f"the model's outputs have shape {tuple(output_shape)}, the class labels "
+                f"the model's outputs have shape {tuple(output_shape)}, but the class labels have "
+                "shape "
                 f"{tuple(target_shape)}",
                 where="loss",
-                remedy="give outputs the shape of the labels and a last axis of classes, or for "
-                "real targets a loss such as mse",
+                remedy="make the outputs the shape of the labels plus a last axis of classes, or "
+                "use a regression loss such as mse",
             )
         if self.weights is not None and len(self.weights) != output_shape[-1] + 1:
             raise ConfigError(
                 f"loss.class_weights has {len(self.weights) - 1} numbers for {output_shape[-1]} "
                 "classes",
                 setting="loss.class_weights",
-                remedy="give one for each class",
+                remedy="give one weight per class",
             )
 
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
@@ -117,10 +121,10 @@ class CrossEntropy(Loss):
             (scale / positions, self.options.label_smoothing),
         )
         if targets.dtype.kind == "f":
-            shares = targets.reshape(logits.shape)
+            probabilities = targets.reshape(logits.shape)
             if self.weights is not None:
-                shares = (shares * self.weights[:-1]).astype(losses.dtype)
-            self.ops.softmax_cross_entropy_shares(logits, shares, *arrays, *numbers)
+                probabilities = (probabilities * self.weights[:-1]).astype(losses.dtype)
+            self.ops.softmax_cross_entropy_shares(logits, probabilities, *arrays, *numbers)
             return LossResult(gradient.reshape(outputs.shape), samples, losses, positions, correct)
         self.ops.softmax_cross_entropy(logits, targets.reshape(-1), *arrays, *numbers)
         if self.weights is not None:
@@ -133,7 +137,7 @@ class CrossEntropy(Loss):
         )
 
     def find_known(self, targets: Array) -> Array | None:
-        """Which labels count, as `LossResult.known_mask`."""
+        """Return the mask of valid labels for `LossResult.known_mask`, or None."""
         if not self.lacks_labels:
             return None
         known = self.workspace.get("known", (targets.size,), np.uint8)
@@ -151,16 +155,15 @@ class BCEWithLogitsLoss(WeightedLoss):
         """Options of bce.
 
         Attributes:
-            pos_weight: Factors of the loss of positives, one for each label, for labels that few
-                samples have: negatives / positives in the training data make both count as much. As
-                in PyTorch; none: all 1.
+            pos_weight: Weight of the positive examples of each label, as in PyTorch. Use negatives
+                / positives in the training data to balance a rare label. Empty means all 1.
         """
 
         pos_weight: tuple[Rate, ...] = ()
 
     options: Options
     kind = "bce"
-    leaves_out = False  # it is not 0 where outputs equal targets
+    leaves_out = False  # masking needs a loss of 0 when outputs equal targets
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
@@ -175,15 +178,15 @@ class BCEWithLogitsLoss(WeightedLoss):
                 f"loss.pos_weight has {len(weights)} number(s), but outputs of shape "
                 f"{output_shape} have {channels} label(s)",
                 setting="loss.pos_weight",
-                remedy="give one for each label",
+                remedy="give one weight per label",
             )
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         if not self.options.pos_weight:
             return super().compute(outputs, targets, scale)
         self.check_outputs(outputs.shape[1:])
-        # with a weight p of positives the loss of a target y is 1 + (p - 1) y times that of
-        # p y / (1 + (p - 1) y): so it does not overflow either
+        # With pos_weight p and f = 1 + (p - 1) y, the loss equals f * bce(x, p y / f), so the
+        # numerically stable unweighted kernel can be reused.
         y: Any = targets.reshape(outputs.shape)
         positive: Any = self._positive.astype(y.dtype)
         factors: Any = 1 + (positive - 1) * y
@@ -222,7 +225,7 @@ class HuberLoss(WeightedLoss):
         """Options of huber.
 
         Attributes:
-            weights: Factors of the losses of the channels, the last axis of an output; none: all 1.
+            weights: Loss weight of each output channel (the last axis). Empty means all 1.
             delta: Error above which the loss is linear.
         """
 
@@ -239,7 +242,7 @@ class HuberLoss(WeightedLoss):
 class RelativeL2Loss(RegressionLoss):
     """Relative L2 error (Li et al., 2021): ||output - target|| / ||target|| of each sample.
 
-    Samples of any amplitude have the same weight. Where the target is zero the relative error is
+    Samples of any amplitude have the same weight. If the target is zero, the relative error is
     undefined: such a sample contributes its absolute error, ||output - target||.
     """
 
@@ -261,7 +264,7 @@ class RelativeL2Loss(RegressionLoss):
         self.threshold = self.options.eps
 
 
-ENDS = (-11 / 6, 3.0, -1.5, 1 / 3)  # third order, from the first four points
+ENDS = (-11 / 6, 3.0, -1.5, 1 / 3)  # third-order one-sided difference stencil
 
 
 class H1Loss(RegressionLoss):
@@ -269,15 +272,15 @@ class H1Loss(RegressionLoss):
 
     The squared norm of a field is the sum of its squares and of those of its derivatives along each
     axis, by central differences on a domain of length 1. The loss of a sample is the mean over its
-    channels, as of neuraloperator's `H1Loss`.
+    channels, as in neuraloperator's `H1Loss`.
     """
 
     class Options(RegressionLoss.Options, frozen=True):
         """Options of h1.
 
         Attributes:
-            periodic: The field goes on at the opposite edge; else derivatives at the edges are
-                those of the points inside.
+            periodic: Use periodic boundary conditions. Otherwise derivatives at the boundary use
+                one-sided differences.
             eps: Added to the norm of a target.
         """
 
@@ -303,46 +306,46 @@ class H1Loss(RegressionLoss):
         error = outputs.reshape(shape).astype(exact) - true
         axes, channels = range(1, len(shape) - 1), shape[-1]
         slopes = [self._derivative(error, axis) for axis in axes]
-        wanted = [self._derivative(true, axis) for axis in axes]
-        size, norm = _norm([error, *slopes]), _norm([true, *wanted]) + self.options.eps
+        true_slopes = [self._derivative(true, axis) for axis in axes]
+        size, norm = _norm([error, *slopes]), _norm([true, *true_slopes]) + self.options.eps
         gradient = error
         for axis, slope in zip(axes, slopes, strict=True):
             gradient = gradient + self._adjoint(slope, axis)
-        # where outputs equal the targets the norm has no derivative: 0 is in its subdifferential
+        # The norm is not differentiable at zero error; use the subgradient 0 there.
         safe = self.ops.xp.where(size > 0, size, 1)
         factor = scale / channels / (safe * norm)
         gradient *= factor.reshape(-1, *[1] * len(axes), channels)
-        found = gradient.astype(outputs.dtype).reshape(outputs.shape)
-        return LossResult(found, len(outputs), (size / norm).reshape(-1), channels)
+        doutputs = gradient.astype(outputs.dtype).reshape(outputs.shape)
+        return LossResult(doutputs, len(outputs), (size / norm).reshape(-1), channels)
 
     def _derivative(self, field: Any, axis: int) -> Any:
-        """Of fields (n, *size, channels) along an axis."""
+        """Return the derivative of fields (n, *size, channels) along an axis."""
         xp, points = self.ops.xp, field.shape[axis]
         slope = (xp.roll(field, -1, axis) - xp.roll(field, 1, axis)) * (points / 2)
         if not self.options.periodic:
-            inside, own = (xp.moveaxis(one, axis, 0) for one in (field, slope))
+            inside, slope_view = (xp.moveaxis(array, axis, 0) for array in (field, slope))
             for first, step in (0, 1), (-1, -1):
                 ends = [weight * inside[first + step * k] for k, weight in enumerate(ENDS)]
-                own[first] = sum(ends) * (step * points)
+                slope_view[first] = sum(ends) * (step * points)
         return slope
 
     def _adjoint(self, slope: Any, axis: int) -> Any:
-        """The transpose of `_derivative`, which takes gradients back."""
+        """Apply the transpose of `_derivative`, for the backward pass."""
         xp, points = self.ops.xp, slope.shape[axis]
         if self.options.periodic:
             return (xp.roll(slope, 1, axis) - xp.roll(slope, -1, axis)) * (points / 2)
-        given = xp.moveaxis(slope, axis, 0)
-        found = xp.zeros_like(slope)
-        own = xp.moveaxis(found, axis, 0)
-        own[2:] += given[1:-1] * (points / 2)
-        own[:-2] -= given[1:-1] * (points / 2)
+        slope_view = xp.moveaxis(slope, axis, 0)
+        result = xp.zeros_like(slope)
+        result_view = xp.moveaxis(result, axis, 0)
+        result_view[2:] += slope_view[1:-1] * (points / 2)
+        result_view[:-2] -= slope_view[1:-1] * (points / 2)
         for first, step in (0, 1), (-1, -1):
             for k, weight in enumerate(ENDS):
-                own[first + step * k] += given[first] * (weight * step * points)
-        return found
+                result_view[first + step * k] += slope_view[first] * (weight * step * points)
+        return result
 
 
 def _norm(parts: list[Any]) -> Any:
-    """The norm of each channel, (n, channels), of fields (n, *size, channels) side by side."""
+    """Return the joint L2 norm (n, channels) of several fields (n, *size, channels)."""
     axes = tuple(range(1, parts[0].ndim - 1))
     return sum((part * part).sum(axis=axes) for part in parts) ** 0.5

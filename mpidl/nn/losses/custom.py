@@ -1,4 +1,4 @@
-"""Losses of a user's own: `loss.name = "loss.py:pinball"`."""
+"""User-defined losses, such as `loss.name = "loss.py:pinball"`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from mpidl.own.signature import make_options, parameters_of
 TAKEN = {"name": "a setting of every loss", "code": "a setting of every loss"}
 
 
-def adapt(code: Code, found: Callable[..., Any]) -> Any:
-    """A class of losses: the given one, or one for a function of tensors."""
-    if inspect.isclass(found) and issubclass(found, Loss):
-        return found
-    return OwnLoss(code, found)
+def adapt(code: Code, target: Callable[..., Any]) -> Any:
+    """Return a `Loss` subclass unchanged, or a loss factory for a PyTorch function or class."""
+    if inspect.isclass(target) and issubclass(target, Loss):
+        return target
+    return OwnLoss(code, target)
 
 
 def _parameters(function: Any) -> Any:
@@ -32,14 +32,11 @@ def _parameters(function: Any) -> Any:
 
 
 class OwnLoss:
-    """Makes losses of a function of (outputs, targets), or of a class whose objects are one.
-
-    Args:
-        function: The function or class.
+    """A factory of losses from a PyTorch function of (outputs, targets), or a class of callables.
 
     Attributes:
-        targets: Kind of targets that it takes: what the data have.
-        Options: What can be set.
+        targets: Always "any": the loss accepts whichever targets the dataset has.
+        Options: The settings derived from the signature of the function or class.
     """
 
     targets = "any"
@@ -52,7 +49,7 @@ class OwnLoss:
         self.Options = make_options(function, {}, TAKEN | dict.fromkeys(first, ""), code.name)
 
     def __call__(self, ops: Ops, **options: Any) -> Loss:
-        """The loss.
+        """Create the loss with the given options.
 
         Raises:
             ConfigError: The class cannot be instantiated.
@@ -90,7 +87,7 @@ class OwnLoss:
             raise
         except Exception as error:
             raise ConfigError(
-                f"cannot be constructed: {describe_failure(error)}",
+                f"the loss cannot be constructed: {describe_failure(error)}",
                 where=self.code.name,
                 setting="loss.name",
                 remedy="check its options in [loss], and its code",
