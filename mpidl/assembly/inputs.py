@@ -26,7 +26,7 @@ from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_
 from mpidl.task.spec import channel_shape, normalization
 
 if TYPE_CHECKING:
-    from mpidl.assembly.own_rows import OwnRows
+    from mpidl.assembly.model_parallel import OwnRows
 
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 

@@ -12,7 +12,7 @@ from mpidl.nn import Dropout
 from mpidl.task import AUTO
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
-from mpidl.train.optimization.phases import PhasedStep
+from mpidl.train.optimization.module_optimizers import PhasedStep
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.convert.weights import WeightOrigin

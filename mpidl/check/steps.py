@@ -15,7 +15,7 @@ from mpidl.nn import Model
 from mpidl.nn.specs import Slot
 from mpidl.optim import EMA
 from mpidl.train.assemble import Parts
-from mpidl.train.optimization.phases import PhasedStep
+from mpidl.train.optimization.module_optimizers import PhasedStep
 from mpidl.train.state.saver import Saver
 
 Tensors = dict[str, NDArray[Any]]

@@ -21,7 +21,7 @@ from mpidl.log import logger
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
-from mpidl.train.step.dynamic.update import DynamicParameters
+from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.engine import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
 

@@ -3,6 +3,9 @@
 # One row for each module: its deprecated path and its current path
 _ROWS = """
 mpidl.api.words mpidl.api.rendering
+mpidl.assembly.divided_forward mpidl.assembly.model_parallel
+mpidl.assembly.own_rows mpidl.assembly.model_parallel
+mpidl.assembly.rank_samples mpidl.assembly.model_parallel
 mpidl.augment.crop mpidl.augment.transforms
 mpidl.augment.cutmix mpidl.augment.mixing
 mpidl.augment.cutout mpidl.augment.transforms
@@ -48,6 +51,10 @@ mpidl.backend.tables.conv mpidl.backend.layer_table
 mpidl.backend.tables.optim mpidl.backend.table
 mpidl.backend.tables.segment mpidl.backend.layer_table
 mpidl.backend.tables.sequence mpidl.backend.layer_table
+mpidl.checkpoint.code mpidl.checkpoint.origin
+mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
+mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
+mpidl.checkpoint.stores.complete mpidl.checkpoint.stores.partner
 mpidl.cluster.mpirun mpidl.cluster.script
 mpidl.cluster.probe.folders mpidl.cluster.probe.facts
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
@@ -277,7 +284,12 @@ mpidl.serving.workers.texts mpidl.serving.workers.worker
 mpidl.task.multilabel mpidl.task.classification
 mpidl.task.segmentation mpidl.task.classification
 mpidl.torch.exchange mpidl.torch.gradients.exchange
+mpidl.train.observers.flight mpidl.train.observers.defaults
+mpidl.train.observers.report mpidl.train.observers.defaults
+mpidl.train.observers.stopping mpidl.train.observers.defaults
 mpidl.train.provenance mpidl.cli.provenance
+mpidl.train.state.folder mpidl.train.state.saver
+mpidl.train.step.rates mpidl.train.optimization.build
 """
 
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())

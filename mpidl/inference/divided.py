@@ -14,13 +14,12 @@ from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data
-from mpidl.assembly.divided_forward import DividedForward
 from mpidl.assembly.inputs import Inputs
-from mpidl.assembly.own_rows import find_own_rows
+from mpidl.assembly.model_parallel import DividedForward, find_own_rows
 from mpidl.backend import Array, create_ops
 from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.settings import read_stored_config
-from mpidl.checkpoint.snapshot.placement import load_part
+from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context

@@ -53,12 +53,12 @@ from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.build import (
+    Rates,
     build_rates_and_ema,
     build_run_optimizer,
     find_configuring_layer,
 )
 from mpidl.train.step.engine import StepOptions, TrainingStep
-from mpidl.train.step.rates import Rates
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division
@@ -200,10 +200,9 @@ def _build_standard(
 def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evaluator | None]:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
     from mpidl.assembly.custom.batches import BatchSource
-    from mpidl.train.optimization.custom_phases import PhasedCustomStep
     from mpidl.train.optimization.module_optimizers import GradientRecorder
-    from mpidl.train.step.custom.assemble import describe_run, open_step_evaluator
-    from mpidl.train.step.custom.engine import CustomStep
+    from mpidl.train.step.custom.engine import CustomStep, PhasedCustomStep
+    from mpidl.train.step.custom.evaluation import describe_run, open_step_evaluator
     from mpidl.train.step.custom.probe import SplitProbe
 
     inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
@@ -305,8 +304,7 @@ def _build_model(
         or config.data.source
     ):
         return task, Inputs(task, model), run
-    from mpidl.assembly.own_rows import find_own_rows
-    from mpidl.assembly.rank_samples import RankSamples
+    from mpidl.assembly.model_parallel import RankSamples, find_own_rows
 
     rows = find_own_rows(task, RankSamples(model, division))
     if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
@@ -494,7 +492,7 @@ def _build_step(
     loss.check_outputs((options.through or model).output_shape)
     kind: type[TrainingStep] = TrainingStep
     if find_configuring_layer(model) is not None:
-        from mpidl.train.optimization.phases import PhasedStep
+        from mpidl.train.optimization.module_optimizers import PhasedStep
 
         kind = PhasedStep
     elif model.ops.captures:

@@ -60,7 +60,7 @@ class Evaluator:
         if self._division is None:
             return None
         apart = self.inputs.rows is not None
-        from mpidl.assembly.divided_forward import DividedForward
+        from mpidl.assembly.model_parallel import DividedForward
 
         return DividedForward(self.inputs.model, self._division, apart=apart)
 

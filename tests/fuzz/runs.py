@@ -56,9 +56,9 @@ def _status(folder: Path) -> Target:
     return Target([b"\n".join(seeds)], by_file(folder / "metrics.jsonl", look))
 
 
-@target("state of a callback", "mpidl.train.callbacks.state")
+@target("state of a callback", "mpidl.train.callbacks.runner")
 def _callback(folder: Path) -> Target:
-    from mpidl.train.callbacks.state import decode_callback_state, encode_callback_state
+    from mpidl.train.callbacks.runner import decode_callback_state, encode_callback_state
 
     seed = encode_callback_state({"best": 0.5, "steps": [1, 2], "name": "a", 3: None}, "Log")
     return Target([seed], lambda data: decode_callback_state(data, "Log"))
@@ -75,9 +75,9 @@ def _flight(folder: Path) -> Target:
     return Target([content], by_file(folder / f"other{flight.SUFFIX}", flight.read))
 
 
-@target("lock of a run directory", "mpidl.checkpoint.lock.holder")
+@target("lock of a run directory", "mpidl.checkpoint.lock.file")
 def _lock(folder: Path) -> Target:
-    from mpidl.checkpoint.lock.holder import LockHolder
+    from mpidl.checkpoint.lock.file import LockHolder
 
     def read(content: bytes) -> None:
         if (holder := LockHolder.parse(content)) is not None:

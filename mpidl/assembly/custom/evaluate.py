@@ -19,8 +19,7 @@ import numpy as np
 
 from mpidl.assembly.custom.batches import BatchSource
 from mpidl.assembly.custom.build import step_layer
-from mpidl.assembly.custom.exchange import BatchPeers
-from mpidl.assembly.custom.forward import Call, ForwardPasses, GatherPending
+from mpidl.assembly.custom.forward import BatchPeers, Call, ForwardPasses, GatherPending
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, NumericsError
 from mpidl.nn import Model

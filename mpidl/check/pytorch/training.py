@@ -24,7 +24,7 @@ from mpidl.nn.torch.optimizers.bound import SEED_KEY
 from mpidl.nn.torch.optimizers.forms import read_optimizers
 from mpidl.optim import ParameterGroup
 from mpidl.train.assemble import Parts
-from mpidl.train.step.custom.assemble import describe_run
+from mpidl.train.step.custom.evaluation import describe_run
 
 Objective = Callable[[step.StepContext], Any]  # the loss of a global batch; None skips the phase
 

@@ -12,9 +12,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.checkpoint.file.blocks import cut_blocks
 from mpidl.checkpoint.file.format import PartChecksum, compute_digest
-from mpidl.checkpoint.file.layout import add_meta, create
+from mpidl.checkpoint.file.layout import add_meta, create, cut_blocks
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Snapshot
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5

@@ -15,10 +15,9 @@ from typing import Any
 import msgspec
 
 from mpidl.backend import Array
-from mpidl.checkpoint.file.blocks import write_pieces
 from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
-from mpidl.checkpoint.file.layout import add_metadata, lay_out
+from mpidl.checkpoint.file.layout import add_metadata, lay_out, write_pieces
 from mpidl.checkpoint.lock.file import RunLockError, verify_lock
 from mpidl.checkpoint.progress import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name

@@ -21,8 +21,7 @@ import numpy as np
 
 from mpidl.checkpoint.file.reader import damaged
 from mpidl.checkpoint.snapshot.snapshot import Contents, Snapshot
-from mpidl.checkpoint.stores.complete import SnapshotKey, find_holders, load_complete
-from mpidl.checkpoint.stores.partner import PartnerStore
+from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, find_holders, load_complete
 from mpidl.collectives.shared import FOLDER
 from mpidl.comm import objects
 from mpidl.comm.context import Context

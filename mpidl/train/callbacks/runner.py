@@ -9,28 +9,128 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 
 from mpidl.comm import objects
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
 from mpidl.data.custom.seeding import private_generators, stream_seed
-from mpidl.errors import ConfigError, MpidlError, nearest
+from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, MpidlError, nearest
+from mpidl.extras import load_extra
 from mpidl.optim import RunState
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task import Evaluation
-from mpidl.train.callbacks.loading import HOOKS, callback_failure, load_callbacks
-from mpidl.train.callbacks.module import ModuleCopy
-from mpidl.train.callbacks.state import decode_callback_state, encode_callback_state
-from mpidl.train.callbacks.view import RunView
+from mpidl.train.callbacks.loading import HOOKS, ModuleCopy, callback_failure, load_callbacks
 from mpidl.train.observers.defaults import CALLBACK_STATE, note_missing_callbacks
 from mpidl.train.observers.events import Observer, RunResult, RunStart, SavedRecord, StepRecord
 
 if TYPE_CHECKING:
     from mpidl.train.trainer import Trainer
+
+_PLAIN, _TYPED = b"P", b"T"
+
+
+def _is_plain(value: Any, depth: int = 0) -> bool:
+    """Return whether MessagePack restores a value with its types."""
+    kind = type(value)
+    if kind in (dict, list) and depth < 16:
+        items = [*value, *value.values()] if kind is dict else value
+        return all(_is_plain(item, depth + 1) for item in items)
+    return kind in (type(None), bool, float, str, bytes) or (kind is int and abs(value) < 2**63)
+
+
+def encode_callback_state(state: Any, title: str) -> bytes:
+    """Encode the result of `state_dict`.
+
+    Raises:
+        CheckpointError: A value cannot be restored.
+    """
+    if _is_plain(state):
+        return _PLAIN + msgspec.msgpack.encode(state)
+    load_extra("torch", "a callback state with more than numbers, strings, lists and dicts")
+    from mpidl.nn.torch.snapshot import codec
+
+    return _TYPED + codec.encode(state, title).tobytes()
+
+
+def decode_callback_state(data: bytes, title: str) -> Any:
+    """Decode the result of `encode_callback_state`.
+
+    Raises:
+        CheckpointError: The bytes are malformed.
+    """
+    if data.startswith(_TYPED):
+        load_extra("torch", f"the saved state of {title}")
+        from mpidl.nn.torch.snapshot import codec
+
+        return codec.decode(np.frombuffer(data[1:], np.uint8), title)
+    try:
+        return msgspec.msgpack.decode(data[1:])
+    except (*UNDECODABLE, TypeError, ValueError, OverflowError) as error:
+        raise CheckpointError(
+            f"cannot restore the saved state: {error}",
+            where=title,
+            remedy="resume from an earlier checkpoint",
+        ) from error
+
+
+# Keys of the records in metrics.jsonl
+_RESERVED = ("kind", "step", "epoch", "loss", "samples", "split", "seconds", "seen", "sent_bytes")
+
+
+@dataclass
+class RunView:
+    """A run as a hook sees it.
+
+    Attributes:
+        step: Number of finished steps.
+        epoch: Epoch of the last finished step, from 0.
+        metrics: "loss" and the other metrics of the event, by name.
+        rank: The rank on which the hook runs.
+        ranks: Number of ranks.
+        output: The run directory.
+        checkpoint: The newest complete checkpoint, if there is one.
+        interrupted: A signal ends the job before the run is complete.
+    """
+
+    step: int
+    epoch: int
+    metrics: Mapping[str, float]
+    rank: int
+    ranks: int
+    output: Path
+    checkpoint: Path | None
+    interrupted: bool
+    _module: Callable[[], Any] = field(repr=False)
+    _logged: dict[str, float] = field(default_factory=dict, repr=False)
+    _stops: bool = field(default=False, repr=False)
+
+    @property
+    def module(self) -> Any:
+        """A copy of the PyTorch module with the current weights, on the CPU, in evaluation mode."""
+        return self._module()
+
+    def log(self, name: str, value: Any) -> None:
+        """Add a metric: a number, or a tensor with one element."""
+        is_taken = name in self.metrics and name not in self._logged
+        if not isinstance(name, str) or name in _RESERVED or is_taken:
+            raise ValueError(f"the name of a metric must be a string that is not in use: {name!r}")
+        self._logged[name] = float(value.item() if hasattr(value, "item") else value)
+        self.metrics = {**self.metrics, name: self._logged[name]}
+
+    def stop(self) -> None:
+        """End the run after this step, as early stopping does."""
+        self._stops = True
+
+    def requests(self) -> tuple[dict[str, float], bool]:
+        """Return the metrics that were added, and whether `stop` was called."""
+        return self._logged, self._stops
+
 
 _FIRST_STREAM = 100  # of seeds; the lower ones belong to datasets
 _REMEDY = "correct the callback and resume the run; no training step is lost"

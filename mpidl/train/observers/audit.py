@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 import mpidl
-from mpidl.checkpoint.code import code_digest, revision
+from mpidl.checkpoint.origin import code_digest, revision
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import Reader

@@ -2,20 +2,218 @@
 
 from __future__ import annotations
 
+import os
+import shlex
+import shutil
+import sys
+import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm.context import Context
+from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
+from mpidl.errors import (
+    CheckpointError,
+    ConfigError,
+    DataError,
+    MpidlError,
+    SecurityError,
+    ShapeError,
+    wrap,
+)
+from mpidl.fault.flight import FOLDER, jobs
+from mpidl.fault.recorder import Recorder
 from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.sync import SynchronousStrategy
 from mpidl.task import Evaluation
-from mpidl.train.observers.events import Observer
-from mpidl.train.observers.flight import FlightObserver
+from mpidl.train.observers.events import Observer, RunResult, RunStart, SavedRecord
 from mpidl.train.observers.metrics import CurvesObserver, MetricsObserver, ProgressObserver
-from mpidl.train.observers.report import ReportObserver
-from mpidl.train.observers.stopping import ResumeHint, StopObserver
+
+LAUNCHERS = {"mpirun", "mpiexec", "orterun", "prterun", "prun"}
+
+
+class StopObserver(StopRequest, Observer):
+    """Lets a run listen to signals from its first step to its end."""
+
+    def run_started(self, start: RunStart) -> None:
+        """Install the handlers."""
+        StopRequest.ended_early = False
+        self.install()
+
+    def stopping(self, step: int) -> None:
+        """Note it for who started this program (`mpidl.cluster.start`)."""
+        StopRequest.ended_early = True
+
+
+class ResumeHint(Observer):
+    """Tells, at a signal, from where the run can go on.
+
+    Args:
+        ranks: Number of ranks, for the command that goes on.
+    """
+
+    def __init__(self, output: Path, ranks: int) -> None:
+        self._output = output
+        self._command = shlex.join(resuming(sys.argv, ranks))
+        self._launcher = os.getppid()
+        self._out = _open_errors(self._launcher)
+        self._saved = 0
+
+    def run_started(self, start: RunStart) -> None:
+        """The run may go on from a checkpoint."""
+        self._saved = start.step if start.resumed else 0
+
+    def saved(self, record: SavedRecord) -> None:
+        """A later state is there."""
+        self._saved = record.step
+
+    def tell(self) -> None:
+        """Say it, from a handler of signals."""
+        if self._out is None:
+            return
+        kept = f"{self._output} has the state of step {self._saved}; go on from there with"
+        if not self._saved:
+            kept = f"{self._output} has no state yet, as no epoch has ended; start again with"
+        text = (
+            f"\nmpidl: mpirun ends this run, maybe before it can save its last steps.\n"
+            f"  {kept}\n    {self._command}\n"
+            f"  'kill -USR1 {self._launcher}' in place of Ctrl-C lets a run save and end in order\n"
+        )
+        try:
+            os.write(self._out, text.encode())
+        except OSError:
+            self.close()  # nobody reads it any more
+
+    def close(self) -> None:
+        """Close the file."""
+        descriptor, self._out = self._out, None  # first: a signal handler may call `tell`
+        if descriptor is not None:
+            os.close(descriptor)
+
+
+def resuming(arguments: Sequence[str], ranks: int) -> list[str]:
+    """The command that goes on with a run.
+
+    Args:
+        arguments: Those of this process, its program first.
+    """
+    program, *given = arguments
+    command = ["mpidl"] if Path(program).name in ("mpidl", "__main__.py") else ["python", program]
+    left = [text for text in given if text not in ("--overwrite", "--resume", "--auto-resume")]
+    more = ["--auto-resume"] if left[:1] == ["train"] else []  # also where nothing is saved yet
+    return ["mpirun", "-n", str(ranks), *command, *left, *more]
+
+
+def _open_errors(process: int) -> int | None:
+    """The standard error of a launcher on this node; None: the parent is none."""
+    try:
+        if Path(f"/proc/{process}/comm").read_text().strip() not in LAUNCHERS:
+            return None
+        return os.open(f"/proc/{process}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NOCTTY)
+    except OSError:
+        return None
+
+
+KEPT = 5  # jobs of a run
+BAD_INPUT = (CheckpointError, ConfigError, DataError, SecurityError, ShapeError)
+
+
+class FlightObserver(Observer):
+    """Records what each rank does, and how the job ends. Collective.
+
+    Raises:
+        RunLockError: Another job is training in the run directory; on all ranks.
+    """
+
+    def __init__(self, run: Path, context: Context) -> None:
+        self._run = run
+        self._is_root = context.is_root
+        self._recorder: Recorder | None = None
+        self._has_started = False
+        # Observers are created before their trainer, so this is a job's first write.
+        self._lock = RunLock(run)
+        self._lock.acquire(context)
+        try:
+            folder = context.on_root(lambda: _prepare(run), "the flight recorder", str)
+            wall = context.bcast_object(time.time(), float)  # all ranks have just met
+            with context.fail_together("the flight recorder"):
+                self._recorder = Recorder(
+                    Path(folder), context.rank, context.size, wall=wall, nodes=context.nodes
+                )
+        except MpidlError as error:  # training needs no recorder; what else needs the disk will say
+            self.close()
+            if context.is_root:
+                logger.notice(f"no flight recorder, so 'mpidl why' will know nothing: {error.what}")
+
+    def run_started(self, start: RunStart) -> None:
+        """Delete the records of the oldest jobs."""
+        self._has_started = True
+        self._prune()
+
+    def _prune(self) -> None:
+        for old in jobs(self._run)[:-KEPT] if self._is_root else ():
+            shutil.rmtree(old, ignore_errors=True)
+
+    def run_finished(self, result: RunResult) -> None:
+        """Write that all went well."""
+        if self._recorder is not None:
+            self._recorder.end("stopped" if result.stopped else "finished")
+
+    def close(self) -> None:
+        """Stop recording. Called while an error is on its way, that is the reason."""
+        error = sys.exc_info()[1]
+        if self._recorder is not None:
+            self._recorder.close(error)
+            is_bad_input = isinstance(error, BAD_INPUT) and error.agreed
+            if is_bad_input and not self._has_started:
+                self._discard(self._recorder.path)
+            elif not self._has_started:
+                self._prune()
+            self._recorder = None
+        self._lock.release()
+
+    def _discard(self, record: Path) -> None:
+        """Remove the records of a job whose input was rejected: it must change nothing on disk."""
+        if self._is_root:
+            shutil.rmtree(record.parent, ignore_errors=True)
+            with suppress(OSError):
+                record.parent.parent.rmdir()
+
+
+def _prepare(run: Path) -> str:
+    """Create a directory for the records of this job, and return its path."""
+    stamp = time.strftime("%Y%m%d-%H%M%S")
+    taken = len(list((run / FOLDER).glob(f"{stamp}*")))
+    made = run / FOLDER / (f"{stamp}-{taken}" if taken else stamp)
+    made.mkdir(parents=True)
+    return str(made)
+
+
+class ReportObserver(Observer):
+    """Writes report.html.
+
+    Args:
+        folder: The output folder of the run.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def run_finished(self, result: RunResult) -> None:
+        """Write it. The run is done and saved: a page is no reason to call it failed."""
+        from mpidl.report.facts import read_facts
+        from mpidl.report.page import FILE, write_report
+
+        try:
+            facts = read_facts(self._folder, "stopped" if result.stopped else "finished")
+            write_report([facts], self._folder / FILE)
+        except (OSError, MpidlError) as error:
+            logger.info(f"there is no report: {wrap(error, 'writing the report')}")
+
 
 CALLBACK_STATE = "callbacks"  # section of the state of a run
 

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
-from mpidl.checkpoint.stores.complete import SnapshotKey
-from mpidl.checkpoint.stores.partner import PartnerStore, hand_over
+from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, hand_over
 from mpidl.collectives import watchdog
 from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context, init

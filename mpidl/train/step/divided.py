@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from numpy.typing import DTypeLike
 
-from mpidl.assembly.rank_samples import RankSamples
+from mpidl.assembly.model_parallel import RankSamples
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
 from mpidl.config import Config

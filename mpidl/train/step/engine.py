@@ -21,7 +21,7 @@ from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_glo
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import TreeSum
-from mpidl.train.step.dynamic.update import DynamicParameters
+from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.full_memory import explain_memory
 from mpidl.train.step.passes import TrainingPasses
 from mpidl.train.step.shared_state import SharedState

@@ -21,8 +21,8 @@ from msgspec import structs
 
 from mpidl.comm.context import Context, init
 from mpidl.config import load_config
+from mpidl.train.observers.defaults import FlightObserver
 from mpidl.train.observers.events import Observer, RunStart, StepRecord
-from mpidl.train.observers.flight import FlightObserver
 from mpidl.train.observers.trace import TraceObserver
 from mpidl.train.trainer import Trainer
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from mpidl.assembly.divided_forward import DividedForward
+from mpidl.assembly.model_parallel import DividedForward
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm import mpi
 from mpidl.errors import ConfigError

@@ -11,8 +11,8 @@ torch = pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.api import saved  # noqa: E402
-from mpidl.assembly import constants  # noqa: E402
-from mpidl.checkpoint.stores import frozen  # noqa: E402
+from mpidl.assembly import python_state as constants  # noqa: E402
+from mpidl.checkpoint.stores import file as frozen  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.storage import is_sealed, signature_path  # noqa: E402
 from tests.raising import raises  # noqa: E402

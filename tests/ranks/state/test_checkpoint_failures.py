@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.file import blocks
+from mpidl.checkpoint.file import layout as blocks
 from mpidl.checkpoint.snapshot import selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError

@@ -13,9 +13,8 @@ from mpidl.checkpoint.lock import file
 from mpidl.checkpoint.lock.file import LOCK_NAME, RunLockError
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.cli.main import main
-from mpidl.train.observers.defaults import default_observers
+from mpidl.train.observers.defaults import KEPT, default_observers
 from mpidl.train.observers.events import Observer
-from mpidl.train.observers.flight import KEPT
 from tests.ranks.strategies.test_fleet_saving import make, train
 from tests.unit.checkpoint.other_job import snapshot, write_active_lock, write_lock
 

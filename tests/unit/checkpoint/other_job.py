@@ -9,8 +9,7 @@ from contextlib import contextmanager
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.checkpoint.lock.file import LOCK_NAME
-from mpidl.checkpoint.lock.holder import LockHolder
+from mpidl.checkpoint.lock.file import LOCK_NAME, LockHolder
 
 HOLD = """
 import os, sys

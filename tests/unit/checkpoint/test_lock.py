@@ -15,8 +15,13 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.checkpoint.lock import file
-from mpidl.checkpoint.lock.file import LOCK_NAME, RunLockError, acquire_lock, check_unlocked
-from mpidl.checkpoint.lock.holder import LockHolder
+from mpidl.checkpoint.lock.file import (
+    LOCK_NAME,
+    LockHolder,
+    RunLockError,
+    acquire_lock,
+    check_unlocked,
+)
 from tests.unit.checkpoint.other_job import local_holder, remote_holder, snapshot, write_lock
 
 

@@ -12,8 +12,8 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.restarts import MOST_JOBS, forget_attempts, note_attempt
 from mpidl.checkpoint.stores import node_memory
-from mpidl.checkpoint.stores.complete import SnapshotKey
 from mpidl.checkpoint.stores.node_memory import NodeStore, file_name
+from mpidl.checkpoint.stores.partner import SnapshotKey
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.optim import RunState
 from tests.unit.checkpoint.test_checkpoint import meta

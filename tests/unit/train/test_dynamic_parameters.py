@@ -9,8 +9,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.optim import AdamW
 from mpidl.train.step.device_step import DeviceStep
-from mpidl.train.step.dynamic.deferred import DeferredGradients
-from mpidl.train.step.dynamic.update import DynamicParameters
+from mpidl.train.step.dynamic_parameters import DeferredGradients, DynamicParameters
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")

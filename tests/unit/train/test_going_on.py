@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.checkpoint.file.blocks import write_pieces
+from mpidl.checkpoint.file.layout import write_pieces
 from mpidl.checkpoint.restarts import read_restarts
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
 from mpidl.checkpoint.stores.node_memory import agree_on_folder

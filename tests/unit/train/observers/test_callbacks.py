@@ -15,7 +15,7 @@ from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import read_metrics
-from mpidl.train.callbacks.state import decode_callback_state, encode_callback_state
+from mpidl.train.callbacks.runner import decode_callback_state, encode_callback_state
 from mpidl.train.observers.metrics import MetricsObserver
 from mpidl.train.trainer import Trainer
 from tests.raising import raises

@@ -18,6 +18,7 @@ from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec, Task
 from mpidl.task.classification import Classification
 from mpidl.task.regression import Regression
 from mpidl.train.compare import SpeedMeter
+from mpidl.train.observers.defaults import StopObserver
 from mpidl.train.observers.events import (
     EvaluationRecord,
     RunResult,
@@ -27,7 +28,6 @@ from mpidl.train.observers.events import (
 )
 from mpidl.train.observers.faults import SlowRank
 from mpidl.train.observers.metrics import CurvesObserver, MetricsObserver, ProgressObserver
-from mpidl.train.observers.stopping import StopObserver
 
 START = RunStart(step=0, ranks=2, total_samples=100, seen=0)
 FEATURES = (FieldSpec("x", (4,)),)

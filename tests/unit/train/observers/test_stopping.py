@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.train.observers import stopping
+from mpidl.train.observers import defaults as stopping
+from mpidl.train.observers.defaults import ResumeHint, StopObserver, resuming
 from mpidl.train.observers.events import RunStart, SavedRecord
-from mpidl.train.observers.stopping import ResumeHint, StopObserver, resuming
 
 
 def test_a_signal_tells_what_is_saved_and_how_to_go_on(

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from mpidl.config import OptimConfig, TrainConfig
-from mpidl.train.step.rates import Rates
+from mpidl.train.optimization.build import Rates
 
 
 @pytest.mark.parametrize(("metric", "is_reduced"), [("accuracy", False), ("loss", True)])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
-from dataclasses import fields
+import copy
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence, Set
+from dataclasses import fields, replace
+from enum import Enum
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -12,13 +14,202 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
-from mpidl.nn.usage import ParameterUsage, Tracking
-from mpidl.optim import Optimizer, RunState
+from mpidl.log import logger
+from mpidl.nn import FlatParameters, ParameterShard
+from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
+from mpidl.optim import EMA, Optimizer, RunState
 from mpidl.sync import AnyStrategy
-from mpidl.train.step.dynamic.deferred import DeferredGradients
-from mpidl.train.step.dynamic.inexact import Inexact, Warnings
-from mpidl.train.step.dynamic.merge import merge_change
-from mpidl.train.step.dynamic.unfrozen import UnfrozenParameters
+
+_SHOWN = 5
+
+
+class Inexact(Enum):
+    """A reason for a difference, as the text of its warning."""
+
+    CONFLICT = (
+        "the forward pass changes {} differently on different ranks, so the result depends on the "
+        "number of ranks; all ranks continue with the values of the lowest rank that changed them. "
+        "Initialize data-dependent parameters before the run, and pass them as model.weights"
+    )
+    UNEVEN = (
+        "the forward pass changes {} differently in the micro-batches of a step, so the result may "
+        "depend on train.micro_batches. Initialize data-dependent parameters before the run, and "
+        "pass them as model.weights; for a change in every pass, use one micro-batch per rank"
+    )
+    OVERLOOKED = (
+        "the forward pass changes {} through a view or a NumPy array, which was only noticed now; "
+        "such changes in earlier steps may have been lost. Write weight.data[i] instead of "
+        "weight[i].data"
+    )
+    DISCARDED = (
+        "the module calls backward() in its forward pass; the gradients that this leaves on {} are "
+        "discarded. Use torch.autograd.grad, or add that term to the loss"
+    )
+    STRATEGY_UNUSED = (
+        "{} got no gradient in a step, but this strategy cannot skip parameters: momentum and "
+        "weight decay still change them. Use model.frozen, or the strategy allreduce or zero"
+    )
+    STRATEGY_CHANGED = (
+        "the forward pass changes {}, but this strategy may lose such changes, or keep them on one "
+        "rank only. Use the strategy allreduce or zero"
+    )
+    PRIVATE_UNUSED = (
+        "{} got no gradient in a step, but noise and weight decay still change them, because "
+        "skipping them would reveal which samples were used. Use model.frozen for unused parameters"
+    )
+    PRIVATE_CHANGED = (
+        "the forward pass changes {}; epsilon does not cover such changes if they depend on samples"
+    )
+    SHARED_COUNT = (
+        "{} got no gradient in some steps, but the custom optimizer has one step count for all "
+        "parameters. If it uses the count, iterate over `spans()` and set `uses_spans = True`"
+    )
+
+
+class Warnings:
+    """Prints each warning once for each parameter."""
+
+    def __init__(self) -> None:
+        self._reported: set[tuple[Inexact, str]] = set()
+
+    def warn(self, reason: Inexact, names: Iterable[str]) -> None:
+        """Print a warning that names the parameters for which it is new."""
+        new = sorted(name for name in names if (reason, name) not in self._reported)
+        if new:
+            self._reported.update((reason, name) for name in new)
+            more = f" and {len(new) - _SHOWN} more" if len(new) > _SHOWN else ""
+            logger.warning(reason.value.format(", ".join(new[:_SHOWN]) + more))
+
+
+Reduce = Callable[[NDArray[Any], str], None]  # all-reduces a host array in place with an operation
+_NOBODY = np.iinfo(np.int32).max
+
+
+def merge_change(change: ParameterChange, target: NDArray[Any], rank: int, reduce: Reduce) -> bool:
+    """Give each element the value of the lowest rank that has changed it. Collective.
+
+    The result equals that of one process if ranks change different elements, or the same elements
+    in the same way, as max-norm constraints do.
+
+    Args:
+        change: The parameter on this rank.
+        target: Flat values of the parameter; the changed elements are overwritten.
+        rank: A number that is unique among the ranks.
+        reduce: All-reduce over the ranks.
+
+    Returns:
+        Whether the result is exact: no rank has written or used a different value.
+    """
+    owners = np.where(change.changed, rank, _NOBODY).astype(np.int32)
+    reduce(owners, "min")
+    indices = np.flatnonzero(owners != _NOBODY)
+    local = change.values[indices]
+    merged = np.where(owners[indices] == rank, local, 0).astype(target.dtype)
+    reduce(merged, "sum")
+    target[indices] = merged
+    differs = ~np.isclose(local, merged, RTOL, ATOL, equal_nan=True)
+    conflict = np.array([np.any(differs & (change.changed | change.relied_on)[indices])], np.int32)
+    reduce(conflict, "max")
+    return not conflict[0]
+
+
+class DeferredGradients:
+    """Holds what a compressor delivers for a parameter in the steps that do not update it.
+
+    Error feedback sends the rest of a gradient in later steps. If these were dropped, a rarely used
+    parameter would lose most of its gradient. They are added to its next update instead.
+    """
+
+    def __init__(self, parameters: FlatParameters) -> None:
+        self._parameters = parameters
+        self._sums: dict[str, Array] = {}
+
+    def exchange(self, skipped: Set[str]) -> None:
+        """Store the reduced gradients of skipped parameters, and release those of the others."""
+        parameters, xp = self._parameters, self._parameters.ops.xp
+        for name in self._sums.keys() - skipped:
+            parameters.gradient(name)[...] += self._sums.pop(name)
+        for name in skipped:
+            gradient = parameters.gradient(name)
+            # A float16 overflow elsewhere in the bucket may have spoiled it.
+            if bool(xp.any(gradient)) and bool(xp.isfinite(gradient).all()):
+                self._sums[name] = gradient + self._sums.get(name, 0)
+
+    def state(self) -> RunState:
+        """Return the stored gradients as rows, under the offsets of their parameters."""
+        state, parameters = RunState(), self._parameters
+        for name in sorted(self._sums):
+            row = np.array(parameters.ops.to_host(self._sums[name])).reshape(1, -1)
+            state.shared[f"gradient:{parameters.slots[name].start}"] = row
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        """Resume from what `state` returned."""
+        self._sums.clear()
+        for name, slot in self._parameters.slots.items():
+            if slot.start < slot.stop and (row := state.take(f"gradient:{slot.start}")) is not None:
+                self._sums[name] = self._parameters.ops.to_device(row.reshape(slot.spec.shape))
+
+
+class UnfrozenParameters:
+    """Updates parameters in the state buffer, each with its own copy of the run's optimizer.
+
+    A copy is made at the first gradient, so parameters that stay frozen cost no memory. Every rank
+    holds the whole optimizer state of these parameters, also with ZeRO.
+
+    Attributes:
+        optimizers: The optimizer of each parameter that has been updated, by name.
+    """
+
+    def __init__(self, parameters: FlatParameters, optimizer: Optimizer) -> None:
+        self._parameters = parameters
+        self._optimizer = optimizer
+        self.optimizers: dict[str, Optimizer] = {}
+
+    def step(self, gradients: Mapping[str, Array], lr: float) -> None:
+        """Update the named parameters from their flat gradients."""
+        for name, gradient in gradients.items():
+            optimizer = self.optimizers.get(name) or self._add(name)
+            optimizer.options = self._optimizer.options  # a schedule may change the momentum
+            optimizer.parameters.gradients = gradient
+            optimizer.step(lr)
+
+    def _add(self, name: str) -> Optimizer:
+        parameters = self._parameters
+        slot = parameters.state_slots[name]
+        values = parameters.state[slot.start : slot.stop]
+        slots = {name: replace(slot, start=0, stop=values.size)}
+        gradients = parameters.ops.xp.zeros_like(values)
+        optimizer = self.optimizers[name] = copy.copy(self._optimizer)
+        optimizer.bind(ParameterShard(parameters.ops, parameters.dtype, values, gradients, slots))
+        if EMA in self._optimizer.state:  # the average of a constant
+            optimizer.state[EMA] = values.copy()
+        return optimizer
+
+    def state(self) -> RunState:
+        """Return the step counts and optimizer buffers, under the offsets of their parameters."""
+        state, parameters = RunState(), self._parameters
+        for name, optimizer in self.optimizers.items():
+            key = parameters.state_slots[name].start
+            state.shared[f"count:{key}"] = np.array([optimizer.count], np.float64)
+            for buffer, array in optimizer.state.items():
+                state.shared[f"{buffer}:{key}"] = np.array(parameters.ops.to_host(array))
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        """Resume from what `state` returned."""
+        self.optimizers.clear()
+        for name, slot in self._parameters.state_slots.items():
+            if slot.start == slot.stop or not (
+                count := state.take_number(f"count:{slot.start}", 0)
+            ):
+                continue
+            optimizer = self._add(name)
+            optimizer.count = int(count)
+            for buffer, array in optimizer.state.items():
+                if (saved := state.take(f"{buffer}:{slot.start}")) is not None:
+                    array[...] = self._parameters.ops.to_device(saved)
+
 
 # The ranks all-reduce a table of flags with a column for each parameter. Its first row says whether
 # the parameter was used; the others stand for the further fields of `ParameterUsage`.

@@ -1,1 +1,0 @@
-"""Optimizer steps for parameters that a model uses, unfreezes or changes at run time."""
