@@ -13,7 +13,11 @@ from mpidl.train.optimization.build import Rates
 def test_rising_values_are_progress_for_accuracy_but_not_for_loss(metric, is_reduced):
     plateau = {"metric": metric, "patience": 1}
     settings = {"lr": 0.1, "warmup_epochs": 0, "schedule": "plateau", "plateau": plateau}
-    task = SimpleNamespace(metric_names=("accuracy",))
+    task = SimpleNamespace(
+        metric_names=("accuracy",),
+        declares_metrics=True,
+        is_larger_better=lambda name: name != "loss",
+    )
     rates = Rates(msgspec.convert(settings, OptimConfig), TrainConfig(epochs=9), 1, None, task)
     initial = rates.at(0)
     for step in range(1, 6):

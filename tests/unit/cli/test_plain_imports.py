@@ -1,0 +1,63 @@
+"""What a plain `mpidl train` imports: a built-in model on shards, from start to report."""
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+
+OPTIONAL = (
+    "cryptography",
+    "torch",
+    "mpidl.assembly.custom",
+    "mpidl.former.modules",
+    "mpidl.former.moved",
+    "mpidl.nn.torch",
+    "mpidl.parallel",
+    "mpidl.privacy",
+    "mpidl.security",
+    "mpidl.task.custom",
+    "mpidl.torch",
+    "mpidl.train.callbacks",
+    "mpidl.train.step.custom",
+)
+SETTINGS = {"mpidl.parallel", "mpidl.parallel.section", "mpidl.privacy", "mpidl.privacy.section"}
+RUN = """
+[data]
+train = "data"
+test = "data"
+[model]
+name = "mlp"
+[train]
+epochs = 1
+global_batch = 32
+output = "run"
+"""
+PROGRAM = """
+import sys
+from mpidl.cli.main import main
+assert main(["train", "run.toml"]) == 0
+print(*sys.modules)
+"""
+
+
+@pytest.fixture(scope="module")
+def modules(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    x = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
+    np.savez(folder / "samples.npz", x=x, y=(x[:, 0] > 0).astype(int))
+    shard = ["shard", str(folder / "samples.npz"), "--label", "y", "--out", str(folder / "data")]
+    assert main(shard) == 0
+    (folder / "run.toml").write_text(RUN)
+    command = [sys.executable, "-c", PROGRAM]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert (folder / "run" / "report.html").is_file()
+    return set(done.stdout.split())
+
+
+def test_optional_features_are_not_imported(modules):
+    prefixes = tuple(f"{name}." for name in OPTIONAL)
+    assert {name for name in modules if f"{name}.".startswith(prefixes)} <= SETTINGS
