@@ -1,1 +1,1 @@
-"""Differential privacy: gradients clipped by sample, noise on their sum, and what it promises."""
+"""Differentially private training (DP-SGD): per-sample clipping, noise and accounting."""

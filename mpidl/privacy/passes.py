@@ -1,4 +1,10 @@
-"""Forward, loss and backward of a private micro-batch: the gradient of each sample is clipped."""
+"""Forward and backward passes with per-sample gradient clipping.
+
+Per-sample gradient norms come from one batched backward pass (Goodfellow, 2015). For one sample, a
+dense layer's weight gradient is the outer product of its input and output gradient, so its norm is
+the product of two vector norms and the gradient is never materialized. Convolution gradients are
+small and are computed one sample at a time.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +25,13 @@ MEASURED = (Dense, Conv1D, Conv2D, Conv3D)
 
 
 def can_measure(model: Model) -> bool:
-    """Whether all parameters belong to layers whose norms are known here."""
+    """Return whether every parameter belongs to a layer type that `SampleNorms` supports."""
     measured = {layer.name for layer in model.walk() if type(layer) in MEASURED}
     return {name.rpartition(".")[0] for name in model.parameters.slots} <= measured
 
 
 class MeasuringOps:
-    """A backend that adds up squared norms where layers ask for the gradients of weights.
-
-    Args:
-        ops: The backend that computes everything else.
-    """
+    """Wraps a backend to accumulate squared per-sample norms in place of weight gradients."""
 
     def __init__(self, ops: Ops) -> None:
         self._ops = ops
@@ -41,7 +43,7 @@ class MeasuringOps:
     def dense_backward(
         self, x: Array, w: Array, dy: Array, dw: Array, db: Array | None, dx: Array | None
     ) -> None:
-        """As of the backend, without dw and db; rows of a sample are consecutive."""
+        """Compute `dx` and the per-sample norms. The rows of each sample must be consecutive."""
         if dx is not None:
             self._ops.matmul(dy, w.T, dx)
         samples = len(self.squares)
@@ -58,10 +60,10 @@ class MeasuringOps:
     def conv_backward_weights(
         self, x: Array, dy: Array, dw: Array, db: Array | None, g: ConvGeometry
     ) -> None:
-        """As of the backend, for one sample after another."""
+        """Accumulate the norms of the weight and bias gradients, one sample at a time."""
         for index in range(len(self.squares)):
-            one = slice(index, index + 1)
-            self._ops.conv_backward_weights(x[one], dy[one], dw, db, g)
+            sample = slice(index, index + 1)
+            self._ops.conv_backward_weights(x[sample], dy[sample], dw, db, g)
             self._add(index, dw)
             if db is not None:
                 self._add(index, db)
@@ -71,17 +73,13 @@ class MeasuringOps:
 
 
 def _squares(rows: Array) -> Array:
-    """(n,) float64: squared norms of rows (n, m)."""
-    found: Array = (rows * rows).sum(axis=1, dtype=np.float64)
-    return found
+    """Return the squared norm of each row of an (n, m) array, as float64 of shape (n,)."""
+    squares: Array = (rows * rows).sum(axis=1, dtype=np.float64)
+    return squares
 
 
 class SampleNorms:
-    """Measures the gradients of single samples in the backward passes of a model.
-
-    Args:
-        model: A model for which `can_measure` is true.
-    """
+    """Measures per-sample gradient norms in a model for which `can_measure` is true."""
 
     def __init__(self, model: Model) -> None:
         self._layers = [layer for layer in model.walk() if type(layer) in MEASURED]
@@ -90,7 +88,7 @@ class SampleNorms:
 
     @contextmanager
     def measure(self, samples: int) -> Iterator[MeasuringOps]:
-        """Within: a backward pass leaves (samples,) `squares`, and nothing of use as gradients."""
+        """Make backward passes in the block fill `squares` (samples,); gradients are invalid."""
         self._measuring.squares = self._ops.xp.zeros(samples)
         try:
             self._use(self._measuring)
@@ -103,18 +101,18 @@ class SampleNorms:
             layer.ops = ops
 
 
-MOST_SAMPLES = 1 << 24  # of a micro-batch, to number the masks of random layers
+MOST_SAMPLES = 1 << 24  # per micro-batch; used to give each sample a distinct dropout seed
 SMALLEST = 1e-30
 
 
 @dataclass(frozen=True)
 class PassSums:
-    """Sums over the samples of a micro-batch, as of `mpidl.nn.LossResult`.
+    """Sums over the samples of a micro-batch, like `mpidl.nn.LossResult`.
 
     Attributes:
-        total: The sum of the samples' losses.
-        correct: The number of samples that were classified correctly.
-        present: Not known: a factor for what is left out would tell how much that is.
+        total: Sum of the losses.
+        correct: Number of correctly classified samples.
+        present: Always 0 (unknown), because rescaling for ignored targets would leak their number.
     """
 
     total: float
@@ -123,19 +121,16 @@ class PassSums:
 
 
 class ClippedPasses:
-    """Sums the gradients of single samples, each scaled down to the norm `clip` where it has more.
+    """Computes the sum of per-sample gradients, each clipped to the norm `clip`.
 
-    Two passes over the whole micro-batch do it where all layers with parameters are dense or
-    convolutions: one for the norms, one in which each sample has its factor. Otherwise there is a
-    pass for each sample.
+    If all layers with parameters are dense or convolutional, two batched passes suffice: one for
+    the norms, and one with each sample scaled by its clip factor. Otherwise each sample needs a
+    separate pass.
 
     Args:
-        model: Its gradients are written to its flat buffer.
-        loss: The loss function of the model's outputs.
-        clip: The largest norm that the gradient of one sample may have.
-        batch: Expected samples of a step over all ranks, which divides the sum: their true number
-            may depend on who is among the samples.
-        through: What samples pass through, where it is not the model alone.
+        batch: Expected global batch size, by which the sum is divided. The actual size is not used
+            because it depends on which samples are in the dataset.
+        through: A wrapper to run the forward pass through, in place of `model`.
     """
 
     def __init__(
@@ -151,13 +146,13 @@ class ClippedPasses:
         self._sum: Array | None = None
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> PassSums:
-        """Leave the sum of the clipped gradients, divided by `batch`, in the flat buffer.
+        """Write the sum of the clipped gradients, divided by `batch`, to the flat buffer.
 
         Args:
-            x: Inputs (n, ...).
-            targets: (n, ...).
-            count: Not used; `batch` takes its place.
-            ready: Called when gradients are final.
+            x: Inputs of shape (n, ...).
+            targets: Targets of shape (n, ...).
+            count: Ignored; `batch` is used instead.
+            ready: Called when the gradients are final.
         """
         sums = self._run_together(self._norms, x, targets) if self._norms else None
         sums = sums or self._run_apart(x, targets)
@@ -166,7 +161,7 @@ class ClippedPasses:
         return sums
 
     def _run_together(self, norms: SampleNorms, x: Array, targets: Array) -> PassSums | None:
-        """All samples at once; None where a gradient is not finite, which no factor can mend."""
+        """Clip with two batched passes; return None if any per-sample norm is not finite."""
         with norms.measure(len(targets)) as measured:
             outputs, backward = self.model.forward(x, train=True)
             backward(self.loss(outputs, targets, 1).gradient, None)
@@ -183,7 +178,7 @@ class ClippedPasses:
         return sums
 
     def _run_apart(self, x: Array, targets: Array) -> PassSums:
-        """One sample after another."""
+        """Clip with a separate pass for each sample."""
         gradients, runtime = self.model.parameters.gradients, self.model.runtime
         if self._sum is None:
             self._sum = self.model.ops.xp.empty_like(gradients)
@@ -196,7 +191,7 @@ class ClippedPasses:
             backward(result.gradient, None)
             total, correct = total + result.total, correct + float(result.correct)
             norm = math.sqrt(squared_norm(self.model.parameters, gradients))
-            if math.isfinite(norm):  # else no factor makes it small: the sample does not count
+            if math.isfinite(norm):  # a non-finite gradient cannot be clipped: skip the sample
                 gradients *= min(1.0, self.clip / max(norm, SMALLEST)) / self.batch
                 self._sum += gradients
         gradients[...] = self._sum

@@ -1,4 +1,4 @@
-"""The section `[privacy]`."""
+"""The `[privacy]` settings section, and privacy accounting with Google's dp-accounting."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from mpidl.extras import load_extra
 from mpidl.options import SET, NotNegative, NotNegativeNumber, Place, Section
 
 ACTIVITY = "differential privacy"
-PRECISION = 1e-4  # of the noise for a target
+PRECISION = 1e-4  # tolerance of the calibrated noise multiplier
 
 
 class Mechanism(msgspec.Struct, frozen=True):
-    """What is done in the steps of a run: epsilon follows from it and their number.
+    """The parameters of DP-SGD, which determine epsilon together with the number of steps.
 
     Attributes:
-        clip: Largest norm of the gradient of one sample.
-        noise: Standard deviation of the noise, in multiples of clip.
-        samples: The number of samples in the data set.
-        batch: Expected samples of a step.
-        delta: The probability with which the guarantee may fail, between 0 and 1.
-        seeded: Whether the noise can be computed by whoever has the configuration.
+        clip: Maximum norm of a per-sample gradient.
+        noise: Noise multiplier: the noise's standard deviation in multiples of `clip`.
+        samples: Number of samples in the dataset.
+        batch: Expected global batch size.
+        delta: Probability with which the guarantee may fail.
+        seeded: Whether the noise has a fixed seed, and so can be reproduced from the configuration.
     """
 
     clip: float
@@ -39,7 +39,7 @@ class Mechanism(msgspec.Struct, frozen=True):
     seeded: bool = False
 
     def epsilon(self, steps: int) -> float | None:
-        """What `steps` steps have spent; None where nothing is promised."""
+        """Return the epsilon spent by `steps` steps, or None if a seed voids the guarantee."""
         if self.seeded:
             return None
         if not steps:
@@ -52,16 +52,16 @@ class Mechanism(msgspec.Struct, frozen=True):
         return float(library.compute_epsilon(orders, once * self.uses(steps), self.delta)[0])
 
     def uses(self, steps: int) -> int:
-        """How often `steps` steps draw on a sample.
+        """Return how many times the mechanism is composed in `steps` steps.
 
-        A shuffled sample is in one step of each epoch. Shuffling is not counted in its favor: the
-        bounds for Poisson sampling do not hold for it (Chua et al., 2024).
+        With shuffling, a sample is in one step per epoch. No privacy amplification is claimed for
+        that, because the bounds for Poisson sampling do not hold for shuffling (Chua et al., 2024).
         """
         epoch = -(-self.samples // self.batch)
         return steps if self.sampling == "poisson" else -(-steps // epoch)
 
     def event(self, steps: int) -> Any:
-        """The steps in the words of dp-accounting."""
+        """Return the dp-accounting event that describes `steps` steps."""
         library = load_extra("dp_accounting", ACTIVITY)
         once = library.GaussianDpEvent(self.noise)
         if self.sampling == "poisson":
@@ -70,11 +70,10 @@ class Mechanism(msgspec.Struct, frozen=True):
 
 
 class Guarantee(msgspec.Struct, frozen=True):
-    """What a model promises to those whose samples it was trained on; kept in checkpoints.
+    """The privacy guarantee of a trained model, stored in checkpoints.
 
     Attributes:
-        epsilon: Spent so far; None where nothing is promised.
-        mechanism: How samples are drawn, and how much noise is added.
+        epsilon: The privacy budget spent so far, or None if there is no guarantee.
     """
 
     epsilon: float | None
@@ -83,23 +82,23 @@ class Guarantee(msgspec.Struct, frozen=True):
 
 @cache
 def _renyi(mechanism: Mechanism) -> tuple[Any, Any]:
-    """Orders and Rényi divergences of one use: those of many are multiples, at no cost."""
+    """Return the orders and Rényi divergences of one use. Composition just multiplies them."""
     accountant = _make_accountant("rdp").compose(mechanism.event(1))
     return accountant._orders, accountant._rdp
 
 
 def _make_accountant(name: str) -> Any:
     module = load_extra(f"dp_accounting.{name}", ACTIVITY)
-    # it warns of each order that it leaves out, of which there are others
+    # The accountant warns about each Rényi order that it skips, which is harmless
     logging.getLogger("absl").setLevel(logging.ERROR)
     return module.RdpAccountant() if name == "rdp" else module.PLDAccountant()
 
 
 def calibrate(mechanism: Mechanism, steps: int, epsilon: float) -> Mechanism:
-    """The same with the least noise whose `steps` steps spend at most `epsilon`.
+    """Return the mechanism with the least noise that spends at most `epsilon` in `steps` steps.
 
     Raises:
-        ConfigError: No noise is enough.
+        ConfigError: No noise multiplier achieves the target.
     """
     library = load_extra("dp_accounting", ACTIVITY)
 
@@ -116,7 +115,7 @@ def calibrate(mechanism: Mechanism, steps: int, epsilon: float) -> Mechanism:
         )
     except (ValueError, RuntimeError) as error:
         raise ConfigError(
-            f"no noise was found with which {steps} steps spend {epsilon:g}: {error}",
+            f"no noise multiplier keeps {steps} steps within epsilon {epsilon:g}: {error}",
             setting="privacy.epsilon",
             remedy="allow a larger epsilon, or train for fewer steps",
         ) from error
@@ -127,20 +126,20 @@ Probability = Annotated[float, Meta(gt=0, lt=1)]
 
 
 class PrivacyConfig(Section, frozen=True):
-    """Differential privacy of the training samples (DP-SGD): see docs/how-to/protection.md.
+    """Differentially private training (DP-SGD); see docs/how-to/protection.md.
 
     Attributes:
-        clip: Largest norm of the gradient of one sample; 0: no differential privacy.
-        epsilon: What the whole run may spend; the noise follows from it.
-        noise: Standard deviation of the noise on the sum of the clipped gradients, in multiples of
-            clip; instead of epsilon.
-        delta: Probability of the guarantee's failure; by default a tenth of 1 / samples.
-        sampling: "poisson": each sample is in each step with the same probability, which counts in
-            its favor; "shuffle": once in each epoch, which does not.
-        accountant: "rdp": Rényi differential privacy; "pld": privacy loss distributions, tighter
-            and slower.
-        seed: The seed of noise and sampling, for tests: whoever knows it can remove the noise, so
-            no epsilon is reported. By default they are secret and new in each job.
+        clip: Clip each per-sample gradient to this norm. 0 disables differential privacy.
+        epsilon: Privacy budget of the whole run; the noise is calibrated to it.
+        noise: Noise multiplier, as an alternative to `epsilon`: the standard deviation of the noise
+            on the sum of clipped gradients, in multiples of `clip`.
+        delta: Probability that the privacy guarantee fails. By default 0.1 / number of samples.
+        sampling: "poisson": each sample joins each step independently, which amplifies privacy;
+            "shuffle": each sample is used once per epoch, without amplification.
+        accountant: "rdp": Rényi differential privacy; "pld": privacy loss distributions, which is
+            tighter and slower.
+        seed: Fixed seed for noise and sampling, for tests only. Anyone who knows it can remove the
+            noise, so no epsilon is reported. By default each job draws a secret seed.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = dict.fromkeys(
@@ -157,11 +156,11 @@ class PrivacyConfig(Section, frozen=True):
 
     @property
     def is_on(self) -> bool:
-        """Whether the run is to be private."""
+        """Return whether differential privacy is enabled."""
         return self.clip > 0
 
     def check(self, place: Place) -> None:
-        """Either the noise or its result is given, and gradients are clipped."""
+        """Check that `clip` is set together with exactly one of `epsilon` and `noise`."""
         given = [name for name in ("epsilon", "noise") if getattr(self, name)]
         if given and not self.is_on:
             raise place.error(

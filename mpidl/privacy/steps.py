@@ -1,4 +1,4 @@
-"""What makes the steps of a run private, from its section `[privacy]`."""
+"""Sets up the DP-SGD steps of a run: sampling, Gaussian noise, and checks on resuming."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from mpidl.privacy.section import Guarantee, Mechanism, PrivacyConfig, calibrate
 from mpidl.sync import Strategy
 
 KEY_BITS = 128
-NOISE = 1 << 63  # the streams of noise; those of samples have the number of the epoch there
+NOISE = 1 << 63  # Philox counter word for noise; sampling streams use the epoch number there
 
 
 def share_key(context: Context, seed: int | None) -> int:
-    """A key of random numbers, the same on all ranks, which is written nowhere. Collective.
+    """Return a secret random key that is the same on all ranks and never stored. Collective.
 
     Args:
-        seed: A fixed seed in place of a random key, for tests.
+        seed: A fixed seed to return instead, for tests.
     """
     if seed is not None:
         return seed
@@ -37,10 +37,12 @@ def share_key(context: Context, seed: int | None) -> int:
 
 
 class GaussianNoise:
-    """Adds noise to the sum of the ranks' gradients, before the optimizer sees it.
+    """Adds noise to the all-reduced gradients before the optimizer step.
+
+    All ranks draw identical noise, so it is added once regardless of the number of ranks.
 
     Args:
-        key: Secret, and equal on all ranks.
+        key: The secret key of the generator, the same on all ranks.
         deviation: Standard deviation of each element.
     """
 
@@ -49,7 +51,7 @@ class GaussianNoise:
         self._key = key
 
     def add(self, strategy: Strategy) -> None:
-        """To what this rank's optimizer takes. The same noise whatever the number of ranks."""
+        """Add noise to the gradient shard that this rank's optimizer updates."""
         shard = strategy.shard
         noise = shard.ops.xp.empty_like(shard.gradients)
         step = strategy.optimizer.count if strategy.optimizer else 0
@@ -57,7 +59,7 @@ class GaussianNoise:
         shard.gradients += noise
 
     def _draw(self, parameters: FlatParameters, step: int) -> NDArray[Any]:
-        """For the whole model, (parameters length,); none between the parameters."""
+        """Draw noise for the whole flat buffer, leaving the padding between parameters zero."""
         random = np.random.Generator(np.random.Philox(key=self._key, counter=[0, 0, step, NOISE]))
         noise = np.zeros(parameters.length, parameters.dtype)
         for slot in parameters.slots.values():
@@ -68,11 +70,10 @@ class GaussianNoise:
 
 @dataclass(frozen=True)
 class PrivateSteps:
-    """Clips, draws and adds noise as a mechanism says.
+    """The sampling, clipping and noise that implement a `Mechanism`.
 
     Attributes:
-        noise: Adds noise to the sum of the gradients.
-        key: The secret key by which samples are drawn.
+        key: The secret key for Poisson sampling.
     """
 
     mechanism: Mechanism
@@ -80,10 +81,10 @@ class PrivateSteps:
     key: int
 
     def passes(self, model: Model, loss: Loss, through: Forward | None) -> ClippedPasses:
-        """Passes whose gradients are clipped by sample.
+        """Return passes that clip per-sample gradients.
 
         Raises:
-            ConfigError: The gradient of a sample depends on the others of its batch.
+            ConfigError: The model has batch norm, which couples the gradients of different samples.
         """
         for layer in model.walk():
             if layer.has_batch_statistics:
@@ -98,19 +99,19 @@ class PrivateSteps:
         return ClippedPasses(model, loss, clip=clip, batch=batch, through=through)
 
     def sampler(self, sampler: LaneSampler) -> LaneSampler:
-        """The order of samples that the mechanism counts on, for the same data and ranks."""
+        """Return the sampler that the accounting assumes, for the same data and ranks."""
         if self.mechanism.sampling == "shuffle":
             return sampler
         return PoissonSampler.like(sampler, self.key)
 
     def check_order(self, changed: str) -> None:
-        """Refuse to go on within an epoch in another order, where samples may come only once.
+        """Reject a change of the data order in mid-epoch if each sample may be used only once.
 
         Args:
-            changed: The settings that are others now.
+            changed: Names of the settings that changed, for the error message.
 
         Raises:
-            ConfigError: Some would come twice; on every rank, as all have the same settings.
+            ConfigError: On every rank, if sampling is "shuffle".
         """
         if self.mechanism.sampling == "shuffle":
             raise ConfigError(
@@ -121,29 +122,29 @@ class PrivateSteps:
             )
 
     def epsilon(self, steps: int, context: Context) -> float | None:
-        """What `steps` steps have spent, on every rank. Collective."""
-        found: float | None = context.on_root(
+        """Return the epsilon spent by `steps` steps, on every rank. Collective."""
+        spent: float | None = context.on_root(
             lambda: self.mechanism.epsilon(steps), "accounting for privacy", float | None
         )
-        return found
+        return spent
 
     def guarantee(self, steps: int) -> Guarantee:
-        """What a model promises after `steps` steps."""
+        """Return the model's privacy guarantee after `steps` steps."""
         return Guarantee(self.mechanism.epsilon(steps), self.mechanism)
 
 
 def prepare(
     config: PrivacyConfig, samples: int, batch: int, steps: int, context: Context
 ) -> PrivateSteps | None:
-    """What the steps of a run need; None where it is not private. Collective.
+    """Calibrate the noise and set up private steps; return None if privacy is off. Collective.
 
     Args:
-        samples: The number of training samples.
-        batch: Samples of a step over all ranks.
-        steps: The number of optimizer steps in the whole run.
+        samples: Number of training samples.
+        batch: Global batch size.
+        steps: Number of optimizer steps in the whole run.
 
     Raises:
-        ConfigError: There is no noise that keeps to epsilon; on all ranks.
+        ConfigError: On every rank, if no noise multiplier achieves the requested epsilon.
     """
     if not config.is_on:
         return None
@@ -159,9 +160,9 @@ def prepare(
     )
 
     def complete() -> Mechanism:
-        found = calibrate(given, steps, config.epsilon) if config.epsilon else given
-        found.epsilon(steps)  # a missing library is missed now, and not at the first checkpoint
-        return found
+        calibrated = calibrate(given, steps, config.epsilon) if config.epsilon else given
+        calibrated.epsilon(steps)  # fail now if dp-accounting is missing, not at a checkpoint
+        return calibrated
 
     mechanism = context.on_root(complete, "choosing the noise", Mechanism)
     key = share_key(context, config.seed)
@@ -170,15 +171,15 @@ def prepare(
 
 
 def check_resumed(saved: Guarantee | None, now: PrivateSteps | None, where: str) -> None:
-    """Refuse to go on from a checkpoint of which the accounting would say something wrong.
+    """Reject resuming with different privacy settings, which would falsify the accounting.
 
     Args:
-        saved: The guarantee in the checkpoint; None: that run was not private.
-        now: The settings of the run that resumes.
-        where: The file of the checkpoint, for the message.
+        saved: The guarantee in the checkpoint, or None if that run was not private.
+        now: The private steps of the resuming run, or None.
+        where: The checkpoint file, for the error message.
 
     Raises:
-        ConfigError: On every rank, as all have read the same.
+        ConfigError: On every rank, if the mechanisms differ.
     """
     before, here = (saved.mechanism if saved else None), (now.mechanism if now else None)
     if before and here:  # how the same steps are accounted for may change
@@ -198,7 +199,7 @@ def check_resumed(saved: Guarantee | None, now: PrivateSteps | None, where: str)
             for name in Mechanism.__struct_fields__
             if getattr(before, name) != getattr(here, name)
         ]
-        what = "private in another way: " + ", ".join(
+        what = "private with different settings: " + ", ".join(
             f"{name} was {getattr(before, name)}, now {getattr(here, name)}" for name in names
         )
         remedy = (

@@ -1,1 +1,1 @@
-"""A server of trained models: the Open Inference Protocol over gRPC and REST, batches over MPI."""
+"""An inference server: the Open Inference Protocol over gRPC and REST, with MPI worker ranks."""

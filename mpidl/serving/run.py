@@ -1,4 +1,4 @@
-"""A server from its start to its end: rank 0 speaks to clients, the other ranks compute."""
+"""Starts, runs and stops a server. Rank 0 handles clients; the other ranks run the models."""
 
 from __future__ import annotations
 
@@ -48,26 +48,26 @@ from mpidl.serving.workers.worker import settle
 from mpidl.storage.journal import AuditedCommand
 
 CONNECTIONS = 4096
-NICENESS = 10  # of ranks that compute: rank 0 goes first where they share processor cores
-HEAD_START = 2.0  # seconds in which rank 0 says why it ends, before others may end the job
+NICENESS = 10  # of worker ranks, so that rank 0 has priority on shared cores
+HEAD_START = 2.0  # seconds for rank 0 to print its error before a worker's exit ends the job
 COUNTING = 60.0  # seconds between counts of answers in the audit log
 SWITCH = 2e-4  # seconds: a thread that computes must not wait long for the event loop
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of the command line.
+    """The command-line options of a server.
 
     Attributes:
-        path: models.toml, a run folder or a checkpoint.
-        host: To listen on.
-        http_port: For REST; 0: any that is free.
-        grpc_port: For gRPC; 0: any that is free.
-        backend: Where ranks compute.
-        identity: Identity of the server, in place of that in models.toml; "": that.
-        endpoint: The file that says where the server is; None: endpoint.json beside the model.
-        channel: A folder of requests as files; None: there is none.
-        parallel: How several ranks have a model together, see `mpidl.inference.model_group`; "":
-            each has whole models.
+        path: A models.toml, a run folder or a checkpoint.
+        host: The address to listen on.
+        http_port: The REST port; 0 selects a free port.
+        grpc_port: The gRPC port; 0 selects a free port.
+        backend: The compute backend of the workers.
+        identity: The server's identity; if set, it overrides the identity in models.toml.
+        endpoint: Path of the endpoint file; by default endpoint.json next to the model.
+        channel: A folder for file-based requests, or None.
+        parallel: The model-parallel layout (see `mpidl.inference.model_group`); "" loads whole
+            models on each rank.
     """
 
     path: Path
@@ -81,10 +81,10 @@ class Options(msgspec.Struct, frozen=True):
     parallel: str = ""
 
     def load(self) -> Settings:
-        """The settings.
+        """Read the settings.
 
         Raises:
-            ConfigError: They are wrong, or everybody on the network could come.
+            ConfigError: They are invalid, or would expose an unauthenticated server to the network.
         """
         settings = load_settings(self.path)
         if self.identity:
@@ -93,7 +93,7 @@ class Options(msgspec.Struct, frozen=True):
         if not settings.security.identity and not _is_loopback(self.host):
             raise ConfigError(
                 f"{self.host!r} can be reached from other machines, and a server without an "
-                "identity neither encrypts nor asks who is there: anybody on the network could "
+                "identity neither encrypts nor authenticates: anybody on the network could "
                 "use, load and unload its models",
                 option="--host",
                 remedy="use 127.0.0.1 and an SSH tunnel (ssh -L), or give the server an identity "
@@ -110,16 +110,13 @@ def _is_loopback(host: str) -> bool:
 
 
 def serve(context: Context, options: Options, task: AuditedCommand) -> int:
-    """Serve until a signal says to stop. Collective.
+    """Serve until a stop signal arrives, and return the exit status. Collective.
 
     Args:
-        task: Takes records of models and clients.
-
-    Returns:
-        The exit status.
+        task: Receives the audit records about models and clients.
 
     Raises:
-        MpidlError: The settings are wrong, or a model cannot be loaded.
+        MpidlError: The settings are invalid, or a model cannot be loaded.
     """
     with context.fail_together("reading the settings"):
         settings = options.load() if context.is_root else None
@@ -131,7 +128,7 @@ def serve(context: Context, options: Options, task: AuditedCommand) -> int:
     error: Exception | None = None
     if settings is None:
         for number in (*SIGNALS, signal.SIGINT):
-            signal.signal(number, signal.SIG_IGN)  # rank 0 says when to stop
+            signal.signal(number, signal.SIG_IGN)  # rank 0 decides when to stop
     everybody, group = context, None
     if options.parallel:
         context, group = _form_groups(context, options.parallel)
@@ -153,21 +150,21 @@ def serve(context: Context, options: Options, task: AuditedCommand) -> int:
 
 
 def _leave(context: Context, error: Exception | None, task: AuditedCommand) -> NoReturn:
-    """End this process where ranks are lost: MPI cannot be left in order."""
+    """Exit without MPI_Finalize, which cannot complete after ranks were lost."""
     task.journal.close()
     if error is not None:
         logger.error(str(wrap(error, "serving")))
     if not context.is_root:
-        time.sleep(HEAD_START)  # the status of rank 0 is that of the job
+        time.sleep(HEAD_START)  # the job should exit with rank 0's status
     sys.stdout.flush()
     os._exit(STOPPED if error is None else 1)
 
 
 def _form_groups(context: Context, parallel: str) -> tuple[Context, ModelGroup | None]:
-    """Let the ranks behind the first have models together. Collective.
+    """Partition the worker ranks into model-parallel groups. Collective.
 
     Returns:
-        The first rank and those that lead a group; the group of this rank.
+        The context of rank 0 and the group leaders, and this rank's group (None on rank 0).
     """
     with context.fail_together("reading the command line"):
         config = read_sizes(parallel)
@@ -175,7 +172,7 @@ def _form_groups(context: Context, parallel: str) -> tuple[Context, ModelGroup |
         if context.size < 2 or (context.size - 1) % size:
             counts = [1 + size * groups for groups in (1, 2, 3)]
             raise ConfigError(
-                f"{context.size} rank(s) are not one for the clients, and groups of {size}",
+                f"{context.size} rank(s) cannot form one front-end rank plus groups of {size}",
                 option="--parallel",
                 remedy=f"start {', '.join(map(str, counts))} or more ranks",
             )
@@ -191,11 +188,7 @@ def _run_root(
     settings: Settings,
     task: AuditedCommand,
 ) -> tuple[bool, Exception | None]:
-    """Rank 0.
-
-    Returns:
-        Whether all ranks are still there, and the error that has ended the server.
-    """
+    """Run the front end; return whether all ranks survived, and the fatal error if any."""
     transport: Transport = MpiTransport(connections) if connections else ThreadTransport(context)
     loop = load_extra("uvloop", "serving").new_event_loop
     error = None
@@ -210,7 +203,7 @@ def _run_root(
 async def _run(
     transport: Transport, options: Options, settings: Settings, task: AuditedCommand
 ) -> None:
-    """Load the models, and serve."""
+    """Load the models and serve them."""
     stop = asyncio.Event()
     for number in (*SIGNALS, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -230,7 +223,7 @@ async def _run(
 async def _listen(
     server: Server, options: Options, control: AccessControl, stop: asyncio.Event
 ) -> None:
-    """Answer clients until `stop`, then drain."""
+    """Serve clients until `stop` is set, then drain the pending requests."""
     tls = control.tls
     http, listener = _http_server(server, options, tls.context if tls else None)
     try:
@@ -251,7 +244,7 @@ async def _listen(
     )
     waiting = asyncio.create_task(stop.wait())
     counting = asyncio.create_task(_tell_counts(server))
-    found = endpoint.describe_endpoint(
+    location = endpoint.describe_endpoint(
         options.host,
         http_port,
         grpc_port,
@@ -259,7 +252,7 @@ async def _listen(
         tls.fingerprint if tls else "",
         control.token_file,
     )
-    with endpoint.announced(found, options.path, options.endpoint) as announce:
+    with endpoint.announced(location, options.path, options.endpoint) as announce:
         renewing = asyncio.create_task(_follow(control, announce))
         async with serve_files(server, options.channel):
             await asyncio.wait((waiting, serving), return_when=asyncio.FIRST_COMPLETED)
@@ -274,7 +267,7 @@ async def _listen(
 
 
 async def _follow(control: AccessControl, announce: Callable[[str], None]) -> None:
-    """Take up renewed roots and certificates, where there are any."""
+    """Reload renewed TLS certificates and roots, if the server uses TLS."""
     if control.tls is not None:
         from mpidl.serving.access.secured import follow_renewals
 
@@ -282,19 +275,19 @@ async def _follow(control: AccessControl, announce: Callable[[str], None]) -> No
 
 
 async def _tell_counts(server: Server) -> None:
-    """Tell the audit log now and then how much was answered; a full disk may have room again."""
+    """Periodically write request counts to the audit log; a failed write is retried later."""
     while True:
         await asyncio.sleep(COUNTING)
         try:
             server.repository.tell_counts()
         except MpidlError as error:
-            logger.error(f"{error}\nanswers are counted on, and told in {COUNTING:.0f} s")
+            logger.error(f"{error}\nrequests are still counted; retrying in {COUNTING:.0f} s")
 
 
 def _http_server(
     server: Server, options: Options, context: ssl.SSLContext | None
 ) -> tuple[Any, socket.socket]:
-    """The server of REST, and its socket."""
+    """Create the REST server and its listening socket."""
     uvicorn = load_extra("uvicorn", "serving over REST")
     try:
         listener = socket.create_server(
@@ -312,20 +305,20 @@ def _http_server(
         log_level="warning",
         access_log=False,
         server_header=False,
-        proxy_headers=False,  # anybody on this machine could name another address
+        proxy_headers=False,  # any local user could spoof X-Forwarded-For
         limit_concurrency=CONNECTIONS,
         timeout_graceful_shutdown=2,
     )
     config.load()
     config.ssl = context
-    made = uvicorn.Server(config)
-    made.capture_signals = nullcontext  # signals are ours
-    return made, listener
+    http = uvicorn.Server(config)
+    http.capture_signals = nullcontext  # `_run` handles the signals
+    return http, listener
 
 
 def _in_use(options: Options, setting: str) -> PlatformError:
     return PlatformError(
         f"cannot listen on {options.host}",
         option=setting,
-        remedy=f"choose another {setting}, or 0 for any that is free; or correct --host",
+        remedy=f"choose another {setting}, or 0 for a free port; or correct --host",
     )

@@ -1,4 +1,4 @@
-"""The server, whatever it is reached by: requests and answers of the protocol as plain objects."""
+"""The transport-independent core of the server: validates requests and runs inference."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ MOST_INPUTS = 64
 
 
 class InferRequest(msgspec.Struct):
-    """A request for inference.
+    """An inference request.
 
     Attributes:
-        version: Number, or "" for the latest.
-        id: Text that the client chose; comes back in the answer.
-        inputs: Name and tensor of each input, (rows, ...).
-        outputs: Names of those that are wanted; None: all.
-        priority: See `Pending`.
-        timeout: Microseconds; 0: as the settings say.
+        version: Model version number, or "" for the latest.
+        id: A client-chosen id, echoed in the response.
+        inputs: Name and (rows, ...) tensor of each input.
+        outputs: Names of the requested outputs; None for all.
+        priority: Priority level, 1 being the highest; 0 uses the model's default.
+        timeout: Queue timeout in microseconds; 0 uses the model's default.
     """
 
     model: str
@@ -55,12 +55,12 @@ class InferRequest(msgspec.Struct):
 
 
 class InferResponse(msgspec.Struct):
-    """The answer.
+    """An inference response.
 
     Attributes:
-        version: That has answered.
-        id: Text that the client chose.
-        outputs: Tensors, (rows, ...).
+        version: The model version that computed the outputs.
+        id: The id from the request.
+        outputs: Spec and (rows, ...) tensor of each output.
         notes: What was assumed about raw columns, such as unknown categories.
     """
 
@@ -72,14 +72,14 @@ class InferResponse(msgspec.Struct):
 
 
 class Server:
-    """Answers requests.
+    """Handles requests for all front ends. Methods raise ServingError for an unknown model.
 
     Args:
-        access: Who may ask; None: everybody.
+        access: The access rules; None allows every client.
 
     Attributes:
-        draining: Whether no new requests are taken.
-        pending_bytes: Bytes of all requests that are being read, waiting or answered.
+        draining: Whether the server is shutting down and rejects new requests.
+        pending_bytes: Total size of the requests being read, queued or answered.
     """
 
     def __init__(
@@ -96,16 +96,12 @@ class Server:
     # --- state ---
     @property
     def ready(self) -> bool:
-        """Whether all models take requests, but for those that were unloaded."""
+        """Return whether all models accept requests, except those that were explicitly unloaded."""
         alive = any(worker.alive for worker in self.dispatcher.workers)
         return alive and not self.draining and self.repository.ready
 
     def model_ready(self, name: str, version: str = "") -> bool:
-        """Whether a version takes requests.
-
-        Raises:
-            NotFound: There is none.
-        """
+        """Return whether a model version accepts requests."""
         try:
             workload = self.repository.find(name, version).workload
         except Unavailable:
@@ -113,45 +109,29 @@ class Server:
         return not self.draining and any(worker.alive for worker in workload.workers)
 
     def metadata(self) -> dict[str, Any]:
-        """Name, version and extensions of the server."""
+        """Return the server's name, version and protocol extensions."""
         return {"name": "mpidl", "version": mpidl.__version__, "extensions": list(EXTENSIONS)}
 
     def model_metadata(self, name: str, version: str = "") -> dict[str, Any]:
-        """Versions, inputs and outputs of a model.
-
-        Raises:
-            ServingError: There is none, or it is not loaded.
-        """
-        found = self.repository.find(name, version)
+        """Return a model's versions, inputs and outputs."""
+        served = self.repository.find(name, version)
         numbers = sorted((v.number for v in self.repository.versions(name)), key=int)
-        return describe_metadata(found, numbers)
+        return describe_metadata(served, numbers)
 
     def model_config(self, name: str, version: str = "") -> dict[str, Any]:
-        """The configuration of a model, in Triton's fields.
-
-        Raises:
-            ServingError: There is none, or it is not loaded.
-        """
+        """Return a model's configuration in Triton's format."""
         return describe_config(self.repository.find(name, version))
 
     def statistics(self, name: str = "", version: str = "") -> list[dict[str, Any]]:
-        """Counts and times of one model, or of all.
-
-        Raises:
-            ServingError: There is none, or it is not loaded.
-        """
+        """Return the request statistics of the model `name`, or of all models."""
         return [
-            found.stats.to_dict(found.model, found.number, found.about.bytes)
-            for found in self.repository.versions(name, version)
+            served.stats.to_dict(served.model, served.number, served.about.bytes)
+            for served in self.repository.versions(name, version)
         ]
 
     # --- memory ---
     def reserve(self, size: int) -> None:
-        """Count bytes of a request that is read.
-
-        Raises:
-            Unavailable: Too many requests are there already.
-        """
+        """Count `size` bytes against `max_pending_bytes`. Raises Unavailable if they do not fit."""
         if self.pending_bytes + size > self.settings.max_pending_bytes:
             raise Unavailable(
                 f"the server holds {self.pending_bytes} bytes of requests already "
@@ -163,11 +143,11 @@ class Server:
         self.pending_bytes += size
 
     def release(self, size: int) -> None:
-        """The request is answered."""
+        """Release bytes that `reserve` has counted."""
         self.pending_bytes -= size
 
     def check_size(self, size: int) -> None:
-        """Refuse a request that is too large."""
+        """Raise TooLarge if a request exceeds `max_request_bytes`."""
         most = self.settings.max_request_bytes
         if size > most:
             what = f"the request has more than {most} bytes (max_request_bytes)"
@@ -180,13 +160,9 @@ class Server:
 
     # --- inference ---
     async def infer(self, request: InferRequest) -> InferResponse:
-        """The outputs for a request.
-
-        Raises:
-            ServingError: It cannot be answered.
-        """
+        """Validate a request, queue it and return its outputs. Raises ServingError on failure."""
         if self.draining:
-            raise Unavailable("the server is stopping", remedy="ask another one")
+            raise Unavailable("the server is stopping", remedy="use another server")
         version = self.repository.find(request.model, request.version)
         start = time.monotonic_ns()
         with counted(version, start), self.using(version):
@@ -197,8 +173,8 @@ class Server:
             if version.outliers is not None:
                 version.outliers.check(CLIENT.get(), columns)
             arrays = await self._wait(version, request, columns)
-            found = dict(zip((spec.name for spec in version.about.outputs), arrays, strict=True))
-            outputs = [(spec, found[spec.name]) for spec in specs]
+            by_name = dict(zip((spec.name for spec in version.about.outputs), arrays, strict=True))
+            outputs = [(spec, by_name[spec.name]) for spec in specs]
         version.stats.add_success(time.monotonic_ns() - start)
         return InferResponse(version.model, version.number, request.id, outputs, notes)
 
@@ -215,7 +191,7 @@ class Server:
     async def _wait(
         self, version: Version, request: InferRequest, columns: list[NDArray[Any]]
     ) -> list[NDArray[Any]]:
-        """Let a request wait in the queue, and for its batch."""
+        """Queue a request and wait for its outputs."""
         answer: asyncio.Future[list[NDArray[Any]]] = asyncio.get_running_loop().create_future()
 
         def finish(result: list[NDArray[Any]] | ServingError) -> None:
@@ -240,11 +216,7 @@ class Server:
             raise
 
     async def drain(self) -> bool:
-        """Take no new requests, and wait for the others.
-
-        Returns:
-            Whether all were answered within drain_timeout.
-        """
+        """Reject new requests; return whether the pending ones finished within `drain_timeout`."""
         self.draining = True
         try:
             async with asyncio.timeout(self.settings.drain_timeout):
@@ -256,7 +228,7 @@ class Server:
 
 @contextmanager
 def counted(version: Version, start: int) -> Iterator[None]:
-    """Count a request that fails."""
+    """Record a ServingError raised in the block in the version's failure statistics."""
     try:
         yield
     except ServingError as error:
@@ -265,11 +237,7 @@ def counted(version: Version, start: int) -> Iterator[None]:
 
 
 def choose_outputs(version: Version, wanted: list[str] | None) -> list[TensorSpec]:
-    """The outputs that a request wants.
-
-    Raises:
-        InvalidRequest: The model has no such output.
-    """
+    """Return the specs of the requested outputs. Raises InvalidRequest for an unknown name."""
     specs = {spec.name: spec for spec in version.about.outputs}
     for name in wanted or ():
         if name not in specs:
@@ -282,11 +250,11 @@ def choose_outputs(version: Version, wanted: list[str] | None) -> list[TensorSpe
 
 
 def check_queueing(request: InferRequest) -> None:
-    """Refuse impossible parameters."""
+    """Raise InvalidRequest if a request's priority, timeout or id is out of range."""
     if not 0 <= request.priority <= 1 << 32:
-        raise InvalidRequest("the parameter priority must be a whole number of at least 0")
+        raise InvalidRequest("the parameter priority must be a non-negative integer")
     if not 0 <= request.timeout <= 1 << 50:
-        raise InvalidRequest("the parameter timeout must be microseconds of at least 0")
+        raise InvalidRequest("the parameter timeout must be a non-negative number of microseconds")
     if len(request.id) > 1024:
         raise InvalidRequest("the id has more than 1024 characters")
 
@@ -313,10 +281,10 @@ async def encode_columns(version: Version, inputs: Inputs) -> tuple[Inputs, tupl
 
 
 def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
-    """The inputs of a request in the order and the dtypes of the model.
+    """Validate a request's inputs, and return them in the model's order and dtypes.
 
     Raises:
-        InvalidRequest: They do not fit the model.
+        InvalidRequest: The inputs do not match the model.
     """
     about, given = version.about, dict(inputs)
     if len(given) != len(inputs) or set(given) != {spec.name for spec in about.inputs}:
@@ -340,7 +308,7 @@ def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
 def _check_input(
     spec: TensorSpec, array: NDArray[Any], rows: int, version: Version
 ) -> NDArray[Any]:
-    """One input."""
+    """Validate and convert one input, imputing missing values if the model allows them."""
     model, wanted = version.model, (rows, *spec.shape)
     remedy = version.table.remedy if version.table else ""
     if array.shape != wanted:

@@ -1,4 +1,4 @@
-"""models.toml: which models a server has, and how requests wait for them. Names as in Triton."""
+"""The server's settings file, models.toml. Setting names follow Triton's model configuration."""
 
 from __future__ import annotations
 
@@ -25,42 +25,44 @@ VERSION = re.compile(r"[1-9][0-9]{0,17}")
 
 
 class ModelSettings(Section, frozen=True):
-    """One model.
+    """The settings of one served model.
 
     Attributes:
-        path: A run folder or a checkpoint (version 1), or a folder with one for each version, by
-            number: 1, 2, ... Relative to models.toml.
-        versions: Number of a version -> run folder or checkpoint, instead of `path`.
-        version_policy: Which versions are served: the latest `num_versions`, all, or the `specific`
-            ones.
-        num_versions: For version_policy = "latest".
-        specific: For version_policy = "specific".
-        outputs: What is computed, as `mpidl predict --output`; none: what the task predicts.
-        max_batch_size: Samples of a batch, and of a request, at most.
-        preferred_batch_size: Sizes at which a batch need not wait any more.
-        max_queue_delay_microseconds: How long a request may wait for others to join its batch.
-        max_queue_size: Requests that may wait; others are refused.
-        priority_levels: Number of priorities that requests may have, 1 is the most urgent; 0: all
-            requests are equal.
-        default_priority_level: Priority of requests that name none; 0: the least urgent.
-        timeout_action: A request past its timeout is refused (REJECT), or comes after all others
-            (DELAY).
-        default_timeout_microseconds: Timeout of requests that name none; 0: they wait as long as it
-            takes.
-        allow_timeout_override: Whether a request may say a shorter one.
-        weight: Share of the ranks where models compete for them.
-        instances: Ranks that hold the model; 0: all.
-        tokenizer: For a language model: the tokenizer that its data were sharded with. A file or
+        path: A run folder or checkpoint (served as version 1), or a folder with one entry per
+            version, named 1, 2, ... Relative to models.toml.
+        versions: A table of version number -> run folder or checkpoint, as an alternative to
+            `path`.
+        version_policy: Which versions to serve: the "latest" `num_versions`, "all", or the versions
+            listed in `specific`.
+        num_versions: Number of versions to serve with version_policy = "latest".
+        specific: The version numbers to serve with version_policy = "specific".
+        outputs: The outputs to compute, as for `mpidl predict --output`. By default the task's
+            predictions.
+        max_batch_size: Maximum number of samples in a batch, and in a single request.
+        preferred_batch_size: Batch sizes at which a batch starts without waiting for more requests.
+        max_queue_delay_microseconds: Dynamic batching: the maximum time that a request waits for
+            other requests to join its batch.
+        max_queue_size: Maximum number of queued requests; further requests are rejected.
+        priority_levels: Number of request priority levels, 1 being the highest. 0 disables
+            priorities.
+        default_priority_level: Priority of requests that specify none. 0 means the lowest.
+        timeout_action: What happens to a request that times out in the queue: REJECT it, or DELAY
+            it until all other requests have run.
+        default_timeout_microseconds: Queue timeout of requests that specify none. 0 disables it.
+        allow_timeout_override: Allow a request to specify a timeout shorter than the default.
+        weight: The model's relative share of compute time when models compete for ranks.
+        instances: Number of ranks that load the model. 0 means all ranks.
+        tokenizer: For a language model: the tokenizer that its data was sharded with. A file or
             folder relative to models.toml, or "owner/model" on the Hugging Face hub. If unset,
             tokens are bytes.
-        cache_tokens: For a language model: tokens that the cache of a rank holds, of all texts that
-            it writes at once, prompts included; 0: 16 texts of full length.
-        cache: For a language model: type of the cached keys and values, "float", or "int8" in a
-            quarter of the memory.
-        outlier_distance: Samples count as outliers whose normalized inputs have at least this root
-            mean square, where training data have 1; 0: nobody looks.
-        outlier_share: Share of a client's latest samples that may be outliers: above it, requests
-            with outliers are refused; 1: outliers are only counted.
+        cache_tokens: For a language model: capacity of each rank's KV cache in tokens, shared by
+            all concurrent sequences and their prompts. 0 means 16 full-length sequences.
+        cache: For a language model: dtype of the KV cache, "float" or "int8" (a quarter of the
+            memory).
+        outlier_distance: A sample is an outlier if the root mean square of its normalized inputs is
+            at least this value; training data has about 1. 0 disables outlier detection.
+        outlier_share: Maximum fraction of outliers among a client's recent samples. Above it,
+            requests with outliers are rejected. 1 only counts outliers.
     """
 
     path: str = ""
@@ -87,7 +89,7 @@ class ModelSettings(Section, frozen=True):
     outlier_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
 
     def check(self, place: Place) -> None:
-        """Refuse settings that do not fit together."""
+        """Reject inconsistent settings."""
         if bool(self.path) == bool(self.versions):
             raise place.error(
                 f"{'.'.join(place.path)} needs either a path or versions",
@@ -97,32 +99,35 @@ class ModelSettings(Section, frozen=True):
         for version in self.versions:
             if not VERSION.fullmatch(version):
                 remedy = 'number the versions: versions = {1 = "runs/a", 2 = "runs/b"}'
-                raise place.error(f"{version!r} is no version", "versions", remedy=remedy)
+                raise place.error(
+                    f"{version!r} is not a valid version number", "versions", remedy=remedy
+                )
         if any(size > self.max_batch_size for size in self.preferred_batch_size):
             remedy = "raise max_batch_size"
             what = "a preferred_batch_size is above max_batch_size"
             raise place.error(what, "preferred_batch_size", remedy=remedy)
         if self.default_priority_level > self.priority_levels:
             remedy = f"choose one of 1 to priority_levels ({self.priority_levels})"
-            what = f"default_priority_level is {self.default_priority_level}"
+            what = f"default_priority_level ({self.default_priority_level}) exceeds priority_levels"
             raise place.error(what, "default_priority_level", remedy=remedy)
 
 
 class ServerSettings(Section, frozen=True):
-    """The server.
+    """Limits and timeouts of the server.
 
     Attributes:
-        max_request_bytes: Bytes of one request at most; a larger one is refused.
-        max_pending_bytes: Bytes at most of all requests that are being read, waiting or answered;
-            others are refused.
-        in_flight: Batches that a rank has been given at most; with 2 it need not wait for the next
-            one, but batches are smaller.
-        body_timeout: Seconds in which a client must have sent its request, and taken the answer.
-        drain_timeout: Seconds for requests to finish when the server stops.
-        worker_timeout: Seconds after which a rank that does not answer requests counts as lost.
-        allowed_hosts: Names by which browsers may reach a server without an identity, such as that
-            of a proxy; ".example.org" stands for all below it. Addresses, the name of this machine,
-            and names that nobody can register always work.
+        max_request_bytes: Maximum size of one request in bytes.
+        max_pending_bytes: Maximum total size in bytes of all requests being read, queued or
+            answered; further requests are rejected.
+        in_flight: Maximum number of outstanding batches per rank. With 2, a rank does not idle
+            between batches, but batches are smaller.
+        body_timeout: Timeout in seconds for a client to send its request, and to read the response.
+        drain_timeout: Seconds that pending requests get to finish when the server stops.
+        worker_timeout: Seconds after which a rank that does not reply to a batch is considered
+            lost.
+        allowed_hosts: Host names under which browsers may reach a server without an identity, such
+            as a proxy's name; ".example.org" matches all subdomains. IP addresses, this machine's
+            name and reserved names such as localhost are always allowed.
     """
 
     max_request_bytes: Bytes = 64 << 20
@@ -135,17 +140,19 @@ class ServerSettings(Section, frozen=True):
 
 
 class SecuritySettings(Section, frozen=True):
-    """Who may ask the server (docs/how-to/protection.md).
+    """Client authentication and rate limits (see docs/how-to/protection.md).
 
     Attributes:
-        identity: The server's identity, by its name in the folder of keys or its folder; none: only
-            this machine reaches the server, and nobody has to sign in.
-        clients: What they show: "certificates", "tokens" or "either" (over gRPC: tokens).
-        requests_per_second: Requests of one client a second, at most; 0: any number.
-        burst: Requests of a client at once after a pause.
-        failures: To say who they are, after which an address is locked; 0: never.
-        lock_seconds: For which failures are counted, and an address is locked.
-        token_file: File with a token that `mpidl query` shows unless it is told another one.
+        identity: The server's identity, as a name in the key folder or as a path. Without it, the
+            server listens only on localhost and does not authenticate clients.
+        clients: The accepted client credentials: "certificates", "tokens" or "either" (which means
+            tokens over gRPC).
+        requests_per_second: Rate limit per client. 0 disables it.
+        burst: Number of requests that a client may send at once after a pause.
+        failures: Failed authentication attempts after which a client address is locked out. 0
+            disables the lockout.
+        lock_seconds: Length in seconds of the lockout, and of the window in which failures count.
+        token_file: File with the token that `mpidl query` uses by default.
     """
 
     identity: str = ""
@@ -158,11 +165,7 @@ class SecuritySettings(Section, frozen=True):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """A whole models.toml.
-
-    Attributes:
-        folder: That paths are relative to.
-    """
+    """The contents of models.toml. `folder` is the base of its relative paths."""
 
     server: ServerSettings
     models: dict[str, ModelSettings]
@@ -171,10 +174,10 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def load_settings(path: Path) -> Settings:
-    """Read models.toml; a run folder or a checkpoint is served as the one model "model".
+    """Read models.toml, or create single-model settings for a run folder or checkpoint.
 
     Raises:
-        ConfigError: It cannot be read, or a setting is unknown or impossible.
+        ConfigError: The file cannot be read, or a setting is unknown or invalid.
     """
     if path.suffix != ".toml":
         name = path.name if NAME.fullmatch(path.name) and path.is_dir() else "model"
@@ -199,11 +202,7 @@ def _expand_paths(model: ModelSettings, section: str, folder: Path) -> ModelSett
 
 
 def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
-    """The settings of a parsed models.toml.
-
-    Raises:
-        ConfigError: A setting is unknown or impossible.
-    """
+    """Validate a parsed models.toml. Raises ConfigError for an unknown or invalid setting."""
     place = Place(origin=lambda name: str(path))
     if unknown := [key for key in tree if key not in ("server", "security", "models")]:
         remedy = "write [server], [security] and [models.NAME]"
@@ -223,17 +222,17 @@ def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
             "there is no model", where=str(path), file=path, remedy=remedy, setting="models"
         )
     models = {}
-    for name, own in given.items():
-        if not NAME.fullmatch(name) or not isinstance(own, Mapping):
+    for name, section in given.items():
+        if not NAME.fullmatch(name) or not isinstance(section, Mapping):
             remedy = "use letters, digits, '_', '-' and '.'"
             raise ConfigError(
-                f"{name!r} is no name of a model",
+                f"{name!r} is not a valid model name",
                 where=str(path),
                 file=path,
                 remedy=remedy,
                 setting=f"models.{name}",
             )
-        model = ModelSettings.read(own, place.inside("models").inside(name))
+        model = ModelSettings.read(section, place.inside("models").inside(name))
         models[name] = _expand_paths(model, f"models.{name}", path.parent)
     security = map_settings({"security": security}, SECURITY_PATHS, expand_path)["security"]
     return Settings(

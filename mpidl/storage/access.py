@@ -53,7 +53,7 @@ class Access:
 
     @property
     def asks(self) -> bool:
-        """Whether a policy is enforced."""
+        """Return whether a policy is enforced."""
         return self._who is not None
 
     def require(self, right: str, object: str = "") -> None:
@@ -82,9 +82,9 @@ class Access:
             return
         if "://" in str(folder):
             raise SecurityError(
-                "is a URL, and policies name folders",
+                "is a URL, but a policy can only grant access to folders",
                 file=folder,
-                remedy="copy the data set to a folder that the policy names",
+                remedy="copy the dataset to a folder that the policy names",
             )
         resolved = Path(folder).resolve()
         if self._readable.isdisjoint((resolved, *resolved.parents)):

@@ -1,4 +1,4 @@
-"""Whole files for code that needs a file object or a path, without plaintext on disk."""
+"""Writes results, encrypted if required, without ever putting their plaintext on disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands and runs tell the audit log: rank 0 writes it; nothing where there is none."""
+"""The interface through which commands and runs write the audit log; a no-op without a log."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 
 class Journal:
-    """The audit log of this job on rank 0; elsewhere, and without an audit, it takes nothing.
+    """The job's audit log on rank 0. On other ranks, or without auditing, it discards records.
 
     Args:
-        log: The log that this rank writes; None: it writes none.
-        wanted: Whether any rank writes one.
+        log: The log that this rank writes, if any.
+        wanted: Whether any rank writes a log.
     """
 
     def __init__(self, log: AuditLog | None = None, *, wanted: bool = False) -> None:
@@ -33,14 +33,10 @@ class Journal:
 
     @staticmethod
     def open(security: SecurityConfig, context: Context | None) -> Journal:
-        """As the settings say. Collective.
-
-        Args:
-            security: The settings, with the folder of the log.
-            context: The ranks; None: a process that is alone.
+        """Open the audit log if the settings enable it. Collective if `context` is given.
 
         Raises:
-            MpidlError: The log cannot be written, or is not intact.
+            MpidlError: The log cannot be written or fails verification.
         """
         if not security.audit.folder:
             return Journal()
@@ -54,15 +50,15 @@ class Journal:
 
     @property
     def writes(self) -> bool:
-        """Whether this rank writes the log."""
+        """Return whether this rank writes the log."""
         return self._log is not None
 
     def add(self, action: str, *, object: object = "", **fields: Any) -> str:
-        """See `AuditLog.add`; the empty name where nothing is written."""
+        """Append a record (see `AuditLog.add`); return its event id, or "" if there is no log."""
         return "" if self._log is None else self._log.add(action, object=str(object), **fields)
 
     def add_file(self, action: str, path: Path | str, **fields: Any) -> str:
-        """As `add`, of a file with its SHA-256."""
+        """Like `add`, with a file and its SHA-256 as the object."""
         if self._log is None:
             return ""
         with reading(path):
@@ -70,19 +66,17 @@ class Journal:
         return self.add(action, object=Path(path).absolute(), digest=digest, **fields)
 
     def sign_head(self) -> None:
-        """Sign how far the log has come."""
+        """Sign the log's current length and last record."""
         if self._log is not None:
             self._log.sign_head()
 
     def close(self) -> None:
-        """End the log."""
         log, self._log = self._log, None
         if log is not None:
             log.close()
 
 
 def _open_log(security: SecurityConfig) -> AuditLog:
-    """The log that the settings name."""
     load_extra("cryptography", "the audit log")
     from mpidl.security.audit.log import AuditLog
 
@@ -92,11 +86,11 @@ def _open_log(security: SecurityConfig) -> AuditLog:
 
 
 class AuditedCommand:
-    """A command in the audit log: what it does belongs to its start.
+    """Writes audit records that are linked to the start record of a command.
 
     Args:
-        journal: Takes the records; None: they are dropped.
-        event: The name of the record of its start.
+        journal: The journal that receives the records; None discards them.
+        event: The event id of the command's start record.
     """
 
     def __init__(self, journal: Journal | None = None, event: str = "") -> None:
@@ -106,22 +100,24 @@ class AuditedCommand:
     def add(
         self, action: str, *, object: object = "", decision: Decision = "done", **details: Value
     ) -> None:
-        """Record something without a digest."""
+        """Record an action on an object that has no digest."""
         self.journal.add(
             action, object=object, decision=decision, related=self.event, details=details
         )
 
     def tell(self, event: str, *, decision: Decision = "denied", **fields: object) -> None:
-        """Record what was decided of a client: KIND.WHAT, and what is known of it."""
+        """Record an access decision about a client. `event` has the form "KIND.WHAT"."""
         details = {name: str(value)[:500] for name, value in fields.items()}
         self.journal.add(event, decision=decision, related=self.event, details=details)
 
     def add_file(self, action: str, path: Path | str, **details: Value) -> None:
-        """Record what is done with a file, with its SHA-256."""
+        """Record an action on a file, with the file's SHA-256."""
         self.journal.add_file(action, path, related=self.event, details=details)
 
     def add_data(self, path: Path | str, action: str = "data.opened") -> None:
-        """Record what is done with data: a data set, by its manifest, or a file."""
+        """Record an action on a file, or on a dataset, which is identified by its manifest's
+        digest.
+        """
         manifest = Path(path) / "manifest.json"
         if self.journal.writes and manifest.is_file():
             with reading(manifest):
@@ -134,25 +130,24 @@ class AuditedCommand:
             self.add(action, object=path)
 
     def add_written(self, action: str, path: Path) -> None:
-        """Record a file or a data set that was written, or the data sets of its parts."""
+        """Record a written file or dataset, or each split in a folder of datasets."""
         parts = sorted(manifest.parent for manifest in path.glob("*/manifest.json"))
         whole = not parts or (path / "manifest.json").is_file()
-        for one in [path] if whole else parts:
-            self.add_data(one, action)
+        for dataset in [path] if whole else parts:
+            self.add_data(dataset, action)
 
 
 @contextmanager
 def audited(
     command: str, context: Context | None, object: object, **details: Value
 ) -> Iterator[AuditedCommand]:
-    """A block whose start and end are in the audit log, if `MPIDL_SECURITY` asks for one.
+    """Record the start and the end of a block in the audit log, if `MPIDL_SECURITY` enables it.
 
-    Collective, where several ranks pass it.
+    Collective if `context` is given.
 
     Args:
-        context: The ranks; None: a process that is alone.
         object: The file or folder that the command works on.
-        details: More fields of the record of its start.
+        details: Additional fields for the start record.
     """
     security = site_security(context)
     journal = Journal.open(security, context)

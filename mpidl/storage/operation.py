@@ -26,8 +26,8 @@ class Operation:
     is the same for all threads.
 
     Args:
-        security: The settings of a run; by default those of the enclosing operation or the site.
-        seal_for: Recipients of the results, in place of those of the inputs.
+        security: The settings of a run; by default the enclosing operation's or the site's.
+        seal_for: Recipients of the results, in place of the inputs' recipients.
         plaintext: Write plaintext even if inputs were encrypted. The policy must grant `export`.
         managed: The caller checks its own rights and writes its own audit records.
     """
@@ -60,7 +60,7 @@ class Operation:
 
     @property
     def security(self) -> SecurityConfig:
-        """The settings in force, which include the site's."""
+        """Return the settings in force, which include the site's."""
         return self._security or site_security()
 
     @property
@@ -77,7 +77,7 @@ class Operation:
     # --- reading ---
     @property
     def access(self) -> Access:
-        """The policy and signature checks under these settings."""
+        """Return the policy and signature checks under these settings."""
         key = "access", self.security
         if key not in self._cache:
             self._cache[key] = Access.of(key[1], sealed=key[1].require_sealed)

@@ -1,4 +1,4 @@
-"""The section `[security]`: what protects a run, and what it leaves behind."""
+"""The `[security]` settings section, and the site-wide settings in `MPIDL_SECURITY`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ OFF = "off"
 
 
 class ChannelConfig(Choice, frozen=True):
-    """How messages between ranks are protected.
+    """Encryption of the messages between ranks.
 
     Attributes:
-        name: "tls-like": certificates on both sides, fresh keys, every message encrypted and
-            authenticated (see docs/how-to/protection.md); "off".
+        name: "tls-like": authenticate ranks with certificates, and encrypt and authenticate their
+            messages (see docs/how-to/protection.md); "off": no encryption.
         options: The options of the chosen channel.
     """
 
@@ -43,25 +43,22 @@ class ChannelConfig(Choice, frozen=True):
     name: Annotated[str, OneOf(CHANNELS, OFF)] = OFF
 
     def within(self, site: ChannelConfig) -> ChannelConfig:
-        """This channel, protecting no less than the site's."""
+        """Return this channel, tightened to be at least as strict as the site's."""
         if OFF in (self.name, site.name):
             return self if site.name == OFF else site
-        own: Any = self.options
-        return msgspec.structs.replace(self, options=own.within(site.options))
+        options: Any = self.options
+        return msgspec.structs.replace(self, options=options.within(site.options))
 
 
 def open_channel(context: Context, channel: ChannelConfig, agreed: Any = None) -> Context:
-    """Protect the messages of a job from here on. Collective.
+    """Start encrypting the job's messages, and return the context to use. Collective.
 
     Args:
-        context: The ranks; where the environment has protected them already, they stay so.
-        agreed: What all ranks must have alike, such as the configuration; plain values.
-
-    Returns:
-        The ranks to use from now on.
+        context: The current context. It is returned unchanged if it is already encrypted.
+        agreed: Plain values that must be identical on all ranks, such as the configuration.
 
     Raises:
-        SecurityError: A rank is not trusted, or is protected less than the settings ask for.
+        SecurityError: A rank fails authentication, or the open channel is weaker than required.
     """
     if channel.name == OFF:
         return context
@@ -71,11 +68,7 @@ def open_channel(context: Context, channel: ChannelConfig, agreed: Any = None) -
 
 
 def check_open(context: Context, channel: ChannelConfig) -> None:
-    """Refuse to go on unprotected where the settings ask for protection.
-
-    Raises:
-        SecurityError: So it would be.
-    """
+    """Raise SecurityError if the settings require an encrypted channel that is not open."""
     if channel.name != OFF and context.channel == OFF:
         raise SecurityError(
             "the settings ask for encrypted ranks, but the channel was not opened",
@@ -94,13 +87,13 @@ SECURITY_PATHS = tuple(
 
 
 class AuditConfig(Section, frozen=True):
-    """The audit log. The section's `identity` signs its heads.
+    """The tamper-evident audit log, which is signed by `security.identity`.
 
     Attributes:
-        folder: Where each job writes a log of its own; empty: there is no audit.
-        heads: Where signed heads are kept, best out of reach of those who can write to folder; by
-            default in folder.
-        every: Records between signed heads.
+        folder: Folder in which each job writes its audit log. Empty disables auditing.
+        heads: Folder for the signed heads (checkpoints of the log's hash chain). Ideally not
+            writable by those who can write the logs. By default `folder`.
+        every: Number of audit records between two signed heads.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = {
@@ -114,27 +107,28 @@ class AuditConfig(Section, frozen=True):
 
 
 class SecurityConfig(Section, frozen=True):
-    """What protects a run.
+    """Encryption, signatures, access control and auditing of a run.
 
     Attributes:
-        channel: How messages between ranks are protected.
-        key_folder: Folder of identities, or of one, whose keys open sealed files; by default that
-            of MPIDL_KEYS.
-        seal_for: Recipients of the checkpoints: names of identities in that folder, or paths of
-            sealing certificates. A resumed run then takes sealed checkpoints only. By default the
+        channel: Encryption of the messages between ranks.
+        key_folder: Folder with the keys that decrypt files: one identity, or a folder of
+            identities. By default MPIDL_KEYS.
+        seal_for: Encrypt checkpoints for these recipients, given as identity names or as paths of
+            sealing certificates. Resuming then accepts only encrypted checkpoints. By default the
             recipients that all encrypted inputs have in common.
-        require_sealed: Refuse data and checkpoints that are not sealed.
-        require_signatures: Use no data set, checkpoint or weights unless somebody in trusted has
-            signed it.
-        trusted: Whom signatures are accepted from: "site", all in the site who may sign; or PEM
-            files of public keys, of other root certificates and their revocation lists.
-        identity: Who signs: a folder in `MPIDL_KEYS`, or the PEM file of a private key; by default
-            the job (`MPIDL_JOB_CERTIFICATE`), else the identity with the user's name.
-        sign_checkpoints: Sign each checkpoint as it is written.
-        enforce_policy: Ask the site's policy whether `identity` may do what it does, and read each
-            data set; best in the file of `MPIDL_SECURITY`, which holds for every command.
+        require_sealed: Reject datasets and checkpoints that are not encrypted.
+        require_signatures: Reject datasets, checkpoints and weights that are not signed by a signer
+            in `trusted`.
+        trusted: The trusted signers: "site" for all members of the site who may sign, or PEM files
+            with public keys, root certificates and revocation lists.
+        identity: The identity that signs: a folder in `MPIDL_KEYS`, or the PEM file of a private
+            key. By default the job's (`MPIDL_JOB_CERTIFICATE`), or else the one named after the
+            user.
+        sign_checkpoints: Sign each checkpoint when it is written.
+        enforce_policy: Check the site's access policy before `identity` runs a command or reads a
+            dataset. Best set in the `MPIDL_SECURITY` file, which applies to every command.
         audit: The audit log.
-        plaintext: Write unencrypted checkpoints and reports although inputs are encrypted.
+        plaintext: Write unencrypted checkpoints and reports even if inputs are encrypted.
     """
 
     channel: ChannelConfig = ChannelConfig.read({}, Place())
@@ -155,7 +149,7 @@ class SecurityConfig(Section, frozen=True):
         return {key: value for key, value in tree.items() if key != "plaintext" or value}
 
     def check(self, place: Place) -> None:
-        """A recipient is named once; signatures need somebody who is believed."""
+        """Reject duplicate recipients and conflicting settings."""
         if len(set(self.seal_for)) < len(self.seal_for):
             raise place.error(
                 f"{place.name('seal_for')} names a recipient twice",
@@ -174,11 +168,7 @@ class SecurityConfig(Section, frozen=True):
             )
 
     def apply(self) -> None:
-        """Use these keys, and refuse what is not sealed, in this process from now on.
-
-        Raises:
-            SecurityError: A key can be read by others.
-        """
+        """Apply `key_folder` and `require_sealed` to this process from now on."""
         if self.key_folder or self.seal_for or self.require_sealed:
             self.use_keys()
             require(self.require_sealed)
@@ -191,31 +181,22 @@ class SecurityConfig(Section, frozen=True):
             use(self.key_folder)
 
     def choose(self, identity: str | None = None, trusted: Sequence[str] = ()) -> Self:
-        """These settings with what a command line says in place of them.
-
-        Args:
-            identity: Who signs; None: as these settings say.
-            trusted: Whom signatures are accepted from; empty: as these settings say.
-        """
+        """Return these settings with command-line overrides; empty arguments change nothing."""
         chosen = {"identity": identity or self.identity, "trusted": tuple(trusted) or self.trusted}
         return replace(self, **chosen)
 
     def load_signer(self) -> Signer:
-        """The key of `identity`, to sign with.
-
-        Raises:
-            MpidlError: There is no such identity, or its key cannot be used.
-        """
+        """Load the signing key of `identity`. Raises MpidlError if it is missing or unusable."""
         load_extra("cryptography", "signing")
         from mpidl.security.signing.signer import load_signer
 
         return load_signer(self.identity)
 
     def load_trusted(self) -> TrustedSigners:
-        """The keys and roots of `trusted`; where it is empty, the site, if there is one.
+        """Load the signers in `trusted`, which defaults to the site if one is configured.
 
         Raises:
-            ConfigError: Nobody is trusted.
+            ConfigError: There is no trusted signer.
             SecurityError: A file cannot be used.
         """
         load_extra("cryptography", "verifying signatures")
@@ -232,15 +213,11 @@ class SecurityConfig(Section, frozen=True):
 
     @property
     def is_on(self) -> bool:
-        """Whether anything of signatures and audit is wanted."""
+        """Return whether signing, signature verification or auditing is enabled."""
         return self.require_signatures or self.sign_checkpoints or bool(self.audit.folder)
 
     def within(self, site: SecurityConfig) -> Self:
-        """These settings where the site's leave a choice: a run cannot weaken what holds for all.
-
-        Args:
-            site: What holds for every command.
-        """
+        """Merge these settings with the site's, which a run can tighten but not weaken."""
         changes: dict[str, Any] = {
             "channel": self.channel.within(site.channel),
             "identity": self.identity or site.identity,
@@ -264,14 +241,14 @@ class SecurityConfig(Section, frozen=True):
 
 
 def site_security(context: Context | None = None) -> SecurityConfig:
-    """What `MPIDL_SECURITY` says, which holds for every command; nothing where it is not set.
+    """Return the site-wide settings from the `MPIDL_SECURITY` file, or the defaults if unset.
 
     Args:
-        context: The ranks, which all get what rank 0 finds (collective): launchers do not pass all
-            variables to other nodes. None: this process asks for itself.
+        context: If given, rank 0 reads the file and broadcasts it (collective), because launchers
+            do not pass all environment variables to other nodes.
 
     Raises:
-        ConfigError: The file cannot be read, or a setting is impossible.
+        ConfigError: The file cannot be read, or a setting is invalid.
     """
     if context is not None:
         doing = "reading the site's security settings"
@@ -284,6 +261,8 @@ def site_security(context: Context | None = None) -> SecurityConfig:
     place = Place(("security",), origin=lambda name: str(path))
     if set(tree) != {"security"} or not isinstance(tree["security"], dict):
         raise place.error(
-            "has to be one section [security]", "trusted", remedy="move all settings into it"
+            "must contain only the section [security]",
+            "trusted",
+            remedy="move all settings into it",
         )
     return SecurityConfig.read(expand_settings(tree, SECURITY_PATHS)["security"], place)

@@ -1,1 +1,1 @@
-"""The audit log: who did what with which data and models; nobody can change it unseen."""
+"""A tamper-evident audit log of who did what with which data and models."""

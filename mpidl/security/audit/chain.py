@@ -1,4 +1,8 @@
-"""Reads logs and their signed heads; finds where they were changed, cut or mixed."""
+"""The audit log format: records in a SHA-256 hash chain, signed heads, and their verification.
+
+A head is a signed statement of how many records a log has. Comparing a log with its heads reveals
+records that were modified, removed or moved.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from mpidl.security.signing.envelope import Envelope
 from mpidl.security.signing.trusted import TrustedSigners
 
 LARGEST = 1 << 20  # bytes of a line
-_SEAL = b',"sha256":"'  # what follows a record in its line, and 64 digits and '"}'
+_SEAL = b',"sha256":"'  # appended to a record, followed by 64 hex digits and '"}'
 _SEALED = re.compile(rb'(\{.*),"sha256":"([0-9a-f]{64})"\}', re.DOTALL)
 Decision = Literal["allowed", "denied", "done", "failed"]
 Value = str | int | float | bool | list[str]
@@ -29,21 +33,18 @@ Moment = Annotated[str, Meta(pattern=r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z\Z
 
 
 class Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An event.
+    """One event in an audit log.
 
     Attributes:
-        number: The number of the event in its log, from 0; `event` is its name everywhere.
-        time: The time in UTC, to the microsecond.
-        user: The user's name in the operating system.
-        job: The number of the SLURM job, or the name of the log.
-        action: The kind of event, such as "checkpoint.saved".
-        object: A path or a name; empty: none.
-        digest: SHA-256 of the object in hexadecimal; empty: it has none.
-        decision: How it ended: "allowed", "denied", "done" or "failed".
-        related: The event that it belongs to, "LOG#NUMBER"; empty: none.
-        details: More fields, by name.
-        previous: SHA-256 of the record before, as it stands in its line; of the name of the log at
-            its beginning.
+        number: Index of the event in its log, from 0.
+        time: UTC time with microseconds.
+        user: Operating system user name.
+        job: SLURM job id, or else the name of the log.
+        action: Kind of event, such as "checkpoint.saved".
+        object: Path or name that the event concerns; may be empty.
+        digest: Hexadecimal SHA-256 of the object; may be empty.
+        related: Parent event as "LOG#NUMBER"; may be empty.
+        previous: SHA-256 of the previous record; for the first record, see `beginning`.
     """
 
     log: LogName
@@ -62,62 +63,62 @@ class Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def event(self) -> str:
-        """Its name over all logs."""
+        """Return the globally unique id of the event, "LOG#NUMBER"."""
         return f"{self.log}#{self.number}"
 
 
 def encode(record: Record) -> tuple[bytes, str]:
-    """A record as a line, with its end, and its SHA-256."""
+    """Return a record as a line with a trailing newline, and the record's SHA-256."""
     body = msgspec.json.encode(record)
     digest = hashlib.sha256(body).hexdigest()
     return body[:-1] + _SEAL + digest.encode() + b'"}\n', digest
 
 
 def decode(line: bytes) -> tuple[Record, str]:
-    """The record in a line without its end, and its SHA-256.
+    """Parse a line without its newline, and return the record and its SHA-256.
 
     Raises:
-        ValueError: It is no such line, or not the one that was written.
+        ValueError: The line is malformed or does not match its checksum.
     """
-    found = _SEALED.fullmatch(line) if len(line) <= LARGEST else None
-    if found is None:
-        raise ValueError("is no record")
-    body, digest = found[1] + b"}", found[2].decode()
+    match = _SEALED.fullmatch(line) if len(line) <= LARGEST else None
+    if match is None:
+        raise ValueError("is not an audit record")
+    body, digest = match[1] + b"}", match[2].decode()
     if hashlib.sha256(body).hexdigest() != digest:
         raise ValueError("was altered")
     try:
         record = msgspec.json.decode(body, type=Record)
     except (ValueError, RecursionError) as error:
-        raise ValueError("is no record") from error
+        raise ValueError("is not an audit record") from error
     return record, digest
 
 
 def beginning(log: str) -> str:
-    """What stands in place of the digest of a record before the first one."""
+    """Return the digest that starts the hash chain of the log with this name."""
     return hashlib.sha256(b"mpidl audit log " + log.encode()).hexdigest()
 
 
 def moment(at: datetime | None = None) -> str:
-    """A time as records have it; None: now."""
+    """Format a time (default: now) as a record's UTC timestamp."""
     at = (at or datetime.now(UTC)).astimezone(UTC)
     return at.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 LOG, HEADS = ".jsonl", ".heads.jsonl"
 HEAD_TYPE = "application/vnd.mpidl.audit-head+json"
-NO_HEAD = "0" * 64  # stands in place of the digest of a head before the first one
+NO_HEAD = "0" * 64  # `LogHead.previous` of the first head
 CLOSED = "log.closed"
 
 
 class LogHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How far a log had come, signed.
+    """A signed statement of a log's length and last record.
 
     Attributes:
-        counter: The number of this head, from 0: each is one more than the one before.
-        count: Records in the log so far.
-        last: SHA-256 of the last of them.
-        time: The time of the signature, in UTC.
-        previous: SHA-256 of the head before, as it was signed.
+        counter: Index of this head, counted from 0 without gaps.
+        count: Number of records in the log so far.
+        last: SHA-256 of the last record.
+        time: UTC time of signing.
+        previous: SHA-256 of the previous head's signed payload.
     """
 
     log: LogName
@@ -130,12 +131,12 @@ class LogHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class LogFinding:
-    """Something wrong with a log.
+    """A problem found while verifying a log.
 
     Attributes:
-        line: Where, from 1; 0: the log as a whole.
-        what: The problem in words.
-        unfinished: As a job that was killed, or still runs, leaves it too.
+        line: Line number from 1, or 0 if the problem concerns the whole log.
+        what: Description of the problem.
+        unfinished: A killed or still running job would cause this problem too.
     """
 
     log: str
@@ -150,13 +151,13 @@ class LogFinding:
 
 @dataclass
 class ScannedLog:
-    """A log as it was read.
+    """The result of reading a log.
 
     Attributes:
-        records: Up to the first one that is wrong.
-        digests: The SHA-256 of each record, in hexadecimal.
+        records: The records before the first invalid line.
+        digests: Hexadecimal SHA-256 of each record.
         bytes: Size of these records in the file.
-        torn: Bytes of a last line without its end.
+        torn: Size in bytes of a partly written last line.
     """
 
     name: str
@@ -168,52 +169,48 @@ class ScannedLog:
 
     @property
     def last(self) -> str:
-        """The digest that the next record is chained to."""
+        """Return the digest that the next record is chained to."""
         return self.digests[-1] if self.digests else beginning(self.name)
 
 
 def lines(path: Path) -> Iterator[bytes]:
-    """The lines of a file with their ends, none longer than can be right."""
+    """Yield the lines of a file with their newlines, splitting lines that exceed the size limit."""
     with reading(path), open(path, "rb") as file:
         while line := file.readline(LARGEST + 2):
             yield line
 
 
 def scan(path: Path) -> ScannedLog:
-    """Read a log up to its end, or to the first line that does not continue the chain.
-
-    Raises:
-        DataError: It cannot be read.
-    """
-    found = ScannedLog(path.name.removesuffix(LOG))
+    """Read a log up to its end or to the first line that breaks the hash chain."""
+    log = ScannedLog(path.name.removesuffix(LOG))
     for number, line in enumerate(lines(path)):
         if not line.endswith(b"\n"):
-            found.torn = len(line)
+            log.torn = len(line)
             break
         try:
             record, digest = decode(line[:-1])
         except ValueError as error:
-            found.findings.append(LogFinding(found.name, number + 1, f"the line {error}"))
+            log.findings.append(LogFinding(log.name, number + 1, f"the line {error}"))
             break
-        if wrong := _misplaced(record, found, number):
-            found.findings.append(LogFinding(found.name, number + 1, wrong))
+        if wrong := _misplaced(record, log, number):
+            log.findings.append(LogFinding(log.name, number + 1, wrong))
             break
-        found.records.append(record)
-        found.digests.append(digest)
-        found.bytes += len(line)
-    return found
+        log.records.append(record)
+        log.digests.append(digest)
+        log.bytes += len(line)
+    return log
 
 
 def _misplaced(record: Record, before: ScannedLog, number: int) -> str:
-    """Why a record, intact in itself, cannot stand here; empty if it can."""
+    """Return why an intact record does not belong at this position, or "" if it does."""
     if record.log != before.name:
-        return f"a line of another log, {record.log}, was put here"
+        return f"the line belongs to another log, {record.log}"
     if record.number > number:
-        return f"record {record.number} stands in place of {number}: lines before it were removed"
+        return f"expected record {number}, got {record.number}: lines before it were removed"
     if record.number < number:
-        return f"record {record.number} comes again, or out of order"
+        return f"record {record.number} is repeated or out of order"
     if record.previous != before.last:
-        return "it does not follow from the line before, which was replaced"
+        return "the hash chain is broken: the previous line was replaced"
     return ""
 
 
@@ -222,8 +219,8 @@ class SignedHeads:
     """The signed heads of a log.
 
     Attributes:
-        every: Up to the first one that is wrong.
-        last: Digest of the last, as `LogHead.previous` of the next.
+        every: The heads before the first invalid line.
+        last: Digest of the last head, which becomes `LogHead.previous` of the next head.
         bytes: Size of these heads in the file.
     """
 
@@ -235,21 +232,21 @@ class SignedHeads:
 
 
 def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedHeads:
-    """The heads of a log.
+    """Read and verify the signed heads of a log.
 
     Args:
-        path: Their file; it need not exist.
-        trusted: Whom they are accepted from; None: signatures are not verified, by the writer who
-            only goes on from where the file ends.
+        path: The heads file, which may be missing.
+        trusted: The trusted signers. None skips signature verification, for a writer that only
+            appends to the file.
     """
-    found = SignedHeads()
+    heads = SignedHeads()
     if not path.is_file():
-        return found
+        return heads
     for number, line in enumerate(lines(path)):
         where = f"{path.name}, line {number + 1}"
 
         def wrong(what: str, unfinished: bool = False, line: int = number + 1) -> None:
-            found.findings.append(LogFinding(name, 0, f"head {line} {what}", unfinished))
+            heads.findings.append(LogFinding(name, 0, f"head {line} {what}", unfinished))
 
         if not line.endswith(b"\n"):
             wrong("is torn", unfinished=True)
@@ -261,53 +258,49 @@ def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedH
             head = msgspec.json.decode(envelope.payload, type=LogHead)
             if trusted is not None:
                 at = datetime.fromisoformat(head.time)
-                found.signatories[trusted.verify(envelope, HEAD_TYPE, where, at=at).name] = None
+                heads.signatories[trusted.verify(envelope, HEAD_TYPE, where, at=at).name] = None
         except MpidlError as error:
-            wrong(f"is not to be trusted: {error.what}")
+            wrong(f"is not trusted: {error.what}")
             break
         except (ValueError, RecursionError):
             wrong("is malformed")
             break
-        if (head.log, head.counter, head.previous) != (name, number, found.last):
-            wrong("does not follow from the one before: heads were removed, or are of another log")
+        if (head.log, head.counter, head.previous) != (name, number, heads.last):
+            wrong("breaks the chain: heads were removed, or belong to another log")
             break
-        found.every.append(head)
-        found.last = hashlib.sha256(envelope.payload).hexdigest()
-        found.bytes += len(line)
-    return found
+        heads.every.append(head)
+        heads.last = hashlib.sha256(envelope.payload).hexdigest()
+        heads.bytes += len(line)
+    return heads
 
 
-def check(found: ScannedLog, heads: SignedHeads) -> list[LogFinding]:
-    """Compare a log with its heads.
-
-    Returns:
-        What is wrong, the log's own findings and the heads' among them.
-    """
-    name, problems = found.name, [*found.findings, *heads.findings]
+def check(log: ScannedLog, heads: SignedHeads) -> list[LogFinding]:
+    """Compare a log with its heads and return all problems, including those found in reading."""
+    name, problems = log.name, [*log.findings, *heads.findings]
     for head in heads.every:
-        if head.count > len(found.records):
-            if not found.findings:
-                lost = head.count - len(found.records)
+        if head.count > len(log.records):
+            if not log.findings:
+                lost = head.count - len(log.records)
                 what = (
                     f"{lost} record(s) are missing after this line: the log was cut, or rolled back"
                 )
-                problems.append(LogFinding(name, len(found.records), what))
+                problems.append(LogFinding(name, len(log.records), what))
             break
-        if head.count and found.digests[head.count - 1] != head.last:
+        if head.count and log.digests[head.count - 1] != head.last:
             what = f"is not what was signed in head {head.counter + 1}: the log was replaced"
             problems.append(LogFinding(name, head.count, what))
             break
     signed = heads.every[-1].count if heads.every else 0
     if not heads.every and not heads.findings:
         problems.append(LogFinding(name, 0, "has no signed head", unfinished=True))
-    if found.torn:
-        what = f"the last line is torn, {found.torn} bytes of it are left out"
-        problems.append(LogFinding(name, len(found.records) + 1, what, unfinished=True))
-    tail = len(found.records) - signed
+    if log.torn:
+        what = f"the last line is torn, {log.torn} bytes of it are ignored"
+        problems.append(LogFinding(name, len(log.records) + 1, what, unfinished=True))
+    tail = len(log.records) - signed
     if tail > 0:
         what = f"{tail} record(s) from here on are not signed"
         problems.append(LogFinding(name, signed + 1, what, unfinished=True))
-    elif found.records and found.records[-1].action != CLOSED and not problems:
+    elif log.records and log.records[-1].action != CLOSED and not problems:
         what = "has no end: the job was killed or still runs, or an old log was restored"
-        problems.append(LogFinding(name, len(found.records), what, unfinished=True))
+        problems.append(LogFinding(name, len(log.records), what, unfinished=True))
     return problems

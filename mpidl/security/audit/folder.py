@@ -1,4 +1,4 @@
-"""All logs of a folder together: verified against each other, merged, traced."""
+"""Reads all audit logs in a folder, cross-checks them, and traces the history of a file."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ MOST_LOGS = 100_000
 
 @dataclass
 class Logs:
-    """The logs of a folder.
+    """The audit logs in a folder.
 
     Attributes:
-        scans: The logs as they were read, by name.
-        signatories: Who has signed their heads.
+        scans: The scanned logs, by name.
+        signatories: Names of everyone who signed a head, as an ordered set.
     """
 
     scans: dict[str, ScannedLog] = field(default_factory=dict)
@@ -31,39 +31,39 @@ class Logs:
 
     @property
     def records(self) -> list[Record]:
-        """Of all logs, in the order of time."""
+        """Return the records of all logs, sorted by time."""
         every = (record for scan in self.scans.values() for record in scan.records)
         return sorted(every, key=lambda record: (record.time, record.log, record.number))
 
 
 def read_logs(folder: Path, heads: Path, trusted: TrustedSigners | None) -> Logs:
-    """Read all logs of a folder, and verify them where somebody is trusted.
+    """Read all logs in a folder and verify them.
 
     Args:
-        heads: The folder of their signed heads.
-        trusted: Whom heads are accepted from; None: the logs are only read.
+        heads: Folder with the signed heads.
+        trusted: The trusted signers, or None to read the logs without verifying them.
 
     Raises:
-        DataError: They cannot be read, or there are none.
+        DataError: The folder cannot be read or has no logs.
     """
-    found = Logs()
+    logs = Logs()
     names = sorted({*_names(folder, LOG), *_names(heads, HEADS)})
     if not names:
         raise DataError("holds no audit log", file=folder, remedy="check the path")
     for name in names:
         path = folder / (name + LOG)
         if not path.is_file():
-            found.findings.append(LogFinding(name, 0, "the log is missing, its heads are there"))
+            logs.findings.append(LogFinding(name, 0, "the log is missing, but its heads exist"))
             continue
-        found.scans[name] = scan = chain.scan(path)
+        logs.scans[name] = scan = chain.scan(path)
         if trusted is not None:
             signed = chain.read_heads(heads / (name + HEADS), name, trusted)
-            found.findings += chain.check(scan, signed)
-            found.signatories |= signed.signatories
+            logs.findings += chain.check(scan, signed)
+            logs.signatories |= signed.signatories
     if trusted is not None:
-        for scan in list(found.scans.values()):
-            found.findings += _check_witnessed(scan, found.scans)
-    return found
+        for scan in list(logs.scans.values()):
+            logs.findings += _check_witnessed(scan, logs.scans)
+    return logs
 
 
 def _names(folder: Path, suffix: str) -> Iterator[str]:
@@ -75,7 +75,7 @@ def _names(folder: Path, suffix: str) -> Iterator[str]:
 
 
 def _check_witnessed(witness: ScannedLog, scans: dict[str, ScannedLog]) -> Iterator[LogFinding]:
-    """What a log has seen of others has to be there still."""
+    """Check that the heads of other logs that `witness` recorded at its start still match."""
     for record in witness.records:
         known = record.details.get("known")
         if record.action != "log.opened" or not isinstance(known, list):
@@ -91,32 +91,23 @@ def _check_witnessed(witness: ScannedLog, scans: dict[str, ScannedLog]) -> Itera
                 what = f"records are missing after this line: {seen}"
                 yield LogFinding(name, len(scan.digests), what)
             elif wanted and len(scan.digests) >= wanted and scan.digests[wanted - 1] != digest:
-                yield LogFinding(name, wanted, f"the log was replaced: {seen} that were others")
+                yield LogFinding(name, wanted, f"the log was replaced: {seen} with other content")
 
 
 @dataclass(frozen=True)
 class HistoryEvent:
-    """An event in the history of an object.
-
-    Attributes:
-        depth: How far it is from the object.
-    """
+    """An event in an object's history; `depth` is its distance from the object."""
 
     depth: int
     record: Record
 
 
 def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
-    """How an object came to be, and what became of it.
+    """Return the events that created and used the object with this hexadecimal SHA-256.
 
-    From the events that name the object to those that they belong to, from there to what was
-    opened, loaded and written by the same, and on to where what was loaded came from.
-
-    Args:
-        digest: The SHA-256 of the object, in hexadecimal.
-
-    Returns:
-        Events, what lies further back deeper; empty: nothing is known of it.
+    The search starts at the events that name the object, follows them to their runs and to what
+    those runs opened, loaded and wrote, and recurses into loaded checkpoints. Earlier causes have a
+    greater depth.
     """
     by_event = {record.event: record for record in records}
     by_digest: dict[str, list[Record]] = {}
@@ -124,14 +115,14 @@ def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
     for record in records:
         by_digest.setdefault(record.digest, []).append(record)
         by_related.setdefault(record.related, []).append(record)
-    found: list[HistoryEvent] = []
+    history: list[HistoryEvent] = []
     seen: set[str] = set()
 
     def take(record: Record, depth: int) -> bool:
         if record.event in seen:
             return False
         seen.add(record.event)
-        found.append(HistoryEvent(depth, record))
+        history.append(HistoryEvent(depth, record))
         return True
 
     waiting = [(digest, 0)] if digest else []
@@ -146,4 +137,4 @@ def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
                     continue
                 if take(beside, depth + 2) and beside.action == "checkpoint.loaded":
                     waiting.append((beside.digest, depth + 3))
-    return found
+    return history

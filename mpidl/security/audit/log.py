@@ -1,4 +1,4 @@
-"""Writes the audit log of a job: one writer, one file, its heads signed now and then."""
+"""Writes the audit log of a job: a single writer appends records and periodically signs a head."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from mpidl.security.signing.signer import Signer, user
 
 
 class writing_log:
-    """Turns errors of the operating system in this block into our own."""
+    """A context manager that converts OSError to DataError."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -56,17 +56,13 @@ class writing_log:
 
 
 class Lines:
-    """A file that lines are added to.
+    """An append-only file in which each line is written completely or not at all.
 
-    What is left of a line that could not be written is cut off, so that the next one stands where
-    it should: a disk that was full for a while does not make an honest log look forged.
+    A partly written line is truncated, so that a temporarily full disk does not make the log look
+    tampered with. All methods raise DataError if the file cannot be written.
 
     Args:
-        path: The file to append to.
-        size: Bytes that are right; what follows is cut off.
-
-    Raises:
-        DataError: It cannot be written.
+        size: Number of valid bytes; the file is truncated to this size.
     """
 
     def __init__(self, path: Path, handle: int, size: int) -> None:
@@ -78,15 +74,7 @@ class Lines:
         self._is_torn = False
 
     def append(self, line: bytes, *, sync: bool = False) -> None:
-        """Add a line.
-
-        Args:
-            line: The line, with its line feed.
-            sync: Also force it to disk.
-
-        Raises:
-            DataError: It cannot be written; the file is as before.
-        """
+        """Append a line, which must end with a newline. With `sync`, also call fsync."""
         with writing_log(self.path):
             self._cut()
             self._is_torn = True
@@ -96,7 +84,7 @@ class Lines:
                 if sync:
                     os.fsync(self.handle)
             except OSError:
-                with suppress(OSError):  # then before the next line
+                with suppress(OSError):  # if this fails, it is retried before the next line
                     self._cut()
                 raise
             self._is_torn = False
@@ -108,36 +96,30 @@ class Lines:
             self._is_torn = False
 
     def sync(self) -> None:
-        """Force all of it to disk.
-
-        Raises:
-            DataError: It cannot be written.
-        """
         with writing_log(self.path):
             os.fsync(self.handle)
 
     def close(self) -> None:
-        """Let the file go."""
         os.close(self.handle)
 
 
-WITNESSED = 64  # logs whose ends a new log records
-MOST_CHARACTERS = 4096  # of a text in a record
-MOST_STEPS = 64  # of one job at once, each with a log of its own
-_KEEP = "keep it as evidence: move it and its heads elsewhere; 'mpidl audit verify' says more"
+WITNESSED = 64  # number of other logs whose latest heads a new log records
+MOST_CHARACTERS = 4096  # per string in a record
+MOST_STEPS = 64  # concurrent steps of one job; each has a separate log
+_KEEP = "keep it as evidence: move it and its heads elsewhere; 'mpidl audit verify' gives details"
 
 
 class AuditLog:
-    """The log of a job, open for appending. Any thread may write.
+    """The audit log of a job, open for appending. Thread-safe.
 
     Args:
-        heads: The folder of their signed heads.
-        every: Records between two signed heads.
-        name: The name of the log; None: that of the SLURM job, else a new one.
+        heads: Folder for the signed heads.
+        every: Number of records between two signed heads.
+        name: Name of the log; by default derived from the SLURM job id, or else generated.
 
     Raises:
-        SecurityError: There is a log of that name, and it is not intact.
-        DataError: It cannot be written.
+        SecurityError: A log with this name exists and fails verification.
+        DataError: The log cannot be written.
     """
 
     def __init__(
@@ -154,31 +136,27 @@ class AuditLog:
         known = _witness(folder, heads)
         self.name, self.path, handle = _open(folder, name or _new_name())
         self._heads_path = heads / (self.name + HEADS)
-        torn = self._go_on(handle)
+        torn = self._resume(handle)
         self.add("log.opened", object=signer.name, details={"known": known})
         if torn:
-            logger.notice(f"{self.path}: {torn} bytes of a torn last line were left out", "audit")
+            logger.notice(f"{self.path}: {torn} bytes of a torn last line were dropped", "audit")
             self.add("log.recovered", details={"bytes": torn})
 
-    def _go_on(self, handle: int) -> int:
-        """Continue after the last record that was written whole.
-
-        Returns:
-            Bytes of a torn line that were cut off.
-        """
-        found = chain.scan(self.path)
+    def _resume(self, handle: int) -> int:
+        """Resume after the last complete record; return the bytes of a torn line that were cut."""
+        log = chain.scan(self.path)
         heads = chain.read_heads(self._heads_path, self.name, None)
-        problems = [one for one in chain.check(found, heads) if not one.unfinished]
+        problems = [problem for problem in chain.check(log, heads) if not problem.unfinished]
         if problems:
             raise SecurityError(f"is not intact: {problems[0]}", file=self.path, remedy=_KEEP)
-        self._count, self._last = len(found.records), found.last
+        self._count, self._last = len(log.records), log.last
         self._head, self._last_head = len(heads.every), heads.last
         self._signed = heads.every[-1].count if heads.every else 0
-        self._file = Lines(self.path, handle, found.bytes)
+        self._file = Lines(self.path, handle, log.bytes)
         with writing_log(self._heads_path):
-            handle = os.open(self._heads_path, _FLAGS, 0o644)  # logs of other users record them
+            handle = os.open(self._heads_path, _FLAGS, 0o644)  # other users' logs must read them
         self._heads = Lines(self._heads_path, handle, heads.bytes)
-        return found.torn
+        return log.torn
 
     def add(
         self,
@@ -191,21 +169,10 @@ class AuditLog:
         related: str = "",
         details: Mapping[str, Value] | None = None,
     ) -> str:
-        """Append a record, which outlives this process from now on.
-
-        Args:
-            action: The kind of event, such as "checkpoint.saved".
-            object: A path or a name.
-            digest: SHA-256 of the object, in hexadecimal.
-            decision: How it ended: "allowed", "denied", "done" or "failed".
-            related: The event that it belongs to.
-            details: More fields, by name.
-
-        Returns:
-            The name of the event.
+        """Append a record and return its event id. See `Record` for the fields.
 
         Raises:
-            DataError: It cannot be written: what must be audited must not go on.
+            DataError: The record cannot be written. The audited action must then not proceed.
         """
         with self._lock:
             record = Record(
@@ -224,7 +191,7 @@ class AuditLog:
                 self._last,
             )
             line, digest = encode(record)
-            if len(line) > LARGEST:  # no reader would take it
+            if len(line) > LARGEST:  # readers would reject it
                 record = msgspec.structs.replace(record, details={"omitted": f"{len(line)} bytes"})
                 line, digest = encode(record)
             self._file.append(line)
@@ -234,7 +201,7 @@ class AuditLog:
         return record.event
 
     def sign_head(self) -> None:
-        """Sign how far the log has come, and force all of it to disk."""
+        """Sign the log's current length and last record, and flush everything to disk."""
         with self._lock:
             self._sign_head()
 
@@ -243,14 +210,14 @@ class AuditLog:
             return
         head = LogHead(self.name, self._head, self._count, self._last, moment(), self._last_head)
         payload = msgspec.json.encode(head)
-        self._file.sync()  # a head never tells of records that are not there
+        self._file.sync()  # a head must never cover records that are not on disk
         envelope = self._signer.sign(payload, HEAD_TYPE)
         self._heads.append(envelope.encode() + b"\n", sync=True)
         self._last_head = hashlib.sha256(payload).hexdigest()
         self._head, self._signed = self._head + 1, self._count
 
     def close(self) -> None:
-        """End the log, with a signed head over all of it."""
+        """Append the closing record, sign a final head and close the files."""
         try:
             self.add(CLOSED)
             self.sign_head()
@@ -263,10 +230,10 @@ _FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
 def _open(folder: Path, name: str) -> tuple[str, Path, int]:
-    """Open and lock the log `name`, or another one where a step of the same job holds it."""
+    """Open and lock the log `name`, adding a numeric suffix if another job step has it locked."""
     for number in range(1, MOST_STEPS + 1):
-        own = name if number == 1 else f"{name}-{number}"
-        path = folder / (own + LOG)
+        candidate = name if number == 1 else f"{name}-{number}"
+        path = folder / (candidate + LOG)
         with writing_log(path):
             handle = os.open(path, _FLAGS, 0o600)
             try:
@@ -277,7 +244,7 @@ def _open(folder: Path, name: str) -> tuple[str, Path, int]:
                     continue
                 if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
                     raise
-        return own, path, handle
+        return candidate, path, handle
     raise DataError(
         f"{MOST_STEPS} processes write logs of this name already",
         file=folder / (name + LOG),
@@ -295,9 +262,9 @@ def _new_name() -> str:
 
 
 def _storable(text: str) -> str:
-    """Text that JSON can hold: names of files may be no Unicode."""
+    """Truncate a string and escape what JSON cannot hold, such as non-UTF-8 file names."""
     whole = text[:MOST_CHARACTERS].encode("utf-8", "backslashreplace").decode()
-    return whole[:MOST_CHARACTERS]  # else a name could make a record that no reader takes
+    return whole[:MOST_CHARACTERS]  # escaping may have lengthened it beyond the limit
 
 
 def _value(value: Value) -> Value:
@@ -309,20 +276,20 @@ def _value(value: Value) -> Value:
 
 
 def _witness(folder: Path, heads: Path) -> list[str]:
-    """The newest heads of the other logs, "LOG:COUNT:DIGEST": so none can be lost unseen.
+    """Return the latest heads of other logs as "LOG:COUNT:DIGEST", so that deletions show.
 
-    Of heads that this user may not read the count is 0: their log has to be there all the same.
+    If this user cannot read a log's heads, the count is 0, which only requires the log to exist.
     """
     with writing_log(heads):
         files = sorted(heads.glob(f"*{HEADS}"), key=lambda path: path.stat().st_mtime_ns)
-    found = []
+    entries = []
     for path in files[-WITNESSED:]:
         name = path.name.removesuffix(HEADS)
         try:
             every = chain.read_heads(path, name, None).every
         except UnreadableError:
-            found.append(f"{name}:0:")
+            entries.append(f"{name}:0:")
             continue
         if every and (folder / (name + LOG)).is_file():
-            found.append(f"{name}:{every[-1].count}:{every[-1].last}")
-    return found
+            entries.append(f"{name}:{every[-1].count}:{every[-1].last}")
+    return entries

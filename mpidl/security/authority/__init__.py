@@ -1,4 +1,4 @@
-"""The site's authority: it certifies keys, and revokes certificates."""
+"""The site's certificate authority (CA), which issues and revokes certificates."""
 
 from mpidl.former import provide_submodule_names
 

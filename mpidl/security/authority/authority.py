@@ -1,8 +1,15 @@
-"""From one root of a site to the next: for a while certificates of both are valid.
+"""The site's certificate authority (CA): its root key, revocation, and root renewal.
 
-The new root signs the certificate of the former one, `former-root.jws` in the site's folder. What
-the former root has certified stays valid until the new one revokes it, by its number, in the list
-that is the only one from now on. The former key signs nothing any more, and is deleted at once.
+The private folder of the CA is `.authority` in the administrator's key folder, ideally on an
+offline machine. MPIDL_SITE holds the public part: root.pem, revoked.crl and certificates/.
+
+Browsers do not support Ed25519, so server TLS has a second root with ECDSA P-256,
+`browser-root.pem`, which users import into their browsers. The site's root cross-signs its key and
+servers send that certificate too, so clients that trust only root.pem also accept them.
+
+When the root is renewed, the new root signs the previous root's certificate (`former-root.jws`) and
+the previous key is deleted. Certificates under the previous root stay valid until the new root
+revokes that root in its certificate revocation list (CRL), which is the only CRL from then on.
 """
 
 from __future__ import annotations
@@ -34,17 +41,17 @@ from mpidl.security.identity.keystore import Chain, load_certificates, load_pair
 from mpidl.security.identity.names import RULES, WORD, Name
 from mpidl.security.identity.validation import check_root, holder
 
-LIST_DAYS = 30  # for which a list of revoked certificates holds, if nothing else is said
+LIST_DAYS = 30  # default validity of a certificate revocation list
 MOST_LIST_DAYS = 366
 MOST_RECORD = 16 << 20
 
 
 class RevocationRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """What the authority remembers; only who has its key can sign what follows from it.
+    """The CA's private revocation database, from which it signs each CRL.
 
     Attributes:
-        number: The number of the last list of revoked certificates.
-        revoked: Serial numbers in hexadecimal -> seconds since 1970.
+        number: Sequence number of the last CRL.
+        revoked: Hexadecimal serial number -> Unix time of revocation.
     """
 
     number: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -53,13 +60,13 @@ class RevocationRecord(msgspec.Struct, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class Authority:
-    """An opened authority.
+    """A certificate authority whose root key is unlocked.
 
     Attributes:
-        folder: The folder with the private keys of the authority.
+        folder: The private folder of the CA.
         site: The public folder of the site.
         key: The private key of the root.
-        passphrase: What the authority's keys are encrypted with.
+        passphrase: The passphrase that encrypts the CA's keys.
     """
 
     folder: Path
@@ -70,17 +77,15 @@ class Authority:
 
     @property
     def issuer(self) -> Issuer:
-        """Issues certificates below the root."""
         return Issuer((self.root,), self.key)
 
     @property
     def name(self) -> Name:
-        """Name of the site."""
         return holder(self.root)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Let one process at a time issue or revoke."""
+        """Hold an exclusive lock, so that only one process issues or revokes at a time."""
         handle = os.open(self.folder, os.O_RDONLY)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX)
@@ -89,14 +94,10 @@ class Authority:
             os.close(handle)
 
     def publish(self, name: Name, role: str, chain: tuple[x509.Certificate, ...]) -> None:
-        """Keep a copy of a certificate, and put another where all find it.
+        """Archive a certificate chain (leaf first) and copy it to the site's public folder.
 
         Args:
-            role: One of `mpidl.security.authority.requests.ROLES`.
-            chain: The certificate, then those of its issuers.
-
-        Raises:
-            OSError: The file system refuses.
+            role: A key of `mpidl.security.authority.requests.ROLES`.
         """
         kept, published = self.folder / "issued" / name.name, published_folder(self.site, name.name)
         keystore.make_folder(kept)
@@ -106,13 +107,7 @@ class Authority:
         keystore.write_public(published / f"{role}.pem", content)
 
     def issued(self, name: str) -> tuple[x509.Certificate, ...]:
-        """All certificates ever issued to a name.
-
-        Raises:
-            ConfigError: There are none.
-            SecurityError: Copies of them were changed.
-            DataError: They cannot be read.
-        """
+        """Return all certificates ever issued to a name. Raises ConfigError if there are none."""
         files = (
             sorted((self.folder / "issued" / name).glob("*.pem")) if WORD.fullmatch(name) else []
         )
@@ -126,22 +121,16 @@ class Authority:
         return tuple(load_certificates(path)[0] for path in files)
 
     def revoked(self) -> set[int]:
-        """The numbers of what it has revoked."""
+        """Return the serial numbers of all revoked certificates and tokens."""
         return {int(serial, 16) for serial in _read_record(self.folder).revoked}
 
     def revoke(self, serials: set[int], days: float = LIST_DAYS) -> int:
-        """Sign a new list of revoked certificates.
+        """Sign and publish a new CRL, and return its sequence number.
 
         Args:
-            serials: Numbers of certificates and tokens to be revoked; none: the list is only
+            serials: Serial numbers of certificates and tokens to revoke. If empty, the CRL is only
                 renewed.
-            days: How many days the list is valid, 366 at most.
-
-        Returns:
-            The number of the list.
-
-        Raises:
-            ConfigError: It would hold for no time, or too long.
+            days: Validity of the CRL in days, at most 366.
         """
         check_list_days(days)
         with self.locked():
@@ -158,58 +147,52 @@ class Authority:
             signed = revocation.make_list(
                 self.root, self.key, record.number, since, timedelta(days=days)
             )
-            # first the record: a number is never used twice
+            # Write the database first, so that a crash cannot cause a CRL number to be reused
             keystore.write_private(self.folder / "record.json", msgspec.json.encode(record))
             keystore.write_public(self.site / "revoked.crl", signed)
         return record.number
 
 
 def authority_folder() -> Path:
-    """The folder of the authority."""
     return keystore.keys_folder() / ".authority"
 
 
 def published_folder(site: Path, name: str) -> Path:
-    """Where the public certificates of a name lie."""
+    """Return the folder with the public certificates of a name."""
     return site / "certificates" / name
 
 
 def check_list_days(days: float) -> None:
-    """Refuse a list of revoked certificates that would hold for no time, or too long.
-
-    Raises:
-        ConfigError: It would.
-    """
+    """Raise ConfigError unless a CRL's validity is positive and at most 366 days."""
     if not 0 < days <= MOST_LIST_DAYS:
         raise ConfigError(
-            f"a list of revoked certificates cannot hold for {days} days",
+            f"a certificate revocation list cannot be valid for {days} days",
             option="--list-days",
             remedy=f"choose at most {MOST_LIST_DAYS} days; a week or a month is usual",
         )
 
 
 def check_new() -> None:
-    """Refuse a second root."""
+    """Raise ConfigError if the site already has a root certificate."""
     for path in (authority_folder() / "root.pem", site_folder() / "root.pem"):
         if path.exists():
             raise ConfigError(
-                "there is a root already, and what it has signed would be lost",
+                "there is a root already; replacing it would invalidate everything it has signed",
                 file=path,
                 remedy="set MPIDL_KEYS and MPIDL_SITE to other folders for another site",
             )
 
 
 def create(name: Name, passphrase: bytes, lifetime: timedelta, list_days: float) -> Authority:
-    """Make the root of a site, and its first list, which is empty.
+    """Create the root certificate of a site and its first, empty CRL.
 
     Args:
-        passphrase: Encrypts the root's key.
-        lifetime: How long the root is valid, 20 years at most.
-        list_days: How many days the first list of revoked certificates is valid, 366 at most.
+        passphrase: Passphrase that encrypts the root key.
+        lifetime: Validity of the root, at most 20 years.
+        list_days: Validity of the CRL in days, at most 366.
 
     Raises:
-        ConfigError: There is one already, or the lifetime is impossible.
-        OSError: The file system refuses.
+        ConfigError: A root already exists, or a validity period is out of range.
     """
     check_new()
     check_list_days(list_days)
@@ -228,22 +211,18 @@ def create(name: Name, passphrase: bytes, lifetime: timedelta, list_days: float)
 
 
 def open_authority(passphrase: bytes | None = None) -> Authority:
-    """The authority of this machine.
-
-    Args:
-        passphrase: Decrypts its keys; None: it is asked for.
+    """Unlock the CA on this machine, prompting for the passphrase if none is given.
 
     Raises:
-        ConfigError: There is none here.
-        SecurityError: Its files are not right, or the passphrase is wrong.
-        DataError: A file cannot be read.
+        ConfigError: This machine has no CA.
+        SecurityError: The CA's files are invalid, or the passphrase is wrong.
     """
     folder = authority_folder()
     if not (folder / "root-key.pem").exists():
         raise ConfigError(
             "there is no authority on this machine",
             file=folder,
-            remedy="start it where the authority is, or make one with 'mpidl keys init'",
+            remedy="run this on the authority's machine, or create one with 'mpidl keys init'",
         )
     check_root(load_certificates(folder / "root.pem")[0])
     path = folder / "root-key.pem"
@@ -259,7 +238,7 @@ def _read_record(folder: Path) -> RevocationRecord:
         return msgspec.json.decode(keystore.read_private(path, MOST_RECORD), type=RevocationRecord)
     except UNDECODABLE as error:
         raise SecurityError(
-            "is damaged: it holds what was revoked",
+            "the revocation database is damaged",
             file=path,
             remedy="restore it from a backup, so that nothing revoked becomes valid again",
         ) from error
@@ -269,17 +248,9 @@ CERTIFICATE, KEY = "browser-root.pem", "browser-root-key.pem"
 
 
 def issue_for_browsers(authority: Authority, wanted: CertificateTemplate) -> Chain:
-    """The certificate of a server that browsers accept, and that of its issuer.
+    """Issue a server certificate that browsers accept; return it with its issuer's certificate.
 
-    Args:
-        authority: The site's authority. It gets a root for browsers where it has none yet, or where
-            that one would end before the new certificate.
-        wanted: What the server's certificate is to say.
-
-    Raises:
-        ConfigError: There can be no such certificate.
-        SecurityError: The files of the root for browsers are damaged.
-        OSError: The file system refuses.
+    The browser root is created if it is missing or would expire before the new certificate.
     """
     issuer = _open(authority, datetime.now(UTC) + wanted.lifetime)
     root, purposes = issuer.chain[0], RULES["servers"].purposes
@@ -289,7 +260,7 @@ def issue_for_browsers(authority: Authority, wanted: CertificateTemplate) -> Cha
 
 
 def _open(authority: Authority, until: datetime) -> Issuer:
-    """The root for browsers with its key, made anew where it is not valid until a time."""
+    """Return the browser root as an issuer, recreating it if it expires before `until`."""
     folder = authority.folder
     if (folder / KEY).exists():
         places = folder / KEY, folder / CERTIFICATE
@@ -305,18 +276,13 @@ def _open(authority: Authority, until: datetime) -> Issuer:
 
 
 def _name(authority: Authority) -> Name:
-    """What browsers show in their lists of authorities: the site."""
+    """Return the name that browsers show in their list of authorities."""
     site = authority.name.site
     return Name(site, "servers", site)
 
 
 def change_passphrase(authority: Authority, passphrase: bytes) -> None:
-    """Encrypt the key of the root for browsers, if there is one, with another passphrase.
-
-    Raises:
-        SecurityError: Its file is damaged.
-        OSError: The file system refuses.
-    """
+    """Re-encrypt the key of the browser root, if it exists, with a new passphrase."""
     path = authority.folder / KEY
     if path.exists():
         key = keystore.load_key(path, authority.passphrase)
@@ -329,23 +295,22 @@ def succeed(
     lifetime: timedelta | None = None,
     list_days: float = LIST_DAYS,
 ) -> Authority:
-    """Give a site a new root; certificates of the former one stay valid until `end_former`.
+    """Replace the site's root. Certificates under the old root stay valid until `end_former`.
 
     Args:
-        opened: The authority with the former root.
-        passphrase: Encrypts the new key.
-        lifetime: How long the new root is valid, 20 years at most; None: 10 years.
-        list_days: How many days the list of revoked certificates is valid, 366 at most.
+        opened: The CA with the old root.
+        passphrase: Passphrase that encrypts the new key.
+        lifetime: Validity of the new root, at most 20 years; by default 10 years.
+        list_days: Validity of the CRL in days, at most 366.
 
     Raises:
-        ConfigError: The root before the former one is still valid.
-        OSError: The file system refuses.
+        ConfigError: The root from an earlier renewal has not been revoked yet.
     """
     if (opened.site / FILE).exists():
         raise ConfigError(
             "the certificates of an earlier root are still valid",
             file=opened.site / FILE,
-            remedy="end that first: 'mpidl keys renew-root --end-former'",
+            remedy="revoke that root first: 'mpidl keys renew-root --end-former'",
         )
     check_list_days(list_days)
     key = Ed25519PrivateKey.generate()
@@ -355,22 +320,18 @@ def succeed(
     keystore.write_private(opened.folder / "root-key.pem", keystore.dump_key(key, passphrase))
     keystore.write_public(opened.folder / "root.pem", dump_chain((root,)))
     change_passphrase(opened, passphrase)
-    made = replace(opened, root=root, key=key, passphrase=passphrase)
+    renewed = replace(opened, root=root, key=key, passphrase=passphrase)
     keystore.write_public(opened.site / FILE, jws.sign(TYPE, der, key).encode())
     keystore.write_public(opened.site / "root.pem", dump_chain((root,)))
-    made.revoke(set(), list_days)
-    return made
+    renewed.revoke(set(), list_days)
+    return renewed
 
 
 def end_former(opened: Authority, list_days: float = LIST_DAYS) -> int:
-    """End the former root, and with it all that it has certified.
-
-    Returns:
-        The number of the list of revoked certificates.
+    """Revoke the previous root, and so all its certificates; return the new CRL's number.
 
     Raises:
-        SecurityError: There is none.
-        OSError: The file system refuses.
+        SecurityError: There is no previous root.
     """
     path = opened.folder / "former-root.pem"
     if not path.exists():

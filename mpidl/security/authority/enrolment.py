@@ -1,6 +1,7 @@
-"""How keys come to their certificates: certified by an authority, or, of jobs, by who submits them.
+"""Issues certificates for new keys, and rotates keys.
 
-Here is also how a holder's keys are replaced by new ones.
+The certificate authority (CA) certifies people, services and nodes. A job's certificates are issued
+by the person or service that submits it.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from mpidl.security.identity.validation import TLS, holder
 
 SINGLE: dict[str, Purpose] = {"sealing-certificate": "seal", "signing-certificate": "sign"}
 HOSTED = ("certificate", "tls-certificate")
-BROWSER = "browser-certificate"  # of the key for TLS, for clients that know no Ed25519
+BROWSER = "browser-certificate"  # certifies the TLS key for clients without Ed25519
 SUBMIT, SUBMIT_KEY = "submit-certificate", "submit.pem"
-REQUEST = "request"  # kept beside keys that wait for their certificates
+REQUEST = "request"  # file stored with keys that await their certificates
 
 Chains = dict[str, Chain]
 
@@ -50,19 +51,18 @@ def certify(
     *,
     replaces: bool = False,
 ) -> Chains:
-    """Issue the certificates of a request, and publish them.
+    """Issue and publish the certificates for a request.
 
     Args:
-        request: As `read_request` gives it; that it comes from whom it names is for people to see.
-        lifetime: How long the certificates are valid; None: as usual for each kind.
-        replaces: Whether they take the place of valid ones, which the caller revokes.
+        request: The result of `read_request`. The administrator must check who sent it.
+        lifetime: Validity of the certificates; None selects the default for each kind.
+        replaces: Allow the name to have valid certificates already; the caller revokes those.
 
     Returns:
-        Role (one of `ROLES`, or `BROWSER`) -> chain.
+        A certificate chain for each role (a key of `ROLES`, or `BROWSER`).
 
     Raises:
-        ConfigError: There can be no such certificate.
-        OSError: The file system refuses.
+        ConfigError: The name is invalid or taken, or the lifetime is out of range.
     """
     name = check_name(authority.name.site, request.kind, request.name)
     with authority.locked():
@@ -76,12 +76,11 @@ def certify(
 def _issue(
     authority: Authority, name: Name, request: CertificateRequest, lifetime: timedelta | None
 ) -> Chains:
-    """The certificates of a request."""
     chains: Chains = {}
     for role, key in request.public().items():
         holder_name = Name(name.site, "submit", name.name) if role == SUBMIT else name
         rules = RULES[holder_name.kind]
-        # who submits jobs gets a certificate of a shorter time, if a longer one is asked for
+        # A submit certificate has a lower maximum lifetime: clamp instead of failing
         time = min(lifetime, rules.longest) if role == SUBMIT and lifetime else lifetime
         hosts = request.hosts if role in HOSTED else ()
         wanted = CertificateTemplate(
@@ -95,7 +94,7 @@ def _issue(
 
 
 def _purposes(request: CertificateRequest, role: str) -> set[Purpose]:
-    """What a certificate of a request is for."""
+    """Return the purposes (extended key usages) of the certificate with this role."""
     if role == SUBMIT:
         return set(RULES["submit"].purposes)
     if role in SINGLE:
@@ -107,7 +106,7 @@ def _purposes(request: CertificateRequest, role: str) -> set[Purpose]:
 
 
 def _check_free(authority: Authority, name: Name, replaces: bool) -> None:
-    """Refuse a name that is somebody's: names are unique in a site, whatever they name."""
+    """Reject a name that is taken. Names are unique in a site across all kinds of holder."""
     try:
         issued = authority.issued(name.name)
     except ConfigError:
@@ -128,13 +127,10 @@ def _check_free(authority: Authority, name: Name, replaces: bool) -> None:
 
 
 def enroll(authority: Authority, folder: Path, asked: Enrolment) -> Chains:
-    """Write keys and their certificates to a folder; nothing is left of it where that fails.
+    """Write new keys and their certificates to an empty folder; remove the keys on failure.
 
-    Keys are on disk before certificates are published: nobody seals for a key that was lost.
-
-    Raises:
-        ConfigError: There can be no such certificate, or the folder has keys.
-        OSError: The file system refuses.
+    The keys reach the disk before the certificates are published, so that nobody can encrypt a file
+    for a key that was lost.
     """
     check_empty(folder)
     existed = folder.exists()
@@ -153,46 +149,38 @@ def enroll(authority: Authority, folder: Path, asked: Enrolment) -> Chains:
 
 
 def check_empty(folder: Path) -> None:
-    """Refuse a folder that has keys, and a path that cannot be one.
-
-    Raises:
-        ConfigError: It has, or a file is in its way.
-    """
+    """Raise ConfigError if `folder` already has keys or cannot be created or written."""
     existing = next(
         path for path in (folder.absolute(), *folder.absolute().parents) if path.exists()
     )
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        what = "is no folder" if not existing.is_dir() else "cannot be written to"
+        what = "is not a folder" if not existing.is_dir() else "cannot be written to"
         raise ConfigError(
             what, file=existing, remedy="name another folder with --out", option="--out"
         )
-    found = [path for path in folder.glob("*.pem") if path.is_file()]
-    if found:
+    key_files = [path for path in folder.glob("*.pem") if path.is_file()]
+    if key_files:
         raise ConfigError(
-            "there are keys already, and what is sealed for them would be lost",
-            file=found[0],
-            remedy="'mpidl keys rotate' replaces keys, and keeps old ones to open what is sealed",
+            "there are keys already, and files encrypted for them would become unreadable",
+            file=key_files[0],
+            remedy="'mpidl keys rotate' replaces keys, and keeps the old ones for decryption",
         )
 
 
 def check_answer(folder: Path, chains: Chains, source: Path) -> None:
-    """Refuse certificates that are not of the keys in a folder, as its request has them.
+    """Raise SecurityError unless the certificates match the request saved in `folder`.
 
     Args:
-        chains: The certificates that came from the authority.
-        source: The folder of the certificates, for the message.
-
-    Raises:
-        SecurityError: They are of other keys.
-        DataError: The request cannot be read.
+        chains: The certificate chains that the CA returned.
+        source: The folder they were read from, for the error message.
     """
     path = folder / REQUEST
     asked = read_request(keystore.read_public(path, MOST_REQUEST), str(path))
     wanted = {role: public_hex(key) for role, key in asked.public().items()}
     if BROWSER in chains:  # earlier releases issue none
         wanted[BROWSER] = wanted["tls-certificate"]
-    found = {role: _hex(chain[0]) for role, chain in chains.items()}
-    if found != wanted or holder(chains["certificate"][0]).name != asked.name:
+    received = {role: _hex(chain[0]) for role, chain in chains.items()}
+    if received != wanted or holder(chains["certificate"][0]).name != asked.name:
         raise SecurityError("holds certificates of other keys", file=source, remedy=MATCH)
 
 
@@ -202,37 +190,30 @@ def _hex(certificate: x509.Certificate) -> str:
 
 
 def install(folder: Path, chains: Chains) -> None:
-    """Write certificates beside their keys.
-
-    Raises:
-        OSError: The file system refuses.
-    """
     for role, chain in chains.items():
         keystore.write_public(folder / f"{role}.pem", dump_chain(chain))
 
 
 def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> Name:
-    """Make the keys and certificates of a job, signed by its submitter.
+    """Create the keys and certificates of a job, signed by its submitter.
 
-    The keys are not encrypted: nobody types a passphrase on a compute node. They live as long as
-    their certificates, and can do what a job does only.
+    The keys are not encrypted, because nobody can type a passphrase on a compute node. They are
+    short-lived and limited to the purposes of a job.
 
     Args:
-        by: Folder of the submitter's keys.
-        lifetime: How long the certificates are valid, 14 days at most; None: a day.
-        folder: The folder to write to; it must hold no keys.
+        by: The submitter's key folder.
+        lifetime: Validity of the certificates, at most 14 days; by default one day.
+        folder: Output folder, which must not contain keys.
 
     Raises:
-        ConfigError: The name or the lifetime is impossible; the folder has keys.
-        SecurityError: The submitter's files are not right.
-        DataError: They cannot be read.
-        OSError: The file system refuses.
+        ConfigError: The name or lifetime is invalid, or the folder has keys.
+        SecurityError: The submitter's key files are invalid.
     """
     if not (by / SUBMIT_KEY).exists():
         raise ConfigError(
             "there is no key to submit jobs with",
             file=by,
-            remedy="'mpidl keys issue --submit' or 'mpidl keys request --submit' make one",
+            remedy="'mpidl keys issue --submit' or 'mpidl keys request --submit' creates one",
         )
     submitter = holder(load_certificates(by / f"{SUBMIT}.pem")[0])
     name = check_name(submitter.site, "job", job, submitter.name)
@@ -252,23 +233,11 @@ def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> N
 
 
 def rotate(authority: Authority, folder: Path, asked: Enrolment) -> Chains:
-    """Put new keys in place of a holder's old ones.
+    """Replace the keys in `folder` by new ones and return the new certificate chains.
 
-    Old sealing keys are kept in `retired`, for what is still sealed for them; other old keys are
-    removed. Their certificates expire in time: revoked, they would take what they have signed, and
-    running jobs, with them.
-
-    Args:
-        asked: The new keys and their request.
-
-    Returns:
-        The new certificates, as `certify`.
-
-    Raises:
-        ConfigError: There can be no such certificate.
-        SecurityError: The files are not right.
-        DataError: They cannot be read.
-        OSError: The file system refuses.
+    Old decryption keys move to `retired`, for files that are still encrypted for them; other old
+    keys are deleted. The old certificates are left to expire, because revoking them would
+    invalidate existing signatures and running jobs.
     """
     following = folder.with_name(f".new-{folder.name}.{secrets.token_hex(4)}")
     chains = enroll(authority, following, replace(asked, replaces=True))
@@ -277,18 +246,12 @@ def rotate(authority: Authority, folder: Path, asked: Enrolment) -> Chains:
 
 
 def next_folder(folder: Path) -> Path:
-    """Where new keys wait for their certificates while a holder's old ones are in use."""
+    """Return the folder in which new keys await their certificates during a rotation."""
     return folder.with_name(f".next-{folder.name}")
 
 
 def put_in_place(folder: Path, following: Path) -> None:
-    """Let the folder of new keys take the place of that of old ones, see `rotate`.
-
-    Raises:
-        SecurityError: The old files are not right.
-        DataError: They cannot be read.
-        OSError: The file system refuses.
-    """
+    """Replace `folder` by the new key folder `following`, retiring old keys as in `rotate`."""
     _retire(folder, following)
     before = folder.with_name(f".before-{folder.name}.{secrets.token_hex(4)}")
     folder.rename(before)
@@ -297,7 +260,7 @@ def put_in_place(folder: Path, following: Path) -> None:
 
 
 def _retire(folder: Path, following: Path) -> None:
-    """Copy the sealing keys of a folder to the one that is to follow it."""
+    """Copy the current and retired decryption keys of `folder` to `following`/retired."""
     retired = following / "retired"
     keystore.make_folder(retired)
     for path in (folder / "retired").glob("*.pem"):

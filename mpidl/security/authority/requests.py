@@ -1,6 +1,7 @@
-"""New keys, and the request for their certificates: public keys, signed with one of the new keys.
+"""Key generation and certificate requests.
 
-A private key never leaves the machine that made it; an authority sees requests only.
+A request holds the new public keys and is signed with one of the new private keys. Private keys
+never leave the machine that generated them.
 """
 
 from __future__ import annotations
@@ -42,17 +43,16 @@ PublicKeyOrNone = Annotated[str, msgspec.Meta(pattern=r"\A(?:[0-9a-f]{64})?\Z")]
 
 
 class CertificateRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What a holder asks an authority for.
+    """A request to the certificate authority. Keys are hexadecimal; all but `key` may be empty.
 
     Attributes:
-        name: The holder's name.
-        key: Public Ed25519 key in hexadecimal; it signs the request.
-        tls: Public P-256 key, or empty.
-        signing: Public P-256 key, or empty.
-        sealing: Public X25519 key, or empty.
-        submit: Public Ed25519 key that is to issue certificates of jobs, or empty.
-        hosts: Names and addresses of a server.
-        tokens: Whether it is to sign tokens.
+        key: Public Ed25519 key, whose private key signs the request.
+        tls: Public P-256 key for TLS.
+        signing: Public P-256 key for signing files.
+        sealing: Public X25519 key for file encryption.
+        submit: Public Ed25519 key for issuing job certificates.
+        hosts: Host names and IP addresses of a server.
+        tokens: Whether the holder may sign tokens.
     """
 
     kind: Literal["person", "service", "node"]
@@ -69,41 +69,33 @@ class CertificateRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     tokens: bool = False
 
     def public(self) -> dict[str, Key]:
-        """The public keys: role of the certificate -> key.
-
-        Raises:
-            ValueError: One is no key.
-        """
+        """Return the public keys by certificate role. Raises ValueError for an invalid key."""
         given = {role: (kind, getattr(self, name)) for role, (name, kind) in ROLES.items()}
         return {role: public_key(kind, text) for role, (kind, text) in given.items() if text}
 
 
 class NewKeys(dict[str, PrivateKey]):
-    """New private keys of one holder: name (see `ROLES`) -> key.
+    """The newly generated private keys of one holder, by key name (see `ROLES`).
 
-    Each has one use: "key" signs and logs in; "tls" and "signing" are for programs that know no
-    Ed25519; "sealing" opens what is sealed for the holder; "submit" issues certificates of jobs.
+    "key" signs and authenticates; "tls" and "signing" serve programs without Ed25519; "sealing"
+    decrypts files; "submit" issues job certificates.
     """
 
     @classmethod
     def generate(cls, kind: str, *, submits: bool = False) -> NewKeys:
-        """Make new keys, as many as that kind of holder needs."""
-        made = cls(key=Ed25519PrivateKey.generate())
+        """Generate the keys that this kind of holder needs."""
+        keys = cls(key=Ed25519PrivateKey.generate())
         if kind != "job":
-            made["tls"] = generate_private_key(SECP256R1())
+            keys["tls"] = generate_private_key(SECP256R1())
         if kind != "node":
-            made["signing"] = generate_private_key(SECP256R1())
-            made["sealing"] = X25519PrivateKey.generate()
+            keys["signing"] = generate_private_key(SECP256R1())
+            keys["sealing"] = X25519PrivateKey.generate()
         if submits:
-            made["submit"] = Ed25519PrivateKey.generate()
-        return made
+            keys["submit"] = Ed25519PrivateKey.generate()
+        return keys
 
     def save(self, folder: Path, passphrase: bytes | None) -> None:
-        """Write them to their folder, which must hold none (`check_empty`).
-
-        Raises:
-            OSError: The file system refuses.
-        """
+        """Write the keys to a folder that has none yet (see `check_empty`)."""
         keystore.make_folder(folder)
         for name, key in self.items():
             keystore.write_private(folder / f"{name}.pem", keystore.dump_key(key, passphrase))
@@ -111,15 +103,9 @@ class NewKeys(dict[str, PrivateKey]):
     def request(
         self, kind: str, name: str, *, hosts: tuple[str, ...] = (), tokens: bool = False
     ) -> str:
-        """The signed request for their certificates.
-
-        Args:
-            kind: "person", "service" or "node".
-            hosts: Names and addresses of a server.
-            tokens: Whether the holder is to sign tokens.
-        """
+        """Return the signed certificate request for these keys; see `CertificateRequest`."""
         asked = {"kind": kind, "name": name, "hosts": hosts, "tokens": tokens}
-        asked |= {one: public_hex(key.public_key()) for one, key in self.items()}
+        asked |= {key_name: public_hex(key.public_key()) for key_name, key in self.items()}
         content = msgspec.json.encode(msgspec.convert(asked, CertificateRequest))
         key = self["key"]
         assert isinstance(key, Ed25519PrivateKey)
@@ -131,12 +117,12 @@ class NewKeys(dict[str, PrivateKey]):
 
 @dataclass(frozen=True)
 class Enrolment:
-    """New keys, and what is asked for them.
+    """New keys together with their certificate request.
 
     Attributes:
-        passphrase: Encrypts the keys; None: they are not encrypted.
-        lifetime: How long the certificates are valid; None: as usual for each kind.
-        replaces: Whether they take the place of valid ones.
+        passphrase: Passphrase that encrypts the keys; None stores them unencrypted.
+        lifetime: Validity of the certificates; None selects the default for each kind.
+        replaces: Whether the new certificates replace valid ones.
     """
 
     keys: NewKeys
@@ -147,11 +133,7 @@ class Enrolment:
 
 
 def read_request(content: bytes, where: str) -> CertificateRequest:
-    """A request, if it is signed with the key that it asks for.
-
-    Raises:
-        SecurityError: It is malformed, or signed with another key.
-    """
+    """Parse a request. Raises SecurityError unless it is signed with the key that it contains."""
     message = jws.parse(content.strip(), TYPE, Path(where))
     try:
         request = msgspec.json.decode(message.payload, type=CertificateRequest)
@@ -164,18 +146,14 @@ def read_request(content: bytes, where: str) -> CertificateRequest:
 
 
 def public_hex(key: Key) -> str:
-    """A public key in hexadecimal."""
+    """Encode a public key in hexadecimal."""
     if isinstance(key, EllipticCurvePublicKey):
         return key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint).hex()
     return key.public_bytes_raw().hex()
 
 
 def public_key(kind: type[Key], text: str) -> Key:
-    """A public key from hexadecimal.
-
-    Raises:
-        ValueError: It is none of that kind.
-    """
+    """Decode a hexadecimal public key. Raises ValueError if it is not of type `kind`."""
     content = bytes.fromhex(text)
     if issubclass(kind, EllipticCurvePublicKey):
         return EllipticCurvePublicKey.from_encoded_point(SECP256R1(), content)

@@ -1,8 +1,8 @@
-"""Authenticated encryption of messages: AES-256-GCM and ChaCha20-Poly1305 (RFC 5116, RFC 8439).
+"""Authenticated encryption (AEAD): AES-256-GCM and ChaCha20-Poly1305 (RFC 5116, RFC 8439).
 
-Two libraries do it: OpenSSL's EVP in C (`kernels/python/seal.c`, outside of Python's lock), and the
-library `cryptography`, whose own OpenSSL may be a newer one. The faster one here is measured once;
-the bytes are the same.
+There are two implementations with identical output: OpenSSL's EVP interface in C
+(`kernels/python/seal.c`, which releases the GIL) and `cryptography`, which may bundle a newer
+OpenSSL. A one-time benchmark selects the faster.
 """
 
 from __future__ import annotations
@@ -20,34 +20,31 @@ from mpidl.extras import load_extra
 
 try:
     from mpidl._kernels.seal import Key as _Compiled
-except ImportError:  # built without OpenSSL's headers, or its library is not here
+except ImportError:  # built without OpenSSL's headers, or libcrypto is missing
     _Compiled = None
 
 KEY, NONCE, TAG = 32, 12, 16  # bytes
 AES, CHACHA = "aes-256-gcm", "chacha20-poly1305"
 SUITES = (AES, CHACHA)  # in the order in which they are preferred
-PROBE = 1 << 18  # bytes
+PROBE = 1 << 18  # message size of the benchmark in bytes
 
 
 class CipherKey(Protocol):
     """A key for one direction of messages."""
 
     def run(self, nonce: bytes, aad: bytes, given: Any, out: Any) -> bool:
-        """Seal or open a message.
+        """Encrypt or decrypt a message; return False if authentication fails.
 
         Args:
-            nonce: (12,) bytes, never twice for the same key.
-            aad: Bytes that are authenticated, but do not travel.
-            given: The message; a sealed one ends with its tag of 16 bytes.
-            out: Where the result goes, 16 bytes longer or shorter; wiped where it is not genuine.
-
-        Returns:
-            Whether the message is genuine.
+            nonce: 12 bytes, never reused with the same key.
+            aad: Associated data, which is authenticated but not transmitted.
+            given: The input. A ciphertext ends with its 16-byte tag.
+            out: Output buffer, 16 bytes longer or shorter than the input. Zeroed on failure.
         """
 
 
-class _Foreign:
-    """A `CipherKey` of the library `cryptography`."""
+class _CryptographyKey:
+    """A `CipherKey` implemented with the `cryptography` package."""
 
     def __init__(self, suite: str, secret: bytes, sealing: bool) -> None:
         aead = load_extra("cryptography.hazmat.primitives.ciphers.aead", "encryption")
@@ -57,7 +54,6 @@ class _Foreign:
         self._invalid = load_extra("cryptography.exceptions", "encryption").InvalidTag
 
     def run(self, nonce: bytes, aad: bytes, given: Any, out: Any) -> bool:
-        """As of `CipherKey`."""
         try:
             self._work(nonce, given, aad, out)
         except self._invalid:
@@ -67,11 +63,11 @@ class _Foreign:
 
 
 def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
-    """A key by the faster library.
+    """Create a key with the faster implementation.
 
     Args:
         suite: One of `SUITES`.
-        secret: 32 bytes.
+        secret: The 32-byte key.
         sealing: True to encrypt, False to decrypt.
     """
     if suite not in SUITES or len(secret) != KEY:
@@ -80,8 +76,8 @@ def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
 
 
 def available() -> list[Any]:
-    """The libraries that are here: makers of keys, called with (suite, secret, sealing)."""
-    return [kind for kind in (_Compiled, _Foreign) if kind is not None]
+    """Return the available key classes, each constructed with (suite, secret, sealing)."""
+    return [kind for kind in (_Compiled, _CryptographyKey) if kind is not None]
 
 
 @cache
@@ -102,9 +98,10 @@ def _fastest(suite: str) -> Any:
 
 @cache
 def preferred_suites() -> tuple[str, ...]:
-    """The suites, the one first that this processor is good at: AES only with instructions for it.
+    """Return the usable ciphers in order of preference.
 
-    AES without them is slow, and its tables leak through caches.
+    AES is used only if the CPU has AES instructions: software AES is slow and leaks through cache
+    timing.
     """
     if platform.system() == "Linux":
         words = Path("/proc/cpuinfo").read_text(errors="replace").split()

@@ -1,4 +1,4 @@
-"""The channel "tls-like": opens it among all ranks of a job."""
+"""The "tls-like" channel: loads the job's certificate and sets up encryption among all ranks."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ if TYPE_CHECKING:
 
 
 def load_credentials(named: str = "") -> Credentials:
-    """The certificate and key of this job, and whom it believes: the site's root.
+    """Load the job's certificate and key, and the site's root for verifying other ranks.
 
     Args:
-        named: A folder, or the name of one in the folder of keys; by default
+        named: A folder, or the name of a subfolder of the key folder; by default
             `MPIDL_JOB_CERTIFICATE`.
 
     Raises:
-        SecurityError: There is none, it is not valid, or others could read the key.
+        SecurityError: The certificate is missing or invalid, or the key is readable by others.
     """
     named = named or JOB_CERTIFICATE.value
     if not named:
         raise SecurityError(
-            "encrypted ranks need a certificate of the job, and none is named",
+            "encrypted ranks need a certificate of the job, but none is configured",
             setting="security.channel.certificate",
             remedy=f"make one with 'mpidl keys issue --job', and set {JOB_CERTIFICATE.name} to its "
             "folder",
@@ -56,14 +56,14 @@ def load_credentials(named: str = "") -> Credentials:
     from mpidl.security.identity.identity import SiteTrust, load_identity
     from mpidl.security.signing.signer import find_folder
 
-    own = load_identity(find_folder(named))
+    identity = load_identity(find_folder(named))
     trust = SiteTrust.load()
 
     def verify(chain: Sequence[x509.Certificate]) -> str:
         subject = trust.verify(chain, "job-rank")
         return f"{subject.site}/{subject.submitter}/{subject.name}"
 
-    return Credentials(own.chain, own.key, verify(own.chain), verify)
+    return Credentials(identity.chain, identity.key, verify(identity.chain), verify)
 
 
 BOOT = Path("/proc/sys/kernel/random/boot_id")  # names a running Linux kernel
@@ -71,17 +71,18 @@ Scope = Literal["nodes", "all"]
 
 
 class EncryptedRanks:
-    """Encrypts what the ranks of a job send each other (docs/how-to/protection.md)."""
+    """Encrypts and authenticates messages between ranks (docs/how-to/protection.md)."""
 
     class Options(Section, frozen=True):
         """Options of the channel.
 
         Attributes:
-            scope: "nodes": messages between nodes are encrypted, and ranks of a node share memory
-                as ever; "all": every message.
-            certificate: The job's certificate and key: a folder, or the name of one in the folder
-                of keys; by default `MPIDL_JOB_CERTIFICATE`.
-            rekey_records: Messages (of 4 MiB at most) after which a key is replaced.
+            scope: Which messages are encrypted. "nodes": only messages between nodes, so ranks on
+                one node still use shared memory; "all": every message.
+            certificate: Folder with the job's certificate and key, or its name in the key folder.
+                By default `MPIDL_JOB_CERTIFICATE`.
+            rekey_records: Number of encrypted records (up to 4 MiB each) after which a key is
+                replaced.
         """
 
         scope: Scope = "nodes"
@@ -89,7 +90,7 @@ class EncryptedRanks:
         rekey_records: Annotated[int, Meta(ge=1 << 10, le=1 << 32)] = 1 << 20
 
         def within(self, site: Self) -> Self:
-            """These options, protecting no less than the site's."""
+            """Return these options, tightened to be at least as strict as the site's."""
             return replace(
                 self,
                 scope="all" if site.scope == "all" else self.scope,
@@ -102,25 +103,18 @@ class EncryptedRanks:
 
     @classmethod
     def from_environment(cls) -> EncryptedRanks:
-        """As `MPIDL_CHANNEL` says.
-
-        Raises:
-            ConfigError: It says something else.
-        """
+        """Create the channel that `MPIDL_CHANNEL` selects. Raises ConfigError for other values."""
         place = Setting(origin=lambda name: CHANNEL.name, remedy="write nodes, all or off")
         return cls(cls.Options.read({"scope": CHANNEL.value}, place))
 
     def open(self, context: Context, binding: bytes = b"") -> Context:
-        """Agree on keys with all ranks. Collective.
+        """Agree on keys with all ranks and return a context with encrypted messages. Collective.
 
         Args:
-            binding: What all of them must have alike.
-
-        Returns:
-            The same ranks, whose messages are protected.
+            binding: Bytes that must be identical on all ranks.
 
         Raises:
-            SecurityError: On every rank: one of them is not trusted.
+            SecurityError: On every rank, if any rank fails authentication.
         """
         scope = self.options.scope
         if context.channel != "off":
@@ -141,18 +135,18 @@ class EncryptedRanks:
         raw = mpi.load().Intracomm(context.comm).Clone()
         comm = SecureComm(raw, name, session, list(range(context.size)))
         watched(comm, Activity(comm, "encrypted job"))  # type: ignore[arg-type]
-        comm.Barrier()  # the first messages: keys that do not fit show here
+        comm.Barrier()  # the first encrypted messages, which reveal mismatched keys
         return protect(context, comm, scope)
 
     def _agree(self, context: Context, binding: bytes) -> Secrets:
-        """The handshake. Collective."""
+        """Run the handshake. Collective."""
         with context.fail_together("reading the certificate of the job"):
             node = f"{BOOT.read_text().strip() if BOOT.exists() else ''}/{context.node}"
             place = Participant(context.rank, context.size, node, self.options.scope, binding)
             handshake = Handshake(load_credentials(self.options.certificate), place)
         comm = context.comm
         hellos = objects.allgather(comm, handshake.hello, bytes, limit=MOST_BYTES)
-        with context.fail_together("greeting the other ranks"):
+        with context.fail_together("checking the other ranks' handshake messages"):
             signature = handshake.sign(hellos)
         signatures = objects.allgather(comm, signature, bytes, limit=2 * SIGNATURE)
         with context.fail_together("authenticating the other ranks"):

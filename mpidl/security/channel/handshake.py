@@ -1,11 +1,11 @@
-"""How the ranks of a job come to secrets: signed Diffie-Hellman among all of them.
+"""The key exchange among the ranks of a job: signed Diffie-Hellman for a group.
 
-As in TLS 1.3 and SIGMA (Krawczyk, 2003), for a group: every rank tells all others a fresh X25519
-key, a random number, its certificates, and who it is (`Hello`). All hellos together are the
-transcript; every rank signs its hash with the key of its certificate. So each knows that all have
-seen the same hellos: an exchanged key, a removed cipher, a rank that says it is another one, a
-hello of another job or of earlier shows. Each pair of ranks then derives two secrets, one a
-direction, from its X25519 product by HKDF-SHA-256, salted with the transcript.
+It follows TLS 1.3 and SIGMA (Krawczyk, 2003). Each rank broadcasts a `Hello` with an ephemeral
+X25519 key, a nonce, its certificates and its rank. The transcript is the hash of all hellos, and
+each rank signs it with its certificate's key. This proves that all ranks saw the same hellos, and
+so detects a substituted key, a cipher downgrade, impersonation of a rank, and replays. Each pair of
+ranks then derives one secret per direction from its X25519 shared secret with HKDF-SHA-256, salted
+with the transcript.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SIGNATURE = 64  # bytes
 PURPOSE = "encrypted ranks"
 REMEDY = (
     "start all ranks of the job together with the same certificate of the job; if that does not "
-    "help, somebody changes what the ranks send each other"
+    "help, suspect tampering with the network traffic between the ranks"
 )
 Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Certificate = Annotated[bytes, Meta(min_length=1, max_length=8 << 10)]
@@ -43,17 +43,16 @@ Rank = Annotated[int, Meta(ge=0, lt=MOST_RANKS)]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a rank says first.
+    """The first handshake message of a rank.
 
     Attributes:
-        rank: The number of the rank in the job.
-        size: How many ranks the job has.
-        scope: Which messages are encrypted: "nodes" (those between nodes) or "all".
-        suites: Ciphers it can use, the best first.
-        binding: SHA-256 of what all ranks must agree on, as the configuration.
-        random: 32 fresh random bytes.
-        share: Its fresh X25519 key.
-        chain: Its certificates (DER), its own first, without the root.
+        size: Number of ranks in the job.
+        scope: Which messages are encrypted: "nodes" (between nodes) or "all".
+        suites: Supported ciphers in order of preference.
+        binding: SHA-256 of data that must be identical on all ranks, such as the configuration.
+        random: A 32-byte nonce.
+        share: The ephemeral X25519 public key.
+        chain: The certificate chain in DER, leaf first, without the root.
     """
 
     version: Annotated[int, Meta(ge=1, le=255)]
@@ -71,14 +70,13 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 @dataclass(frozen=True)
 class Credentials:
-    """Who this rank is, and whom it believes.
+    """The certificates and key of this rank, and the verifier for other ranks.
 
     Attributes:
-        chain: Its certificates, its own first, without the root.
-        key: The private key of the first.
-        job: The job that they are for; that of every other rank has to be the same.
-        verify: Returns the job that a chain of certificates is for; raises SecurityError for one
-            that is not valid.
+        chain: The certificate chain, leaf first, without the root.
+        key: The private key of the leaf certificate.
+        job: The job named in the certificate, which must be the same on all ranks.
+        verify: Validates a chain and returns its job; raises SecurityError if it is invalid.
     """
 
     chain: tuple[x509.Certificate, ...]
@@ -89,14 +87,7 @@ class Credentials:
 
 @dataclass(frozen=True)
 class Participant:
-    """Where a rank stands.
-
-    Attributes:
-        rank: The number of the rank in the job.
-        size: How many ranks the job has.
-        scope: Which messages are encrypted: "nodes" (those between nodes) or "all".
-        binding: What all ranks must agree on, in bytes.
-    """
+    """The position of a rank in its job. See `Hello`; `binding` is not yet hashed here."""
 
     rank: int
     size: int
@@ -106,12 +97,7 @@ class Participant:
 
 
 class Handshake:
-    """One rank's part: `hello`, then `sign` what all have said, then `finish`.
-
-    Args:
-        credentials: The certificates and the key of this rank.
-        place: What this rank says of itself and of the job.
-    """
+    """One rank's side of the handshake: broadcast `hello`, then call `sign`, then `finish`."""
 
     def __init__(self, credentials: Credentials, place: Participant) -> None:
         x25519 = load_extra("cryptography.hazmat.primitives.asymmetric.x25519", PURPOSE)
@@ -131,23 +117,20 @@ class Handshake:
                 hashlib.sha256(place.binding).digest(),
                 os.urandom(32),
                 self._share.public_key().public_bytes_raw(),
-                tuple(one.public_bytes(serialization.Encoding.DER) for one in credentials.chain),
+                tuple(
+                    certificate.public_bytes(serialization.Encoding.DER)
+                    for certificate in credentials.chain
+                ),
             )
         )
         self._hellos: list[Hello] = []
         self._transcript = b""
 
     def sign(self, hellos: Sequence[bytes]) -> bytes:
-        """Check what all ranks have said.
-
-        Args:
-            hellos: The encoded `Hello` of each rank, in rank order.
-
-        Returns:
-            This rank's signature, for all others.
+        """Check the encoded hellos of all ranks, in rank order, and sign the transcript.
 
         Raises:
-            SecurityError: One of them is not what it should be.
+            SecurityError: A hello is malformed or inconsistent with this rank's.
         """
         place = self.place
         if len(hellos) != place.size or hellos[place.rank] != self.hello:
@@ -156,9 +139,12 @@ class Handshake:
         mine = self._hellos[place.rank]
         for rank, hello in enumerate(self._hellos):
             _compare(hello, mine, rank)
-        for values in ([one.random for one in self._hellos], [one.share for one in self._hellos]):
+        for values in (
+            [peer.random for peer in self._hellos],
+            [peer.share for peer in self._hellos],
+        ):
             if len(set(values)) != len(values):
-                raise refused(place.rank, "two ranks have sent the same fresh number")
+                raise refused(place.rank, "two ranks have sent the same nonce or key")
         digest = hashlib.sha256(b"mpidl ranks transcript 1")
         for raw in hellos:
             digest.update(len(raw).to_bytes(8, "big") + raw)
@@ -166,13 +152,10 @@ class Handshake:
         return self.credentials.key.sign(_signed(self._transcript, place.rank, place.size))
 
     def finish(self, signatures: Sequence[bytes]) -> Secrets:
-        """Check the signatures of all ranks.
-
-        Args:
-            signatures: The signature of each rank, 64 bytes, in rank order.
+        """Verify the 64-byte signatures of all ranks, in rank order, and return the secrets.
 
         Raises:
-            SecurityError: A certificate or a signature is not valid.
+            SecurityError: A certificate or a signature is invalid.
         """
         if len(signatures) != self.place.size or not self._transcript:
             raise refused(self.place.rank, "signatures are missing")
@@ -187,7 +170,7 @@ class Handshake:
         return Secrets(self._share, self._hellos, self._transcript, self.place.rank)
 
     def _check_chain(self, x509: Any, hello: Hello, rank: int) -> Any:
-        """The public key of a rank's valid certificate."""
+        """Validate a rank's certificate chain and return its public key."""
         ed25519 = load_extra("cryptography.hazmat.primitives.asymmetric.ed25519", PURPOSE)
         try:
             chain = [x509.load_der_x509_certificate(raw) for raw in hello.chain]
@@ -203,11 +186,11 @@ class Handshake:
 
 
 class Secrets:
-    """What a rank has in common with each other rank.
+    """The secrets that a rank shares with each other rank.
 
     Attributes:
-        suite: The cipher that all ranks know, one of `SUITES`.
-        nodes: The node of each rank, as all have signed it.
+        suite: The preferred cipher among those that all ranks support.
+        nodes: The node of each rank, according to the signed transcript.
     """
 
     def __init__(self, share: Any, hellos: list[Hello], transcript: bytes, rank: int) -> None:
@@ -220,10 +203,10 @@ class Secrets:
         self.suite = common[0]
 
     def pair(self, peer: int) -> tuple[bytes, bytes]:
-        """The secrets for messages to, and from, another rank.
+        """Return the secrets for sending to and for receiving from `peer`.
 
         Raises:
-            SecurityError: Its key is a degenerate one.
+            SecurityError: The peer's key is degenerate (a low-order point).
         """
         x25519 = load_extra("cryptography.hazmat.primitives.asymmetric.x25519", PURPOSE)
         hkdf = load_extra("cryptography.hazmat.primitives.kdf.hkdf", PURPOSE)
@@ -244,7 +227,7 @@ class Secrets:
 
 
 def refused(rank: int, why: str) -> SecurityError:
-    """The error for a rank that is not believed."""
+    """Return the error for a rank that fails authentication."""
     return SecurityError(f"rank {rank} is not trusted: {why}", where="handshake", remedy=REMEDY)
 
 
@@ -258,24 +241,24 @@ def _read(raw: bytes, rank: int) -> Hello:
 
 
 def _compare(hello: Hello, mine: Hello, rank: int) -> None:
-    """Refuse a rank that stands elsewhere, or wants something else, than this one."""
+    """Reject a hello with the wrong rank, or with parameters that differ from this rank's."""
     if hello.rank != rank:
-        raise refused(rank, f"it says that it is rank {hello.rank}")
-    for what, its, own in (
+        raise refused(rank, f"it claims to be rank {hello.rank}")
+    for what, actual, expected in (
         ("another version of the protocol", hello.version, mine.version),
         ("another job", hello.job, mine.job),
         ("another number of ranks", hello.size, mine.size),
         ("another security.scope", hello.scope, mine.scope),
         ("another configuration", hello.binding, mine.binding),
     ):
-        if its != own:
+        if actual != expected:
             raise refused(rank, f"it has {what}")
     if CHACHA not in hello.suites or not set(hello.suites) <= {AES, CHACHA}:
-        raise refused(rank, "it has no cipher in common with this one")
+        raise refused(rank, "it has no cipher in common with this rank")
 
 
 def _signed(transcript: bytes, rank: int, size: int) -> bytes:
-    """What a rank signs."""
+    """Return the message that a rank signs."""
     return f"mpidl ranks signature 1, rank {rank} of {size}\0".encode() + transcript
 
 

@@ -1,8 +1,8 @@
-"""Messages between the ranks of one MPI communicator, sealed where they need it.
+"""Point-to-point messages on one MPI communicator, encrypted for the peers that require it.
 
-A long message travels as several records of `RECORD` bytes: while one is on its way the next one is
-sealed, and the one before is opened. Records of one source and tag keep their order, as MPI's
-messages do. A record that is not genuine ends the job on all ranks: the others cannot know of it.
+A long message is split into records of `RECORD` bytes, so that encryption, transfer and decryption
+overlap. Records with the same source and tag keep their order, as MPI messages do. A record that
+fails authentication aborts the whole job, because the other ranks cannot detect it.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
     from mpidl.security.channel.session import Session
 
 RECORD = 1 << 22  # bytes; smaller ones cost more calls than they save cache misses
-# Bytes up to which a blocking send does not wait for the receiver: what travels is a copy anyway,
-# and the seal takes a message of 4 KiB beyond what MPI libraries send at once.
+# A blocking send of up to this many bytes does not wait for the receiver. The ciphertext is a copy
+# anyway, and its overhead would push a 4 KiB message past the eager limit of MPI libraries.
 BUFFERED = 16 << 10
-WINDOW = 4  # records of a blocking send that are under way at once
+WINDOW = 4  # records of a blocking send that are in flight at once
 Raw = NDArray[np.uint8]
 
 
 def as_bytes(buffer: Any) -> Raw:
-    """The memory of a buffer as mpi4py takes it: an array, bytes, or [either, MPI.BYTE]."""
+    """Return a uint8 view of an mpi4py buffer: an array, bytes, or [either, MPI.BYTE]."""
     if isinstance(buffer, (list, tuple)):
         buffer = buffer[0]
     if not isinstance(buffer, np.ndarray):
@@ -44,13 +44,12 @@ def as_bytes(buffer: Any) -> Raw:
 
 
 class Requests:
-    """Completes requests, sealed and plain ones together: what `MPI.Request` has as class."""
+    """Completes encrypted and plain requests together, like the class methods of `MPI.Request`."""
 
     @staticmethod
     def Waitall(requests: list[Any]) -> None:
-        """Wait for all."""
         wait_some = mpi.load().Request.Waitsome
-        pending = [(one, part) for one in requests for part in getattr(one, "parts", [one])]
+        pending = [(item, part) for item in requests for part in getattr(item, "parts", [item])]
         while pending:
             ready = wait_some([part for _, part in pending])
             if ready is None:  # none of them is active
@@ -59,71 +58,68 @@ class Requests:
                 owner, part = pending[index]
                 if owner is not part:
                     owner.done(part)
-            pending = [one for index, one in enumerate(pending) if index not in set(ready)]
+            pending = [item for index, item in enumerate(pending) if index not in set(ready)]
 
     @staticmethod
     def Testall(requests: list[Any]) -> bool:
-        """Whether all are complete."""
-        fine = True
-        for one in requests:
-            if not isinstance(one, SealedRequest):
-                fine = bool(one.Test()) and fine
+        complete = True
+        for request in requests:
+            if not isinstance(request, SealedRequest):
+                complete = bool(request.Test()) and complete
                 continue
-            for part in list(one.parts):
+            for part in list(request.parts):
                 if part.Test():
-                    one.done(part)
-            fine = fine and not one.parts
-        return fine
+                    request.done(part)
+            complete = complete and not request.parts
+        return complete
 
 
 class SealedRequest:
-    """A message under way.
+    """A nonblocking send or receive of an encrypted message.
 
     Attributes:
-        parts: The requests of its records that are not complete.
+        parts: The MPI requests of the records that are still incomplete.
     """
 
     def __init__(self, messages: Messages, memory: Raw) -> None:
         self.parts: list[Any] = []
         self._messages = messages
         self._memory = memory
-        self._opens: dict[int, Any] = {}  # request -> what to do with its record
+        self._opens: dict[int, Any] = {}  # id of a request -> argument of `opening`
 
     def add(self, part: Any, opens: Any = None) -> None:
-        """A record; `opens` is called when it is there."""
+        """Add a record's MPI request. For a receive, `opens` is passed to `Messages.opening`."""
         self.parts.append(part)
         if opens is not None:
             self._opens[id(part)] = opens
 
     def done(self, part: Any) -> None:
-        """A record is complete."""
+        """Decrypt a completed record if it was received; free the buffer after the last record."""
         opens = self._opens.pop(id(part), None)
-        self.parts = [one for one in self.parts if one is not part]
+        self.parts = [other for other in self.parts if other is not part]
         if opens is not None:
             self._messages.opening(opens)
         if not self.parts:
             self._messages.session.pool.give(self._memory)
 
     def Wait(self) -> None:
-        """Wait for it."""
         Requests.Waitall([self])
 
     def Test(self) -> bool:
-        """Whether it is complete."""
         return Requests.Testall([self])
 
 
 class Messages:
-    """Sealed messages among the ranks of a communicator.
+    """Encrypted point-to-point messages among the ranks of a communicator.
 
-    The record counters have no lock: one thread at a time may use a communicator. What different
+    The record counters have no lock: only one thread at a time may use a communicator. State that
     communicators share (keys, nonces, the memory pool) is locked in `Session`.
 
     Args:
-        comm: The communicator, which nothing else uses.
-        name: 8 bytes that name it among all of the job; alike on its ranks.
-        session: Keys for all ranks of the job.
-        members: The number of each rank in the job.
+        comm: An MPI communicator reserved for this object.
+        name: 8-byte id of the communicator within the job, identical on all its ranks.
+        session: The keys for all ranks of the job.
+        members: The job-wide rank of each rank in the communicator.
     """
 
     def __init__(
@@ -139,19 +135,18 @@ class Messages:
         self._sealed = [session.protects(member) for member in members]
         self._sent: defaultdict[tuple[int, int], int] = defaultdict(int)
         self._received: defaultdict[tuple[int, int], int] = defaultdict(int)
-        # messages whose begin a probe has taken: (source, tag) -> their length, the first part
+        # Messages whose first record a probe has consumed: (source, tag) -> length, first record
         self._taken: dict[tuple[int, int], tuple[int, Raw]] = {}
 
     # --- sending ---
     def Isend(self, buffer: Any, dest: int, tag: int = 0) -> Any:
-        """Begin to send; the buffer may be changed at once."""
+        """Start a send. If the message is encrypted, the buffer may be reused immediately."""
         if dest == self._nobody or not self._sealed[dest]:
             return self.comm.Isend(buffer, dest, tag)
         plain = as_bytes(buffer)
         return self._post(plain, plain.size, dest, tag)
 
     def Send(self, buffer: Any, dest: int, tag: int = 0) -> None:
-        """Send."""
         if dest == self._nobody or not self._sealed[dest]:
             self.comm.Send(buffer, dest, tag)
             return
@@ -174,7 +169,7 @@ class Messages:
             before.Wait()
 
     def _seal(self, plain: Raw, dest: int, tag: int) -> Raw:
-        """A message of one record, sealed in memory of the pool."""
+        """Encrypt a single-record message into a buffer from the pool."""
         sealed, number = self.session.pool.take(plain.size + OVERHEAD), self._sent[dest, tag]
         self._sent[dest, tag] = number + 1
         sender = self.session.sender(self.members[dest])
@@ -182,7 +177,7 @@ class Messages:
         return sealed
 
     def _post(self, plain: Raw, total: int, dest: int, tag: int) -> SealedRequest:
-        """Seal and send records of a message of `total` bytes."""
+        """Encrypt `plain`, which is part of a message of `total` bytes, and start sending it."""
         count = max(1, -(-plain.size // RECORD))
         memory = self.session.pool.take(plain.size + count * OVERHEAD)
         request, at = SealedRequest(self, memory), 0
@@ -199,13 +194,13 @@ class Messages:
 
     # --- receiving ---
     def Irecv(self, buffer: Any, source: int, tag: int = 0) -> Any:
-        """Begin to receive a message that is as long as the buffer."""
+        """Start receiving a message of exactly the buffer's size."""
         if source == self._nobody:
             return self.comm.Irecv(buffer, source, tag)
         if source == self._anybody or tag == self._any_tag:
             raise CollectiveError(
-                "an encrypted message of anybody cannot be received without waiting",
-                remedy="name source and tag",
+                "a nonblocking encrypted receive cannot use ANY_SOURCE or ANY_TAG",
+                remedy="specify the source and the tag",
             )
         if not self._sealed[source]:
             return self.comm.Irecv(buffer, source, tag)
@@ -229,12 +224,12 @@ class Messages:
     def Recv(
         self, buffer: Any, source: int = -1, tag: int = -1, status: MPITypes.Status | None = None
     ) -> None:
-        """Receive a message that is no longer than the buffer.
+        """Receive a message that fits into the buffer.
 
         Args:
             source: A rank, PROC_NULL or ANY_SOURCE.
             tag: A tag or ANY_TAG.
-            status: Says whose message it was, and how long.
+            status: Receives the message's source and plaintext length.
         """
         MPI = mpi.load()
         if source == self._nobody:
@@ -242,7 +237,7 @@ class Messages:
             return
         target = as_bytes(buffer)
         if source >= 0 and self._sealed[source] and tag >= 0 and not self._taken:
-            # nearly always: one call of MPI
+            # Fast path: a single MPI call, without a probe
             sealed = self.session.pool.take(min(target.size, RECORD) + OVERHEAD)
             self.comm.Recv(sealed, source, tag, status)
             total = self._receive(sealed, target, source, tag)
@@ -264,7 +259,7 @@ class Messages:
         known.Set_elements(self._byte, total)
 
     def _first(self, source: int, tag: int, status: MPITypes.Status) -> tuple[int, Raw] | None:
-        """Length and first part of the next message; None if that one is not sealed. Blocking."""
+        """Wait for the next message; return its length and first record, or None if plaintext."""
         key = next((key for key in self._taken if _fits(key, source, tag)), None)
         if key is not None:
             status.Set_source(key[0])
@@ -273,7 +268,7 @@ class Messages:
         self.comm.Probe(source, tag, status)
         source, tag = status.Get_source(), status.Get_tag()
         if not self._sealed[source]:
-            return None  # it stays where it is
+            return None  # the plaintext message stays in MPI's queue
         sealed = np.empty(status.Get_count(self._byte), np.uint8)
         self.comm.Recv(sealed, source, tag, status)
         total = self._total(sealed, source)
@@ -282,18 +277,18 @@ class Messages:
         return total, part
 
     def _total(self, sealed: Raw, source: int) -> int:
-        """The length of a message as its first record claims it; opening that verifies it."""
+        """Return the message length claimed by a first record. Decryption later verifies it."""
         return self.session.guarded(self.session.receiver(self.members[source]).total, sealed)
 
     def _open(self, sealed: Raw, piece: Raw, total: int, source: int, tag: int) -> None:
-        """Open the next record of a stream."""
+        """Decrypt the next record from `source` with `tag` into `piece`."""
         number = self._received[source, tag]
         self._received[source, tag] = number + 1
         receiver = self.session.receiver(self.members[source])
         self.session.guarded(receiver.open, (self.name, tag, number), total, sealed, piece)
 
     def _receive(self, sealed: Raw, target: Raw, source: int, tag: int) -> int:
-        """Open a message that begins with the record `sealed`, with room behind; its length."""
+        """Receive a message whose first record is at the start of `sealed`; return its length."""
         total = self._total(sealed, source)
         if total > target.size:
             self.session.fail(_too_long(source, total, target.size))
@@ -303,7 +298,7 @@ class Messages:
         return total
 
     def _rest(self, target: Raw, start: int, total: int, source: int, tag: int) -> None:
-        """Receive the records behind the first one."""
+        """Receive and decrypt the records after the first."""
         for at in range(start, total, RECORD):
             piece = target[at : min(at + RECORD, total)]
             sealed = self.session.pool.take(piece.size + OVERHEAD)
@@ -312,7 +307,7 @@ class Messages:
             self.session.pool.give(sealed)
 
     def opening(self, record: tuple[int, int, int, int, Raw, Raw]) -> None:
-        """Open a record that has come: (source, tag, number, total, sealed, where it goes)."""
+        """Decrypt a received record: (source, tag, number, total, ciphertext, destination)."""
         source, tag, number, total, sealed, piece = record
         receiver = self.session.receiver(self.members[source])
         claimed = self._total(sealed, source)
@@ -325,7 +320,6 @@ class Messages:
     def Sendrecv(
         self, sends: Any, dest: int, sendtag: int, receives: Any, source: int, recvtag: int
     ) -> None:
-        """Send to one rank, and receive from one."""
         plain, target = as_bytes(sends), as_bytes(receives)
         if (
             dest < 0
@@ -348,7 +342,7 @@ class Messages:
     def Iprobe(
         self, source: int = -1, tag: int = -1, status: MPITypes.Status | None = None
     ) -> bool:
-        """Whether a message has come; `status` has its length."""
+        """Return whether a message has arrived, and store its plaintext length in `status`."""
         known = mpi.load().Status() if status is None else status
         if not any(_fits(key, source, tag) for key in self._taken) and not self.comm.Iprobe(
             source, tag, known
@@ -358,7 +352,7 @@ class Messages:
         return True
 
     def Probe(self, source: int = -1, tag: int = -1, status: MPITypes.Status | None = None) -> bool:
-        """Wait for a message; `status` has its length."""
+        """Wait for a message and store its plaintext length in `status`."""
         known = mpi.load().Status() if status is None else status
         first = self._first(source, tag, known)
         if first is not None:
@@ -368,7 +362,7 @@ class Messages:
 
 
 def _fits(key: tuple[int, int], source: int, tag: int) -> bool:
-    """Whether a message is one of those that are asked for (-1: of any)."""
+    """Return whether (source, tag) `key` matches a receive; -1 is a wildcard."""
     return source in (-1, key[0]) and tag in (-1, key[1])
 
 

@@ -1,10 +1,10 @@
-"""Messages of one rank to another, sealed: counted, bound to their place, under keys that change.
+"""The record layer: encrypts messages from one rank to another, with periodic rekeying.
 
-On the wire: epoch and counter (the nonce), the length of the whole message, the sealed bytes, the
-tag. Both sides know besides, and authenticate, the communicator, the message tag, and how many
-records the stream of that tag has had: a record that is repeated, left out, reordered or put into
-another stream does not open. After `KeyLimits` records or bytes the sender goes on to the next key,
-from which the earlier ones cannot be computed.
+A record consists of the epoch and counter (the nonce), the length of the whole message, the
+ciphertext and the tag. The associated data is the communicator, the MPI tag and the record's
+sequence number for that tag, so a replayed, dropped, reordered or misdirected record fails
+authentication. After `KeyLimits` records or bytes, the sender ratchets to the next key, from which
+earlier keys cannot be computed.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from mpidl.security.channel.aead import KEY, TAG, CipherKey, make_key
 
 HEADER = struct.Struct(">IQQ")  # epoch, counter, bytes of the whole message
 PLACE = struct.Struct(">8siQQ")  # communicator, tag, number in the stream, bytes of the message
-NUMBERS = struct.Struct(">IQ")  # the nonce: as the header begins
+NUMBERS = struct.Struct(">IQ")  # the nonce, which is also the start of the header
 HEAD = HEADER.size
 OVERHEAD = HEAD + TAG
-KEPT = 16  # keys of the past, for records that are opened late
-AHEAD = 64  # keys that a record may be ahead
+KEPT = 16  # old keys retained for records that are decrypted late
+AHEAD = 64  # maximum number of epochs by which a record may be ahead
 FORGED = (
-    "a message between ranks is not genuine: it was changed, repeated, left out or reordered on "
-    "the way"
+    "a message between ranks is not genuine: it was modified, replayed, dropped or reordered in "
+    "transit"
 )
 
 
 @dataclass(frozen=True)
 class KeyLimits:
-    """When a key is replaced.
+    """The limits at which a key is replaced.
 
     Attributes:
-        records: Sealed with one key at most.
-        nbytes: Bytes that one key encrypts at most; 2^34 is far below what AES-GCM allows (NIST SP
+        records: Maximum number of records per key.
+        nbytes: Maximum number of bytes per key; 2^34 is far below the limit of AES-GCM (NIST SP
             800-38D).
     """
 
@@ -47,16 +47,16 @@ class KeyLimits:
 
 
 def forged(peer: int) -> SecurityError:
-    """The error for a record that does not open; it says no more than that."""
+    """Return the error for a record that fails authentication. It deliberately gives no cause."""
     return SecurityError(
         FORGED,
         where=f"message of rank {peer}",
-        remedy="look for who can reach the network of these nodes, then start again",
+        remedy="check who has access to the network of these nodes, then restart the job",
     )
 
 
 class _Chain:
-    """Keys that follow from each other: key and next secret come from the secret before."""
+    """A key ratchet: each secret yields one key and the next secret."""
 
     def __init__(self, suite: str, secret: bytes, *, sealing: bool) -> None:
         self.suite = suite
@@ -67,7 +67,7 @@ class _Chain:
         self.advance()
 
     def advance(self) -> None:
-        """To the next key."""
+        """Derive the key of the next epoch, and drop the oldest retained key."""
         secret = self._next
         self.epoch += 1
         self.keys[self.epoch] = make_key(
@@ -77,7 +77,7 @@ class _Chain:
         self.keys.pop(self.epoch - KEPT, None)
 
     def at(self, epoch: int) -> _Chain:
-        """This, or a copy that has gone on to a later epoch."""
+        """Return a copy advanced to `epoch`, or self if that is in the past or too far ahead."""
         if epoch <= self.epoch or epoch > self.epoch + AHEAD:
             return self
         ahead = copy.copy(self)
@@ -90,17 +90,16 @@ class _Chain:
 def _expand(secret: bytes, info: bytes) -> bytes:
     hkdf = load_extra("cryptography.hazmat.primitives.kdf.hkdf", "encryption")
     hashes = load_extra("cryptography.hazmat.primitives.hashes", "encryption")
-    made: bytes = hkdf.HKDFExpand(hashes.SHA256(), KEY, info).derive(secret)
-    return made
+    derived: bytes = hkdf.HKDFExpand(hashes.SHA256(), KEY, info).derive(secret)
+    return derived
 
 
 class Sender:
-    """Seals records for one rank; several threads may do so.
+    """Encrypts records for one peer. Thread-safe.
 
     Args:
         suite: The cipher, one of `SUITES`.
-        secret: 32 bytes that both ranks share for messages in this direction.
-        limits: When a key is replaced.
+        secret: The 32-byte shared secret for this direction.
     """
 
     def __init__(self, suite: str, secret: bytes, limits: KeyLimits) -> None:
@@ -111,13 +110,13 @@ class Sender:
         self._bytes = 0
 
     def seal(self, place: tuple[bytes, int, int], total: int, plain: Any, out: Any) -> None:
-        """Seal a record.
+        """Encrypt a record.
 
         Args:
-            place: Communicator (8 bytes), tag, and number in the stream.
-            total: Bytes of the whole message.
-            plain: (n,) uint8, the record.
-            out: (n + OVERHEAD,) uint8.
+            place: Communicator id (8 bytes), MPI tag, and sequence number.
+            total: Length of the whole message in bytes.
+            plain: The plaintext, uint8 of shape (n,).
+            out: Output buffer, uint8 of shape (n + OVERHEAD,).
 
         Raises:
             SecurityError: The cipher failed; `out` must not be sent.
@@ -140,13 +139,7 @@ class Sender:
 
 
 class Receiver:
-    """Opens records of one rank.
-
-    Args:
-        suite: The cipher, one of `SUITES`.
-        secret: 32 bytes that both ranks share for messages in this direction.
-        peer: The rank, for messages.
-    """
+    """Decrypts records from the rank `peer`. See `Sender` for the other arguments."""
 
     def __init__(self, suite: str, secret: bytes, peer: int) -> None:
         self._chain = _Chain(suite, secret, sealing=False)
@@ -154,23 +147,23 @@ class Receiver:
         self._lock = threading.Lock()
 
     def total(self, sealed: Any) -> int:
-        """The length of the whole message, as the first record claims it; `open` verifies it."""
+        """Return the message length claimed by a record's header. `open` verifies it."""
         if sealed.size < OVERHEAD:
             raise forged(self._peer)
         _, _, total = HEADER.unpack_from(sealed)
         return int(total)
 
     def open(self, place: tuple[bytes, int, int], total: int, sealed: Any, out: Any) -> None:
-        """Open a record.
+        """Decrypt and authenticate a record.
 
         Args:
-            place: Communicator, tag and number, as the sender has given them.
-            total: Bytes of the whole message.
-            sealed: (n + OVERHEAD,) uint8.
-            out: (n,) uint8.
+            place: The expected communicator id, MPI tag and sequence number.
+            total: Length of the whole message in bytes.
+            sealed: The record, uint8 of shape (n + OVERHEAD,).
+            out: Output buffer, uint8 of shape (n,).
 
         Raises:
-            SecurityError: It is not the record that belongs there.
+            SecurityError: The record fails authentication.
         """
         if sealed.size != out.size + OVERHEAD:
             raise forged(self._peer)
@@ -180,7 +173,7 @@ class Receiver:
         nonce, aad = NUMBERS.pack(epoch, count), PLACE.pack(*place, total)
         if key is None or claimed != total or not key.run(nonce, aad, sealed[HEAD:], out):
             raise forged(self._peer)
-        if epoch > self._chain.epoch:  # only a genuine record ends a key
+        if epoch > self._chain.epoch:  # only an authenticated record may advance the ratchet
             with self._lock:
                 if chain.epoch > self._chain.epoch:
                     self._chain = chain

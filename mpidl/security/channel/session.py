@@ -1,4 +1,4 @@
-"""What a rank needs to talk to all other ranks of its job: keys, memory, and how the job ends."""
+"""Per-rank state of the encrypted channel: keys for every peer, buffers, and abort handling."""
 
 from __future__ import annotations
 
@@ -20,41 +20,41 @@ from mpidl.security.channel.handshake import Secrets
 from mpidl.security.channel.records import KeyLimits, Receiver, Sender
 
 T = TypeVar("T")
-UNDER_WAY = 16  # small messages whose sending was not waited for
-POOLED = 128 << 20  # bytes of memory that is kept for the next messages
+UNDER_WAY = 16  # maximum number of pending small sends
+POOLED = 128 << 20  # maximum size of the buffer pool in bytes
 
 
 class MemoryPool:
-    """Memory for sealed messages: new memory is slow, since the system clears it first."""
+    """Reusable buffers for ciphertext. Fresh memory is slow because the kernel must zero it."""
 
     def __init__(self) -> None:
         self._free: dict[int, list[NDArray[np.uint8]]] = {}
-        self._held = 0
+        self._pooled_bytes = 0
         self._lock = threading.Lock()
 
     def take(self, length: int) -> NDArray[np.uint8]:
-        """`length` bytes, with any content."""
+        """Return an uninitialized buffer of `length` bytes."""
         size = max(64, 1 << (length - 1).bit_length())
         with self._lock:
             free = self._free.get(size)
             if free:
-                self._held -= size
+                self._pooled_bytes -= size
                 return free.pop()[:length]
         return np.empty(size, np.uint8)[:length]
 
     def give(self, memory: NDArray[np.uint8]) -> None:
-        """Give memory back that nobody uses any more."""
+        """Return a buffer that is no longer in use to the pool."""
         whole = memory if memory.base is None else memory.base
         if not isinstance(whole, np.ndarray):
             return
         with self._lock:
-            if self._held + whole.size <= POOLED:
-                self._held += whole.size
+            if self._pooled_bytes + whole.size <= POOLED:
+                self._pooled_bytes += whole.size
                 self._free.setdefault(whole.size, []).append(whole)
 
 
 class Outbox:
-    """Small messages that were sent, and whose memory MPI may still read."""
+    """Keeps the buffers of small nonblocking sends alive while MPI may still read them."""
 
     def __init__(self, pool: MemoryPool) -> None:
         self._pool = pool
@@ -62,7 +62,7 @@ class Outbox:
         self._lock = threading.Lock()
 
     def add(self, request: Any, memory: NDArray[np.uint8]) -> None:
-        """Keep the memory of a message until it has left."""
+        """Track a send; if too many are pending, wait for the oldest."""
         with self._lock:
             self._sent.append((request, memory))
             full = len(self._sent) > UNDER_WAY
@@ -72,7 +72,7 @@ class Outbox:
             self._pool.give(used)
 
     def flush(self) -> None:
-        """Give the messages that are left a second to leave."""
+        """Wait up to one second for the pending sends to complete."""
         end = time.monotonic() + 1.0
         with self._lock:
             while self._sent and time.monotonic() < end:
@@ -87,15 +87,8 @@ class Session:
 
     Args:
         rank: This rank in the job.
-        scope: "nodes": messages within a node are not sealed; "all".
-        limits: How much a key encrypts before the next one replaces it.
-        abort: Ends the job on all ranks; does not return.
-
-    Attributes:
-        rank: This rank in the job.
-        scope: Which messages are encrypted, as above.
-        pool: Memory for sealed messages.
-        outbox: Small messages that may not have left yet.
+        scope: Which messages are encrypted: "nodes" (between nodes) or "all".
+        abort: A function that aborts the job on all ranks and does not return.
     """
 
     def __init__(
@@ -118,21 +111,18 @@ class Session:
 
     @property
     def suite(self) -> str:
-        """The cipher."""
         return self._secrets.suite
 
     def protects(self, member: int) -> bool:
-        """Whether messages to a rank of the job are sealed; those to oneself do not travel."""
+        """Return whether messages to the job-wide rank `member` are encrypted."""
         nodes = self._secrets.nodes
         near = self.scope == "nodes" and nodes[member] == nodes[self.rank]
         return member != self.rank and not near
 
     def sender(self, member: int) -> Sender:
-        """Seals for a rank of the job."""
         return (self._ends.get(member) or self._begin(member))[0]
 
     def receiver(self, member: int) -> Receiver:
-        """Opens what comes from a rank of the job."""
         return (self._ends.get(member) or self._begin(member))[1]
 
     def _begin(self, member: int) -> tuple[Sender, Receiver]:
@@ -153,7 +143,7 @@ class Session:
             self.fail(error)
 
     def fail(self, error: MpidlError) -> NoReturn:
-        """End the job on all ranks: the others wait for this one, and cannot know why."""
+        """Log an error and abort the job; otherwise the other ranks would wait forever."""
         logger.error(str(error), rank=self.rank)
         sys.stdout.flush()
         self._abort(1)

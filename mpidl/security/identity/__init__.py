@@ -1,4 +1,4 @@
-"""Who somebody is: names, certificates, keys, and whether they are valid."""
+"""Identities: names, certificates, private keys, and certificate validation."""
 
 from mpidl.former import provide_submodule_names
 

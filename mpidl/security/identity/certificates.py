@@ -1,12 +1,12 @@
-"""X.509 certificates as mpidl makes them (RFC 5280): Ed25519 signatures, few extensions, all used.
+"""Creates and parses X.509 certificates (RFC 5280) in mpidl's fixed profile.
 
-Every certificate has: basic constraints, key usage and (but for the root) extended key usage, all
-critical; one URI that names its holder (`mpidl.security.identity.names`); the identifiers of its
-key and of its issuer's. Servers have host names beside. Validation refuses whatever has more or
-less.
+Every certificate has critical basic constraints, key usage and (except the root) extended key
+usage; one URI that names its holder (`mpidl.security.identity.names`); and the subject and
+authority key identifiers. Server certificates also have host names. Validation rejects any other
+set of extensions.
 
-Keys are Ed25519, but for two uses: X25519 to seal for somebody, and ECDSA (P-256) for programs
-that know no Ed25519: TLS of gRPC (BoringSSL), signatures of model-signing.
+Keys are Ed25519, except X25519 for file encryption and ECDSA P-256 for programs without Ed25519
+(TLS in gRPC's BoringSSL, and model-signing).
 """
 
 from __future__ import annotations
@@ -36,12 +36,7 @@ _NO_SPARE_BITS = b"\0"
 
 
 def tlv(tag: int, content: bytes) -> bytes:
-    """A value: tag, length, content.
-
-    Args:
-        tag: The type of the value, one byte.
-        content: The encoded value, less than 16 MiB.
-    """
+    """Encode a DER (ITU-T X.690) tag-length-value triple with a one-byte tag."""
     count = len(content)
     if count < 128:
         return bytes([tag, count]) + content
@@ -50,27 +45,27 @@ def tlv(tag: int, content: bytes) -> bytes:
 
 
 def integer(number: int) -> bytes:
-    """A whole number that is not negative."""
+    """Encode a non-negative integer in DER."""
     return tlv(2, number.to_bytes(number.bit_length() // 8 + 1, "big"))
 
 
 def signed_der(content: bytes, signature: bytes) -> bytes:
-    """A certificate or a list: its content, signed with Ed25519, in the one spelling of DER.
+    """Return the canonical DER encoding of a certificate or CRL with an Ed25519 signature.
 
-    `cryptography` also takes a signature that says to have spare bits, where those are 0: another
-    file with the same signature.
+    `cryptography` also accepts a signature that declares unused bits if they are zero, which would
+    allow a second file with the same signature.
     """
     return tlv(0x30, content + _ED25519 + tlv(3, _NO_SPARE_BITS + signature))
 
 
-SKEW = timedelta(minutes=2)  # by which clocks may differ
+SKEW = timedelta(minutes=2)  # tolerated clock skew
 MOST_CERTIFICATES = 4  # of a chain in a file
 MOST_BYTES = 32 << 10  # of a file with a chain
 MOST_HOSTS = 16
 _LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(?:\.{_LABEL})*")
 _SEPARATOR = b"-----END CERTIFICATE-----\n"
-# What `cryptography` raises of malformed certificates
+# What `cryptography` raises for malformed certificates
 MALFORMED = (
     ValueError,
     TypeError,
@@ -86,14 +81,13 @@ IssuerKey = Ed25519PrivateKey | EllipticCurvePrivateKey
 
 @dataclass(frozen=True)
 class CertificateTemplate:
-    """A certificate to be made.
+    """The contents of a certificate to issue.
 
     Attributes:
-        name: The holder's name.
-        purposes: What it may be used for; of an issuer: what the certificates below it may be.
-        lifetime: How long it is valid from `start` on.
-        hosts: Names and addresses of a server.
-        start: When it begins to be valid, in UTC.
+        purposes: The allowed uses; for an issuer, the allowed uses of the certificates it issues.
+        lifetime: Validity period, counted from `start`.
+        hosts: Host names and IP addresses of a server.
+        start: Start of validity in UTC; by default now.
     """
 
     name: Name
@@ -106,10 +100,10 @@ class CertificateTemplate:
 
 @dataclass(frozen=True)
 class Issuer:
-    """Who issues certificates: a root, or the submit side of jobs.
+    """A certificate issuer: a root, or a submitter of jobs.
 
     Attributes:
-        chain: Its certificate and those above, without the root; of a root: the root.
+        chain: The issuer's chain, leaf first and without the root; for a root, the root itself.
         key: The private key of the first certificate.
     """
 
@@ -117,21 +111,17 @@ class Issuer:
     key: IssuerKey = field(repr=False)
 
     def issue(self, wanted: CertificateTemplate) -> x509.Certificate:
-        """Make a certificate.
-
-        Raises:
-            ConfigError: Such a certificate would never be accepted.
-        """
+        """Issue a certificate. Raises ConfigError if validation would reject it."""
         check_wanted(wanted)
         above = self.chain[0]
         builder = _builder(wanted, self.key).issuer_name(above.subject)
         identifier = above.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        made = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
-        return _sign(builder.add_extension(made, False), self.key)
+        authority_key = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
+        return _sign(builder.add_extension(authority_key, False), self.key)
 
 
 def make_root(name: Name, key: IssuerKey, lifetime: timedelta) -> x509.Certificate:
-    """The self-signed certificate of a site, or of its servers."""
+    """Create the self-signed root certificate of a site or of its servers."""
     wanted = CertificateTemplate(name, key.public_key(), RULES[name.kind].purposes, lifetime)
     check_wanted(wanted)
     return _sign(_builder(wanted, key).issuer_name(name.distinguished), key)
@@ -142,15 +132,11 @@ def _sign(builder: x509.CertificateBuilder, key: IssuerKey) -> x509.Certificate:
 
 
 def check_wanted(wanted: CertificateTemplate) -> None:
-    """Refuse to make what `mpidl.security.identity.validation` would not accept.
-
-    Raises:
-        ConfigError: It lives too long, or may not have one of its purposes or hosts.
-    """
+    """Raise ConfigError if a template's lifetime, purposes or hosts are invalid for its kind."""
     rules, kind = RULES[wanted.name.kind], wanted.name.kind
     if not timedelta(0) < wanted.lifetime <= rules.longest:
         raise ConfigError(
-            f"{wanted.name}: {wanted.lifetime} is no lifetime of a {kind} certificate",
+            f"{wanted.name}: {wanted.lifetime} is not a valid lifetime for a {kind} certificate",
             remedy=f"choose one of at most {rules.longest.days} days",
         )
     wrong = sorted(set(wanted.purposes) - rules.purposes)
@@ -161,33 +147,33 @@ def check_wanted(wanted: CertificateTemplate) -> None:
         )
     if (wanted.hosts and "server" not in wanted.purposes) or len(wanted.hosts) > MOST_HOSTS:
         raise ConfigError(
-            f"{wanted.name}: has {len(wanted.hosts)} hosts",
-            remedy=f"name up to {MOST_HOSTS} hosts, of services and nodes only",
+            f"{wanted.name}: cannot have {len(wanted.hosts)} hosts",
+            remedy=f"give at most {MOST_HOSTS} hosts, and only for services and nodes",
         )
 
 
 def general_names(name: Name, hosts: Sequence[str]) -> list[x509.GeneralName]:
-    """The holder's URI, then host names and addresses.
+    """Return the subject alternative names: the holder's URI, then hosts and IP addresses.
 
     Raises:
-        ConfigError: A host is neither a name nor an address.
+        ConfigError: A host is neither a valid host name nor an IP address.
     """
-    found: list[x509.GeneralName] = [x509.UniformResourceIdentifier(name.uri)]
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(name.uri)]
     for host in hosts:
         try:
-            found.append(x509.IPAddress(ipaddress.ip_address(host)))
+            names.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError as error:
             if not _HOST.fullmatch(host):
                 raise ConfigError(
                     f"{host[:80]!r} is neither the name nor the address of a host",
-                    remedy="name a host in small letters, such as node7.cluster, or its address",
+                    remedy="give a host name in lowercase, such as node7.cluster, or its address",
                 ) from error
-            found.append(x509.DNSName(host))
-    return found
+            names.append(x509.DNSName(host))
+    return names
 
 
 def key_usage(name: Name, key: object) -> x509.KeyUsage:
-    """What the key of a certificate may do: sign, agree on keys, or sign certificates."""
+    """Return the key usage extension: signing, key agreement, or certificate signing."""
     issues, root = name.kind in ISSUERS, name.kind == "site"
     seals = isinstance(key, X25519PublicKey)
     return x509.KeyUsage(
@@ -204,14 +190,14 @@ def key_usage(name: Name, key: object) -> x509.KeyUsage:
 
 
 def basic_constraints(name: Name) -> x509.BasicConstraints:
-    """Whether a certificate issues others, and how many issuers may be below it."""
+    """Return the basic constraints (CA flag and path length) for this kind of name."""
     return x509.BasicConstraints(name.kind in ISSUERS, ISSUERS.get(name.kind))
 
 
 def _builder(
     wanted: CertificateTemplate, signer: IssuerKey | None = None
 ) -> x509.CertificateBuilder:
-    """All but the issuer."""
+    """Return a certificate builder with everything set except the issuer."""
     start = (wanted.start or datetime.now(UTC)).replace(microsecond=0)
     builder = (
         x509.CertificateBuilder()
@@ -225,7 +211,7 @@ def _builder(
     )
     if wanted.purposes:
         usage = x509.ExtendedKeyUsage([PURPOSES[purpose] for purpose in sorted(wanted.purposes)])
-        # the rules of the web, for which ECDSA signs, want it to be not critical
+        # Web PKI rules, which apply to ECDSA-signed certificates, require it to be non-critical
         builder = builder.add_extension(usage, not isinstance(signer, EllipticCurvePrivateKey))
     names = x509.SubjectAlternativeName(general_names(wanted.name, wanted.hosts))
     identifier = x509.SubjectKeyIdentifier.from_public_key(wanted.key)
@@ -233,23 +219,23 @@ def _builder(
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """SHA-256 of a certificate, in hexadecimal."""
+    """Return the hexadecimal SHA-256 of a certificate."""
     return certificate.fingerprint(SHA256()).hex()
 
 
 def dump_chain(chain: Sequence[x509.Certificate]) -> bytes:
-    """Certificates as PEM, one after the other."""
+    """Encode certificates as concatenated PEM."""
     return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain)
 
 
 def load_chain(content: bytes, where: str) -> tuple[x509.Certificate, ...]:
-    """Certificates from PEM, in exactly the form in which `dump_chain` writes them.
+    """Parse a PEM chain that must match the output of `dump_chain` byte for byte.
 
-    PEM allows text between certificates, and several spellings of one certificate; here every
-    byte of the file counts.
+    PEM allows text between certificates and several encodings of one certificate; both are
+    rejected.
 
     Raises:
-        SecurityError: They are malformed, too many or too large.
+        SecurityError: The chain is malformed, too long or too large.
     """
     parts = [part + _SEPARATOR for part in content[:MOST_BYTES].split(_SEPARATOR)[:-1]]
     chain: tuple[x509.Certificate, ...] = ()
@@ -263,6 +249,6 @@ def load_chain(content: bytes, where: str) -> tuple[x509.Certificate, ...]:
         raise SecurityError(
             "holds no certificates, or was changed",
             file=where,
-            remedy="copy it again from where it was made, or ask for a new one",
+            remedy="copy the original file again, or request a new certificate",
         )
     return chain

@@ -1,28 +1,28 @@
-"""Who one is (`SiteIdentity`: certificates and private keys), and whom one believes (`SiteTrust`).
+"""Loads an identity (`SiteIdentity`) and the site's trust anchors (`SiteTrust`).
 
 Files in the folder of identities, `~/.config/mpidl/keys` or MPIDL_KEYS:
 
-    NAME/certificate.pem           certificates of NAME, its own first, without the root
+    NAME/certificate.pem           certificate chain of NAME, leaf first, without the root
     NAME/key.pem                   Ed25519: signs, logs in
     NAME/tls-certificate.pem       certificates of the key for TLS
-    NAME/tls.pem                   ECDSA P-256: for programs whose TLS knows no Ed25519 (gRPC)
-    NAME/browser-certificate.pem   of a server: certificates of that key that browsers accept
+    NAME/tls.pem                   ECDSA P-256: for TLS libraries without Ed25519 (gRPC)
+    NAME/browser-certificate.pem   servers only: a chain for the TLS key that browsers accept
     NAME/signing-certificate.pem   certificates of the key for signatures
-    NAME/signing.pem               ECDSA P-256: for programs that verify no Ed25519 (model-signing)
+    NAME/signing.pem               ECDSA P-256: for verifiers without Ed25519 (model-signing)
     NAME/sealing-certificate.pem   certificates of the sealing key
-    NAME/sealing.pem               X25519: opens what is sealed for NAME
-    NAME/submit-certificate.pem    of who submits jobs: issues the certificates of jobs
+    NAME/sealing.pem               X25519: decrypts files that are encrypted for NAME
+    NAME/submit-certificate.pem    submitters only: issues job certificates
     NAME/submit.pem                its key
-    NAME/retired/SERIAL.pem        sealing keys of before, for what is still sealed for them
-    .seen.json                     the highest numbers of lists and policies seen so far
-    .authority/                    of an administrator, see `mpidl.security.authority.authority`
+    NAME/retired/SERIAL.pem        old sealing keys, for files still encrypted for them
+    .seen.json                     the highest CRL and policy numbers seen so far
+    .authority/                    administrators only, see `mpidl.security.authority.authority`
 
-and in that of the site, `~/.config/mpidl/site` or MPIDL_SITE:
+Files in the site's folder, `~/.config/mpidl/site` or MPIDL_SITE:
 
     root.pem                       the site's root certificate
-    revoked.crl                    its list of revoked certificates
+    revoked.crl                    its certificate revocation list (CRL)
     browser-root.pem               the root that people import into their browsers
-    former-root.jws                the root before, see `mpidl.security.authority.authority`
+    former-root.jws                the previous root, see `mpidl.security.authority.authority`
     policy.toml, policy.toml.sig   its policy
     certificates/NAME/             public copies of the certificates of NAME
 """
@@ -53,20 +53,20 @@ TYPE = "mpidl+former-root"
 def load_former(
     folder: Path, root: x509.Certificate, revocations: Revocations
 ) -> x509.Certificate | None:
-    """The root before, while what it has certified is still valid.
+    """Return the site's previous root certificate, or None if there is none or it is revoked.
 
     Args:
-        revocations: The list that the present root has signed.
+        revocations: The CRL of the current root.
 
     Raises:
-        SecurityError: The root now has not signed it, or it is of another site.
+        SecurityError: The current root has not signed the file, or it belongs to another site.
     """
     path = folder / FILE
     if not path.exists():
         return None
     message = jws.parse(keystore.read_public(path, jws.MOST_BYTES), TYPE, path)
     key = root.public_key()
-    assert isinstance(key, Ed25519PublicKey)  # `check_root` has seen to it
+    assert isinstance(key, Ed25519PublicKey)  # ensured by `check_root`
     try:
         former = x509.load_der_x509_certificate(message.verify(key))
     except MALFORMED as error:
@@ -78,13 +78,12 @@ def load_former(
 
 @dataclass(frozen=True)
 class SiteIdentity:
-    """Who one is: certificates, and the key that signs and logs in.
+    """The certificates and the signing key of a person, service, node or job.
 
     Attributes:
-        name: The name of the person, service, node or job.
-        chain: The identity's own certificate, then those of its issuers, without the root.
-        key: The private key of the first certificate.
-        submitter: The person or service that has submitted the job; empty unless it is a job.
+        chain: The certificate chain, leaf first, without the root.
+        key: The private key of the leaf certificate.
+        submitter: For a job, the person or service that submitted it; otherwise empty.
     """
 
     name: str
@@ -96,10 +95,10 @@ class SiteIdentity:
 
 @dataclass(frozen=True)
 class SiteTrust:
-    """Whom one believes: the site's root, but for what it has revoked.
+    """The site's root certificate and certificate revocation list (CRL).
 
     Attributes:
-        former: The root before, while what it has certified is valid.
+        former: The previous root, while its certificates are still valid.
     """
 
     root: x509.Certificate
@@ -108,14 +107,10 @@ class SiteTrust:
 
     @classmethod
     def load(cls, folder: Path | None = None) -> SiteTrust:
-        """Read the root and its list from their files.
-
-        Args:
-            folder: The site's folder; None: that of MPIDL_SITE.
+        """Read the root and the CRL from the site's folder (by default MPIDL_SITE).
 
         Raises:
-            SecurityError: They are not right, others could change them, or the list is an old one.
-            DataError: They cannot be read.
+            SecurityError: A file is invalid or writable by others, or the CRL was rolled back.
         """
         folder = folder or keystore.site_folder()
         path = folder / "root.pem"
@@ -143,28 +138,27 @@ class SiteTrust:
 
     @property
     def roots(self) -> tuple[x509.Certificate, ...]:
-        """Those that certificates may lead to now."""
+        """Return the root certificates that are currently trusted."""
         return (self.root,) if self.former is None else (self.root, self.former)
 
     def root_of(self, chain: Sequence[x509.Certificate]) -> x509.Certificate:
-        """The root that a chain has to lead to: the former one, if that has signed it."""
+        """Return the previous root if it issued the chain, and otherwise the current root."""
         if self.former is not None and chain and is_issued(chain[-1], self.former):
             return self.former
         return self.root
 
     @property
     def site(self) -> str:
-        """Name of the site."""
         return holder(self.root).site
 
     @property
     def seen(self) -> revocation.Seen:
-        """The numbers that this user has seen of this site."""
+        """Return the rollback protection state of this user for the current root."""
         return self.seen_of(self.root)
 
     @staticmethod
     def seen_of(root: x509.Certificate) -> revocation.Seen:
-        """The numbers that this user has seen of a site with that root."""
+        """Return the rollback protection state of this user for `root`."""
         return revocation.Seen(keystore.keys_folder() / ".seen.json", fingerprint(root))
 
     def verify(
@@ -175,19 +169,20 @@ class SiteTrust:
         *,
         now: datetime | None = None,
     ) -> Subject:
-        """Whom a chain of certificates names.
+        """Validate a certificate chain and return its subject.
 
-        That the other side has the key of `chain[0]` is the caller's to check.
+        The caller must check that the peer has the private key of `chain[0]`.
 
         Args:
-            chain: The holder's certificate first, without the root.
-            purpose: What for it is presented.
-            at: When the certificates must have been valid, with time zone (default: now). What was
-                revoked is refused for all times: nothing proves that a signature is older.
-            now: The present, at which the list of revoked certificates must not be stale.
+            chain: The chain, leaf first, without the root.
+            purpose: The use for which the chain is presented.
+            at: Timezone-aware time at which the certificates must be valid; by default now. A
+                revoked certificate is rejected at any time, since the age of a signature cannot be
+                proved.
+            now: The current time, at which the CRL must not be stale.
 
         Raises:
-            SecurityError: It is not valid; each reason has its own message.
+            SecurityError: The chain is invalid.
         """
         present = now or datetime.now(UTC)
         name = check_path(chain, self.root_of(chain), purpose, at or present)
@@ -197,31 +192,24 @@ class SiteTrust:
 
 
 def key_folder(name: str) -> Path:
-    """The folder of an identity's keys."""
     return keystore.keys_folder() / name
 
 
 def named_folder(named: str) -> Path:
-    """The folder of an identity that a server or a client is told of.
-
-    Args:
-        named: A path of several parts, or a name in the folder of keys.
-    """
+    """Return the folder of an identity, given as a path with a slash or as a name."""
     folder = Path(named).expanduser()
     return folder if len(folder.parts) > 1 else key_folder(named)
 
 
 def load_identity(folder: Path, passphrase: bytes | None = None) -> SiteIdentity:
-    """Read an identity from its folder; `SiteTrust.verify` validates its certificates.
+    """Read an identity from its folder. Use `SiteTrust.verify` to validate its certificates.
 
     Args:
-        folder: The folder that holds certificate.pem and key.pem.
-        passphrase: Decrypts the key; asked for if the key is encrypted and this is None.
+        passphrase: Passphrase of the key. If None and the key is encrypted, it is prompted for.
 
     Raises:
-        SecurityError: Others could read the key, the passphrase is wrong, or the key is not that of
-            the certificate.
-        DataError: A file cannot be read.
+        SecurityError: The key is readable by others or does not match the certificate, or the
+            passphrase is wrong.
     """
     certificates = folder / "certificate.pem"
     name = holder(load_certificates(certificates)[0])
@@ -232,14 +220,13 @@ def load_identity(folder: Path, passphrase: bytes | None = None) -> SiteIdentity
 
 
 def load_published(name: str, role: str = "sealing-certificate") -> tuple[x509.Certificate, ...]:
-    """The public certificates of somebody in the site, not validated.
+    """Return the published certificate chain of a member of the site, without validating it.
 
     Args:
-        role: "certificate" or "sealing-certificate" (to seal something for `name`).
+        role: "certificate", or "sealing-certificate" to encrypt files for `name`.
 
     Raises:
-        SecurityError: There are none, they are of somebody else, or others could change them.
-        DataError: They cannot be read.
+        SecurityError: The chain is missing, names someone else, or is writable by others.
     """
     path = keystore.site_folder() / "certificates" / name / f"{role}.pem"
     if not WORD.fullmatch(name) or not path.exists():
@@ -251,7 +238,7 @@ def load_published(name: str, role: str = "sealing-certificate") -> tuple[x509.C
     chain = load_certificates(path)
     if holder(chain[0]).name != name:
         raise SecurityError(
-            f"is of {holder(chain[0])}, not of {name}",
+            f"belongs to {holder(chain[0])}, not to {name}",
             file=path,
             remedy="find out who put it there; fetch the site's certificates again",
         )

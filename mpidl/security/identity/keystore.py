@@ -1,4 +1,11 @@
-"""Private keys and the certificates that were made for them, read from their files together."""
+"""Reads and writes key and certificate files, with permission checks and passphrases.
+
+A private key is rejected if anyone but its owner can read or replace it; a certificate, CRL or
+policy is rejected if anyone but its owner can replace it. Private keys are PKCS #8 in PEM,
+encrypted with AES-256 under a key derived by scrypt (RFC 8018, RFC 7914), as with `openssl pkcs8
+-topk8 -scrypt`. `BestAvailableEncryption` of `cryptography` 50 is not used because it applies only
+2048 rounds of PBKDF2.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +43,7 @@ PrivateKey = Ed25519PrivateKey | X25519PrivateKey | EllipticCurvePrivateKey
 MOST_KEY_BYTES = 4096
 MOST_PASSPHRASE = 1024
 LEAST_PASSPHRASE = 12
-PATIENCE = 300  # seconds for a command that may ask a person
+PATIENCE = 300  # timeout in seconds of the passphrase command, which may prompt a user
 # As strong as OWASP asks for, within the 32 MiB that OpenSSL allows
 SCRYPT_COST, SCRYPT_BLOCK, SCRYPT_PARALLEL = 1 << 14, 8, 5
 ENCRYPTED = b"-----BEGIN ENCRYPTED PRIVATE KEY-----\n"
@@ -45,42 +52,35 @@ OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 
 
 def keys_folder() -> Path:
-    """The folder of identities."""
+    """Return the folder of identities (MPIDL_KEYS)."""
     return Path(environment.KEYS.value).expanduser()
 
 
 def site_folder() -> Path:
-    """The public folder of the site."""
+    """Return the public folder of the site (MPIDL_SITE)."""
     return Path(environment.SITE.value).expanduser()
 
 
 def read_private(path: Path, limit: int = MOST_KEY_BYTES) -> bytes:
-    """The content of a file of this user that nobody else can read or replace, and that is no link.
-
-    Args:
-        limit: Bytes that it has at most.
+    """Read a secret file of at most `limit` bytes.
 
     Raises:
-        SecurityError: Others could read or replace it, or it is not ours, or too large.
-        DataError: It cannot be read.
+        SecurityError: Others can read or replace the file, or it is a symbolic link, too large, or
+            owned by another user.
+        DataError: The file cannot be read.
     """
     return _read(path, limit, private=True)
 
 
 def read_public(path: Path, limit: int) -> bytes:
-    """The content of a file that nobody but its owner can change or replace, and that is no link.
-
-    Raises:
-        SecurityError: Others could change it, or it is too large.
-        DataError: It cannot be read.
-    """
+    """Read a file like `read_private`, but allow others to read it and to own its folder."""
     return _read(path, limit, private=False)
 
 
 def _read(path: Path, limit: int, *, private: bool) -> bytes:
     try:
         folder = path.parent.stat()
-        # a pipe in place of the file must not make us wait
+        # O_NONBLOCK: do not hang if the file was replaced by a named pipe
         handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(handle, "rb") as file:
             _check_access(path, os.fstat(handle), folder, private)
@@ -90,23 +90,27 @@ def _read(path: Path, limit: int, *, private: bool) -> bytes:
             raise _refuse(path, "is a symbolic link", "put the file itself there") from error
         raise read_error(error, path, "restore it from a backup") from error
     if len(content) > limit:
-        raise _refuse(path, f"has more than {limit} bytes", "it is not what it should be: look")
+        raise _refuse(path, f"has more than {limit} bytes", "check that it is the right file")
     return content
 
 
 def _check_access(path: Path, file: os.stat_result, folder: os.stat_result, private: bool) -> None:
-    """Refuse a file that others can read (if private), change or replace."""
+    """Reject a file that others can modify, replace or (if `private`) read."""
     trusted = {0, os.geteuid()} | (set() if private else {folder.st_uid})
     if not stat.S_ISREG(file.st_mode):
-        raise _refuse(path, "is no regular file", "put the file itself there")
+        raise _refuse(path, "is not a regular file", "put the file itself there")
     if file.st_uid not in trusted or folder.st_uid not in trusted:
-        raise _refuse(path, "it or its folder is of another user", "use your own, or chown it")
+        raise _refuse(
+            path, "the file or its folder belongs to another user", "use your own, or chown it"
+        )
     if folder.st_mode & OTHERS_WRITE:
         remedy = f"chmod go-w {path.parent}"
         raise _refuse(path, "others can replace it: they can write to its folder", remedy)
     if file.st_mode & (OTHERS_READ if private else OTHERS_WRITE):
         verb, mode = ("read", "600") if private else ("change", "go-w")
-        raise _refuse(path, f"others can {verb} it", f"chmod {mode} {path}; it may be known now")
+        raise _refuse(
+            path, f"others can {verb} it", f"chmod {mode} {path}; it may already be compromised"
+        )
 
 
 def _refuse(path: Path, what: str, remedy: str) -> SecurityError:
@@ -114,11 +118,7 @@ def _refuse(path: Path, what: str, remedy: str) -> SecurityError:
 
 
 def make_folder(path: Path, mode: int = 0o700) -> None:
-    """Make a folder that others cannot write to, whatever the umask is, and those above it.
-
-    Raises:
-        OSError: The file system refuses.
-    """
+    """Create a folder and its missing parents with `mode`, regardless of the umask."""
     if path.exists():
         return
     make_folder(path.parent, mode)
@@ -127,20 +127,12 @@ def make_folder(path: Path, mode: int = 0o700) -> None:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Write a file as a whole, for its owner alone from the first byte on.
-
-    Raises:
-        OSError: The file system refuses.
-    """
+    """Write a file atomically with mode 0600. It is never readable by others."""
     _write(path, content, 0o600)
 
 
 def write_public(path: Path, content: bytes) -> None:
-    """Write a file as a whole that others may read.
-
-    Raises:
-        OSError: The file system refuses.
-    """
+    """Write a file atomically with mode 0644."""
     _write(path, content, 0o644)
 
 
@@ -159,47 +151,43 @@ def _write(path: Path, content: bytes, mode: int) -> None:
 
 
 def ask_passphrase(what: str, *, new: bool = False) -> bytes:
-    """The passphrase of private keys: of a file, of a command, or typed in.
+    """Get a passphrase from the configured file or command, or else prompt for it.
 
     Args:
-        what: The holder or file of the key, as the prompt names it.
-        new: Whether it is chosen now.
+        what: The key's holder or file, shown in the prompt.
+        new: The passphrase is being set: ask for confirmation and enforce a minimum length.
 
     Raises:
-        SecurityError: There is nothing and nobody to ask; or a new one is too short.
+        SecurityError: No source is available, or a new passphrase is too short.
     """
     file, command = environment.PASSPHRASE_FILE.value, environment.PASSPHRASE_COMMAND.value
     if file:
-        found = read_private(Path(file), MOST_PASSPHRASE).rstrip(b"\r\n")
+        passphrase = read_private(Path(file), MOST_PASSPHRASE).rstrip(b"\r\n")
     elif command:
-        found = _ask_command(command, what)
+        passphrase = _ask_command(command, what)
     elif sys.stdin is not None and sys.stdin.isatty():
-        found = getpass.getpass(f"passphrase of {what}: ").encode()
-        if new and getpass.getpass("the same again: ").encode() != found:
-            raise SecurityError("the two differ", where="passphrase", remedy="start again")
+        passphrase = getpass.getpass(f"passphrase of {what}: ").encode()
+        if new and getpass.getpass("repeat the passphrase: ").encode() != passphrase:
+            raise SecurityError("the two entries differ", where="passphrase", remedy="start again")
     else:
         raise SecurityError(
-            f"the passphrase of {what} cannot be asked for: this is no terminal",
+            f"the passphrase of {what} cannot be prompted for: there is no terminal",
             where="passphrase",
             remedy="start it in a terminal, or set MPIDL_PASSPHRASE_FILE to a file of mode 0600 or "
             "MPIDL_PASSPHRASE_COMMAND to a command that prints it",
         )
-    if new and len(found) < LEAST_PASSPHRASE:
+    if new and len(passphrase) < LEAST_PASSPHRASE:
         raise SecurityError(
             f"has less than {LEAST_PASSPHRASE} characters",
             where="passphrase",
-            remedy="choose a longer one: five words that do not belong together",
+            remedy="choose a longer passphrase, such as five unrelated words",
         )
-    return found
+    return passphrase
 
 
 @cache
 def _ask_command(command: str, what: str) -> bytes:
-    """What a command prints, asked once for each key; MPIDL_KEY tells it for which.
-
-    Raises:
-        SecurityError: It fails, or prints nothing or too much.
-    """
+    """Run the passphrase command, once per key, with MPIDL_KEY set to `what`."""
     try:
         done = subprocess.run(
             shlex.split(command),
@@ -208,9 +196,9 @@ def _ask_command(command: str, what: str) -> bytes:
             timeout=PATIENCE,
             check=True,
         )
-        found = done.stdout.rstrip(b"\r\n")
-        if not 0 < len(found) <= MOST_PASSPHRASE:
-            raise ValueError(f"it printed {len(found)} bytes")
+        passphrase = done.stdout.rstrip(b"\r\n")
+        if not 0 < len(passphrase) <= MOST_PASSPHRASE:
+            raise ValueError(f"it printed {len(passphrase)} bytes")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         # the text of the error may hold what was printed
         reason = str(error) if isinstance(error, (OSError, ValueError)) else type(error).__name__
@@ -219,18 +207,14 @@ def _ask_command(command: str, what: str) -> bytes:
             where=environment.PASSPHRASE_COMMAND.name,
             remedy="run it by hand: it has to print the passphrase, and nothing else",
         ) from None
-    return found
+    return passphrase
 
 
 def load_key(path: Path, passphrase: bytes | None = None) -> PrivateKey:
-    """A private key from its file.
-
-    Args:
-        passphrase: Decrypts the key; asked for if the key is encrypted and this is None.
+    """Read a private key, prompting for the passphrase if one is needed and none is given.
 
     Raises:
-        SecurityError: The passphrase is wrong, the file is damaged, or others could read it.
-        DataError: It cannot be read.
+        SecurityError: The passphrase is wrong, or the file is damaged or readable by others.
     """
     content = read_private(path)
     if not content.startswith(ENCRYPTED):
@@ -252,30 +236,17 @@ def load_key(path: Path, passphrase: bytes | None = None) -> PrivateKey:
 
 
 def is_encrypted(path: Path) -> bool:
-    """Whether a private key needs a passphrase.
-
-    Raises:
-        SecurityError: Others could read it.
-        DataError: It cannot be read.
-    """
+    """Return whether a private key file needs a passphrase."""
     return read_private(path).startswith(ENCRYPTED)
 
 
 def passphrase_of(path: Path, what: str) -> bytes | None:
-    """The passphrase of a private key, asked for; None where the key is not encrypted.
-
-    Args:
-        what: Whose key it is, for the prompt.
-
-    Raises:
-        SecurityError: Others could read the key, or there is nobody to ask.
-        DataError: It cannot be read.
-    """
+    """Get the passphrase for a key file (see `ask_passphrase`), or None if it needs none."""
     return ask_passphrase(what) if is_encrypted(path) else None
 
 
 def dump_key(key: PrivateKey, passphrase: bytes | None) -> bytes:
-    """A private key as PKCS #8 in PEM; encrypted where there is a passphrase."""
+    """Encode a private key as PKCS #8 in PEM, encrypted if a passphrase is given."""
     plain = key.private_bytes(
         serialization.Encoding.DER,
         serialization.PrivateFormat.PKCS8,
@@ -310,55 +281,41 @@ def _pem(label: str, content: bytes) -> bytes:
 K = TypeVar("K", bound=PrivateKey)
 Chain = tuple[x509.Certificate, ...]
 
-MATCH = "put the certificate there that was made for that key, or have new ones made"
+MATCH = "restore the certificate that belongs to this key, or request new keys"
 
 
 def load_certificates(path: Path) -> Chain:
-    """A chain of certificates from its file, not validated.
-
-    Raises:
-        SecurityError: It is none, or others could change it.
-        DataError: It cannot be read.
-    """
+    """Read a certificate chain from a file, without validating it."""
     return load_chain(read_public(path, MOST_BYTES), str(path))
 
 
 def load_pair(
     key: Path, certificates: Path, kind: type[K], passphrase: bytes | None = None
 ) -> tuple[K, Chain]:
-    """A private key and its certificates, which are not validated here (`SiteTrust.verify`).
+    """Read a private key and its certificate chain. `SiteTrust.verify` validates the chain.
 
     Args:
-        certificates: The file of the certificates, that of the key first.
-        kind: The only class of keys that is accepted.
-        passphrase: Decrypts the key; asked for if the key is encrypted and this is None.
+        kind: The class that the key must have.
+        passphrase: Passphrase of the key. If None and the key is encrypted, it is prompted for.
 
     Raises:
-        SecurityError: Others could read the key, the passphrase is wrong, or the first certificate
-            is not that of the key.
-        DataError: A file cannot be read.
+        SecurityError: The key is readable by others or does not match the leaf certificate, or the
+            passphrase is wrong.
     """
     chain = load_certificates(certificates)
-    found = load_key(key, passphrase)
-    check_pair(found, chain[0], key)
-    if not isinstance(found, kind):
+    private_key = load_key(key, passphrase)
+    check_pair(private_key, chain[0], key)
+    if not isinstance(private_key, kind):
         raise mismatch(key)
-    return found, chain
+    return private_key, chain
 
 
 def check_pair(key: PrivateKey, certificate: x509.Certificate, where: Path) -> None:
-    """Refuse a private key that its certificate was not made for.
-
-    Args:
-        where: The file of the key, for the message.
-
-    Raises:
-        SecurityError: The certificate has another public key.
-    """
+    """Raise SecurityError if the key from the file `where` does not match `certificate`."""
     if key.public_key() != certificate.public_key():
         raise mismatch(where)
 
 
 def mismatch(where: Path) -> SecurityError:
-    """The error of a private key whose certificate has another public key."""
+    """Return the error for a private key that does not match its certificate."""
     return SecurityError("is not the key of its certificate", file=where, remedy=MATCH)

@@ -1,9 +1,9 @@
-"""Names of people, services, nodes and jobs, and what a certificate of each may be used for.
+"""Names of people, services, nodes and jobs, and the certificate rules for each kind.
 
-A name is a URI as in SPIFFE (https://spiffe.io, X.509-SVID): `spiffe://SITE/person/ada`; of a job
-`spiffe://SITE/job/SUBMITTER/ID`; of a site's root `spiffe://SITE`. Purposes are extended key
-usages (RFC 5280, 4.2.1.12): those of the standard where other programs check them, and object
-identifiers below a UUID (ITU-T X.667: no registration) for what only mpidl knows.
+A name is a SPIFFE URI (https://spiffe.io, X.509-SVID): `spiffe://SITE/person/ada`,
+`spiffe://SITE/job/SUBMITTER/ID` for a job, or `spiffe://SITE` for the root. Purposes are extended
+key usages (RFC 5280, 4.2.1.12): standard OIDs if other programs check them, and otherwise OIDs
+under a UUID arc, which needs no registration (ITU-T X.667).
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ PURPOSES: dict[Purpose, ObjectIdentifier] = {
 
 @dataclass(frozen=True)
 class CertificateRules:
-    """What holds for certificates of one kind.
+    """The limits for certificates of one kind.
 
     Attributes:
-        purposes: What they may be used for at most.
-        longest: Time from start to end at most.
-        usual: Time from start to end if nothing else is said.
+        purposes: The purposes that such a certificate may have.
+        longest: Maximum lifetime.
+        usual: Default lifetime.
     """
 
     purposes: frozenset[Purpose]
@@ -52,10 +52,10 @@ def _rules(purposes: set[Purpose], longest: timedelta, usual: timedelta) -> Cert
 
 
 YEAR = timedelta(days=366)
-# Who issues certificates -> how many issuers may be below
+# Kind of issuer -> maximum path length (number of intermediate issuers below it)
 ISSUERS: dict[Kind, int] = {"site": 1, "submit": 0, "servers": 0}
-# A `submit` certificate issues those of a person's jobs, a `servers` certificate those that servers
-# show to browsers; neither can do anything else
+# A `submit` certificate only issues certificates for a person's jobs, and a `servers` certificate
+# only issues the certificates that servers present to browsers
 RULES: dict[Kind, CertificateRules] = {
     "site": _rules(set(), 20 * YEAR, 10 * YEAR),
     "person": _rules({"login", "sign", "seal", "tokens"}, 2 * YEAR, YEAR),
@@ -73,13 +73,12 @@ _URI = re.compile(rf"spiffe://({_WORD})(?:/([a-z]+)/({_WORD})(?:/({_WORD}))?)?")
 
 @dataclass(frozen=True)
 class Name:
-    """Who a certificate is for.
+    """The name of a certificate's holder.
 
     Attributes:
-        site: Name of the site (a trust domain), such as "cluster.example.org".
-        name: The holder's name; a job has the identifier that its submitter chose. Empty for a
-            site.
-        submitter: The person or service that submitted the job; empty for other kinds.
+        site: The site (SPIFFE trust domain), such as "cluster.example.org".
+        name: The holder's name, or the job id chosen by the submitter. Empty for a site.
+        submitter: For a job, the person or service that submitted it; otherwise empty.
     """
 
     site: str
@@ -89,7 +88,7 @@ class Name:
 
     @property
     def uri(self) -> str:
-        """The name as a URI."""
+        """Return the name as a URI."""
         if self.kind == "site":
             return f"spiffe://{self.site}"
         owner = f"{self.submitter}/" if self.kind == "job" else ""
@@ -97,7 +96,7 @@ class Name:
 
     @property
     def distinguished(self) -> x509.Name:
-        """The name as X.509 has it: organization, units (kind, submitter), common name."""
+        """The X.509 distinguished name: organization, units (kind, submitter), common name."""
         parts = [
             (NameOID.ORGANIZATION_NAME, self.site),
             (NameOID.ORGANIZATIONAL_UNIT_NAME, self.kind),
@@ -112,15 +111,11 @@ class Name:
 
 
 def parse_uri(uri: str) -> Name | None:
-    """The name that a URI is; None where it is none.
-
-    Args:
-        uri: Text from a certificate; it may hold anything.
-    """
-    found = _URI.fullmatch(uri) if len(uri) < 512 else None
-    if found is None:
+    """Parse an untrusted SPIFFE URI; return None if it is not a valid name."""
+    match = _URI.fullmatch(uri) if len(uri) < 512 else None
+    if match is None:
         return None
-    site, word, first, second = found.groups()
+    site, word, first, second = match.groups()
     if word is None:
         return make_name(site, "site")
     kind = next((known for known in RULES if known == word), None)
@@ -131,7 +126,7 @@ def parse_uri(uri: str) -> Name | None:
 
 
 def make_name(site: str, kind: Kind, name: str = "", submitter: str = "") -> Name | None:
-    """A name; None where a part of it is malformed."""
+    """Return a `Name`, or None if any part is malformed."""
     words = [word for word in (site, name, submitter) if word]
     good = all(WORD.fullmatch(word) and ".." not in word for word in words)
     complete = bool(site) and bool(name) == (kind != "site") and bool(submitter) == (kind == "job")
@@ -139,28 +134,21 @@ def make_name(site: str, kind: Kind, name: str = "", submitter: str = "") -> Nam
 
 
 def check_name(site: str, kind: Kind, name: str = "", submitter: str = "") -> Name:
-    """As `make_name`, for what a user has written.
-
-    Raises:
-        ConfigError: A part of it is malformed.
-    """
-    made = make_name(site, kind, name, submitter)
-    if made is None:
+    """Return a `Name` from user input. Raises ConfigError if any part is malformed."""
+    checked = make_name(site, kind, name, submitter)
+    if checked is None:
         words = [word for word in (site, name, submitter) if word]
         raise ConfigError(
-            f"{kind} {' '.join(repr(word[:80]) for word in words)}: no such name is possible",
-            remedy="use 1 to 64 small letters, digits, '.', '-', '_'; first and last a letter or "
+            f"{kind} {' '.join(repr(word[:80]) for word in words)}: not a valid name",
+            remedy="use 1 to 64 lowercase letters, digits, '.', '-', '_'; first and last a letter "
+            "or "
             "digit, no two dots in a row",
         )
-    return made
+    return checked
 
 
 def check_kind(kind: str) -> Kind:
-    """A kind by name.
-
-    Raises:
-        ConfigError: There is none of that name.
-    """
+    """Return `kind` as a `Kind`. Raises ConfigError if it is unknown."""
     for known in RULES:
         if kind == known:
             return known

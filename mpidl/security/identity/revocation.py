@@ -1,7 +1,7 @@
-"""The site's list of revoked certificates (RFC 5280, section 5): signed, numbered, and it expires.
+"""The site's certificate revocation list (CRL; RFC 5280, section 5), with rollback protection.
 
-A verifier keeps the highest number that it has seen (`Seen`), so that an old list put back in place
-of a newer one is refused, as is one that should have been replaced by now.
+A CRL is signed, numbered and expires. Verifiers remember the highest number they have seen
+(`Seen`), and reject both older and expired lists.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ REFRESH = "have the site's authority sign a new list ('mpidl keys revoke'), and 
 
 @dataclass(frozen=True)
 class Revocations:
-    """A list whose signature was checked.
+    """A CRL whose signature has been verified.
 
     Attributes:
-        number: Grows with each list.
-        made: When it was signed.
-        until: When the next one must be there.
-        serials: Numbers of the revoked certificates. Numbers are random, so that those of jobs,
-            which the root did not issue itself, stand in the same list.
+        number: Sequence number, which increases with each CRL.
+        made: Time of signing.
+        until: Time by which the next CRL must be published.
+        serials: Revoked serial numbers. Serials are random, so the list can also hold job
+            certificates, which the root does not issue itself.
     """
 
     number: int
@@ -48,14 +48,10 @@ class Revocations:
     serials: frozenset[int]
 
     def check(self, chain: tuple[x509.Certificate, ...], at: datetime) -> None:
-        """Refuse revoked certificates, and to answer from a list that is out of date.
-
-        Raises:
-            SecurityError: One of them is revoked, or nobody knows.
-        """
+        """Raise SecurityError if a certificate is revoked, or if the CRL is not current at `at`."""
         if at > self.until + SKEW:
             raise SecurityError(
-                f"the list of revoked certificates is stale: it held until {self.until:%F %T} UTC",
+                f"the list of revoked certificates is stale: it expired at {self.until:%F %T} UTC",
                 where=f"list number {self.number}",
                 remedy=REFRESH,
             )
@@ -70,7 +66,7 @@ class Revocations:
                 raise ExpiredError(
                     "was revoked",
                     where=f"certificate {certificate.serial_number:040x}",
-                    remedy="ask the site's authority for a new one, or why",
+                    remedy="ask the site's authority for the reason and for a new certificate",
                 )
 
 
@@ -81,13 +77,12 @@ def make_list(
     revoked: Mapping[int, datetime],
     lifetime: timedelta,
 ) -> bytes:
-    """Sign a list.
+    """Sign a CRL with the root's key and return it as PEM.
 
     Args:
-        key: The private key of that certificate.
-        number: Above those of all lists before.
-        revoked: Serial numbers -> since when.
-        lifetime: How long the list is valid from now on; by then the next one must be there.
+        number: Sequence number, higher than the numbers of all earlier CRLs.
+        revoked: Serial number -> time of revocation.
+        lifetime: Validity of the CRL from now.
     """
     now = datetime.now(UTC).replace(microsecond=0)
     identifier = root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
@@ -107,56 +102,52 @@ def make_list(
 
 
 def load_list(content: bytes, root: x509.Certificate, where: str) -> Revocations:
-    """Parse and check a list.
-
-    Raises:
-        SecurityError: It is malformed, or not signed by the site.
-    """
+    """Parse and verify a CRL. Raises SecurityError if it is malformed or not signed by `root`."""
     try:
-        found = x509.load_pem_x509_crl(content)
-        whole = found.public_bytes(Encoding.PEM) == content
-        one = signed_der(found.tbs_certlist_bytes, found.signature)
-        signed = found.public_bytes(Encoding.DER) == one and _is_by(found, root)
-        extensions = {each.oid: each.value for each in found.extensions}
+        crl = x509.load_pem_x509_crl(content)
+        whole = crl.public_bytes(Encoding.PEM) == content
+        canonical = signed_der(crl.tbs_certlist_bytes, crl.signature)
+        signed = crl.public_bytes(Encoding.DER) == canonical and _is_by(crl, root)
+        extensions = {each.oid: each.value for each in crl.extensions}
         plain = set(extensions) == {
             ExtensionOID.CRL_NUMBER,
             ExtensionOID.AUTHORITY_KEY_IDENTIFIER,
         }
         number = extensions[ExtensionOID.CRL_NUMBER]
-        until = found.next_update_utc
-        # an entry with an extension may say less than that a certificate is revoked
-        serials = frozenset(each.serial_number for each in found if not len(each.extensions))
+        until = crl.next_update_utc
+        # An entry extension could weaken a revocation, so such entries invalidate the list
+        serials = frozenset(each.serial_number for each in crl if not len(each.extensions))
     except (*MALFORMED, KeyError) as error:
         raise _not_ours(where) from error
-    if not (whole and signed and plain and until) or len(serials) != len(found):
+    if not (whole and signed and plain and until) or len(serials) != len(crl):
         raise _not_ours(where)
     assert isinstance(number, x509.CRLNumber)
-    return Revocations(number.crl_number, found.last_update_utc, until, serials)
+    return Revocations(number.crl_number, crl.last_update_utc, until, serials)
 
 
-def _is_by(found: x509.CertificateRevocationList, root: x509.Certificate) -> bool:
+def _is_by(crl: x509.CertificateRevocationList, root: x509.Certificate) -> bool:
     key = root.public_key()
     return (
-        found.issuer == root.subject
+        crl.issuer == root.subject
         and isinstance(key, Ed25519PublicKey)
-        and found.is_signature_valid(key)
+        and crl.is_signature_valid(key)
     )
 
 
 def _not_ours(where: str) -> SecurityError:
     return SecurityError(
-        "is no list of revoked certificates that this site has signed, or was changed",
+        "is not a certificate revocation list signed by this site, or was changed",
         file=where,
         remedy=REFRESH,
     )
 
 
 class Seen:
-    """The highest numbers that this user has seen: of lists of revoked certificates, of policies.
+    """Rollback protection: the highest CRL and policy numbers that this user has seen.
 
     Args:
-        file: Where they are kept, for this user alone; not beside what is checked with them.
-        root: Fingerprint of the root whose numbers they are.
+        file: The private state file, which must be stored apart from the files it protects.
+        root: Fingerprint of the root that the numbers belong to.
     """
 
     def __init__(self, file: Path, root: str) -> None:
@@ -164,14 +155,14 @@ class Seen:
         self.root = root
 
     def check(self, what: str, number: int, where: str) -> None:
-        """Refuse a number below one that was seen, and remember a higher one.
+        """Reject a number lower than the highest seen so far, and store a higher one.
 
         Args:
             what: "revoked", "policy" or "roots after it".
-            number: The number in the file, whose signature was checked.
+            number: The number in a file whose signature has been verified.
 
         Raises:
-            SecurityError: It was rolled back, or the number cannot be kept.
+            SecurityError: The file was rolled back, or the number cannot be stored.
         """
         if number < self._known(what):
             raise SecurityError(
@@ -196,13 +187,13 @@ class Seen:
             return msgspec.json.decode(content, type=dict[str, Annotated[int, msgspec.Meta(ge=0)]])
         except UNDECODABLE as error:
             raise SecurityError(
-                "is damaged: it holds the numbers of the lists that were seen",
+                "the rollback protection state is damaged",
                 file=self.file,
                 remedy="find out who changed it; then remove it to start again",
             ) from error
 
     def _keep(self, what: str, number: int) -> None:
-        """Under a lock: others may keep numbers at the same time."""
+        """Store a number under a file lock, because other processes may do so concurrently."""
         try:
             make_folder(self.file.parent)
             lock = os.open(self.file.parent, os.O_RDONLY)
@@ -216,7 +207,7 @@ class Seen:
                     os.close(lock)
         except OSError as error:
             raise SecurityError(
-                "the number of a newer list cannot be kept there, which guards against old ones",
+                "the rollback protection state cannot be written",
                 file=self.file,
                 remedy="run 'mpidl keys show' once where that file can be written, or set "
                 "MPIDL_KEYS to such a folder",

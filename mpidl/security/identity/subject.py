@@ -1,4 +1,4 @@
-"""Whom a certificate or a token names; what a policy is asked about, and a record tells."""
+"""The authenticated subject of a certificate or token, used in policy checks and audit records."""
 
 from __future__ import annotations
 
@@ -8,16 +8,15 @@ from datetime import datetime
 
 @dataclass(frozen=True)
 class Subject:
-    """Whom a valid chain of certificates, or a valid token, names.
+    """The holder of a valid certificate chain or token.
 
     Attributes:
-        site: The site that has certified it.
-        kind: What it is; "token" for the holder of a token.
-        name: The name in the certificate or token.
-        submitter: The person or service that submitted a job; else empty.
-        serial: Number of its certificate, in hexadecimal; of a token, its identifier.
-        expires: Until when that is valid.
-        issuer: The signer of a token, such as "service:portal"; else empty.
+        site: The site that certified the subject.
+        kind: The kind of certificate holder, or "token".
+        submitter: For a job, the person or service that submitted it; otherwise empty.
+        serial: Hexadecimal serial number of the certificate, or id of the token.
+        expires: Expiry time of the certificate or token.
+        issuer: For a token, its signer, such as "service:portal"; otherwise empty.
         roles: The roles that a token is limited to.
     """
 
@@ -31,7 +30,6 @@ class Subject:
     roles: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        """For messages and records: kind, name, submitter or issuer."""
         above = f" of {self.submitter}" if self.submitter else ""
         above = f" of {self.issuer}" if self.issuer else above
         return f"{self.kind}:{self.name}{above}"

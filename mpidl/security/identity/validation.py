@@ -1,9 +1,9 @@
-"""Validation of a chain of certificates up to the site's root (RFC 5280, section 6, all by hand).
+"""Certificate path validation up to the site's root (RFC 5280, section 6).
 
-`cryptography.x509.verification` knows neither Ed25519 nor purposes of one's own (both refused as of
-version 50), so each rule is checked here, from the root down: nothing of a certificate is believed
-before its issuer's signature is. The profile is closed: what `mpidl.security.identity.certificates`
-does not make is refused, even where RFC 5280 would let it pass.
+`cryptography.x509.verification` (version 50) supports neither Ed25519 nor custom purposes, so the
+rules are checked here. Validation runs from the root down, and no field of a certificate is trusted
+before its signature is verified. Anything that `mpidl.security.identity.certificates` would not
+produce is rejected, even if RFC 5280 allows it. All checks raise SecurityError.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from mpidl.security.identity.names import PURPOSES, RULES, Name, Purpose, parse_
 
 REISSUE = "ask the site's authority for a certificate ('mpidl keys issue')"
 TLS: tuple[Purpose, ...] = ("login", "server")
-P256: tuple[Purpose, ...] = (*TLS, "sign")  # for what other programs verify
+P256: tuple[Purpose, ...] = (*TLS, "sign")  # purposes that other programs verify
 _CRITICAL = {
     ExtensionOID.BASIC_CONSTRAINTS: True,
     ExtensionOID.KEY_USAGE: True,
@@ -44,17 +44,13 @@ _CRITICAL = {
 
 
 def refuse(reason: str, certificate: x509.Certificate, remedy: str = REISSUE) -> SecurityError:
-    """The error of a certificate, by its number: an unchecked name could be any text."""
+    """Return an error that identifies a certificate by serial number; its name is untrusted."""
     where = f"certificate {certificate.serial_number:040x}"
     return SecurityError(reason, where=where, remedy=remedy)
 
 
 def check_root(root: x509.Certificate) -> Name:
-    """The name of a site, from its root certificate.
-
-    Raises:
-        SecurityError: It is no root certificate.
-    """
+    """Validate a site's root certificate and return the site's name."""
     check_issued(root, root)
     name = check_profile(root, authority=True)
     if name.kind != "site":
@@ -65,16 +61,13 @@ def check_root(root: x509.Certificate) -> Name:
 def check_path(
     chain: Sequence[x509.Certificate], root: x509.Certificate, purpose: Purpose, at: datetime
 ) -> Name:
-    """The name of the holder of a chain of certificates.
+    """Validate a certificate chain and return the name of its holder.
 
     Args:
-        chain: The holder's certificate, then its issuers, without the root.
-        root: The site's root certificate, which `check_root` has accepted.
-        purpose: What the holder presents the chain for.
-        at: The time, with time zone.
-
-    Raises:
-        SecurityError: It is not valid; each rule has its own message.
+        chain: The chain, leaf first, without the root.
+        root: The site's root certificate, already accepted by `check_root`.
+        purpose: The use for which the chain is presented.
+        at: Timezone-aware time at which the chain must be valid.
     """
     if not 1 <= len(chain) <= MOST_CERTIFICATES:
         raise SecurityError(
@@ -103,16 +96,13 @@ def check_chain(
     at: datetime,
     inspect: Callable[[x509.Certificate, x509.Certificate, int], None],
 ) -> None:
-    """Refuse a chain that does not hold, whatever the authority (RFC 5280, section 6).
+    """Check the validity periods and path lengths of a chain from any certificate authority.
 
     Args:
-        chain: The holder's certificate, then its issuers, without the root.
-        at: The time, with time zone.
-        inspect: Checks the signature of a certificate, and what else its authority promises; called
-            from the root down, with the certificate, its issuer, and how many are below it.
-
-    Raises:
-        SecurityError: It does not hold; each rule has its own message.
+        chain: The chain, leaf first, without the root.
+        at: Timezone-aware time at which the chain must be valid.
+        inspect: Checks a certificate's signature and any authority-specific rules. Called from the
+            root down with the certificate, its issuer and the number of certificates below it.
     """
     check_time(root, at)
     issuer = root
@@ -121,16 +111,12 @@ def check_chain(
         check_time(certificate, at)
         length = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length
         if length is not None and length < depth:
-            raise refuse("exceeds the length of path that its issuer allows", certificate)
+            raise refuse("exceeds the path length that its issuer allows", certificate)
         issuer = certificate
 
 
 def check_issued(certificate: x509.Certificate, issuer: x509.Certificate) -> None:
-    """Refuse a certificate that `issuer` has not signed.
-
-    Raises:
-        SecurityError: The signature, the issuer's name or its key identifier is another.
-    """
+    """Check a certificate's signature, issuer name and authority key id against `issuer`."""
     try:
         algorithm = certificate.signature_algorithm_oid
         if (
@@ -139,17 +125,17 @@ def check_issued(certificate: x509.Certificate, issuer: x509.Certificate) -> Non
         ):
             raise refuse("is not signed with Ed25519", certificate)
         certificate.verify_directly_issued_by(issuer)
-        one = signed_der(certificate.tbs_certificate_bytes, certificate.signature)
-        if certificate.public_bytes(Encoding.DER) != one:
+        canonical = signed_der(certificate.tbs_certificate_bytes, certificate.signature)
+        if certificate.public_bytes(Encoding.DER) != canonical:
             raise refuse("was not issued by this site, or was changed", certificate)
-        if issuer is not certificate and _issuer_key(certificate) != _own_key(issuer):
+        if issuer is not certificate and _issuer_key(certificate) != _subject_key(issuer):
             raise refuse("names another key of its issuer", certificate)
     except (*MALFORMED, InvalidSignature, x509.ExtensionNotFound) as error:
         raise refuse("was not issued by this site, or was changed", certificate) from error
 
 
 def is_issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Whether `check_issued` accepts it."""
+    """Return whether `check_issued` accepts the certificate."""
     try:
         check_issued(certificate, issuer)
     except SecurityError:
@@ -157,10 +143,10 @@ def is_issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     return True
 
 
-def _own_key(certificate: x509.Certificate) -> bytes:
+def _subject_key(certificate: x509.Certificate) -> bytes:
     extension = certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
-    made = x509.SubjectKeyIdentifier.from_public_key(certificate.public_key())
-    return extension.value.digest if extension.value == made else b""
+    computed = x509.SubjectKeyIdentifier.from_public_key(certificate.public_key())
+    return extension.value.digest if extension.value == computed else b""
 
 
 def _issuer_key(certificate: x509.Certificate) -> bytes | None:
@@ -169,29 +155,32 @@ def _issuer_key(certificate: x509.Certificate) -> bytes | None:
 
 
 def check_profile(certificate: x509.Certificate, *, authority: bool) -> Name:
-    """The holder's name; refuses certificates that are not made as ours are.
+    """Check a certificate against mpidl's profile and return its holder's name.
 
-    Raises:
-        SecurityError: Extensions are missing, unknown or not critical; the name is malformed; the
-            certificate may issue others but should not, or the other way round.
+    Args:
+        authority: Whether the certificate must be an issuer's; if False, it must not be.
     """
     try:
-        extensions = {found.oid: found for found in certificate.extensions}
+        extensions = {extension.oid: extension for extension in certificate.extensions}
         key = certificate.public_key()
     except MALFORMED as error:
         raise refuse("is malformed", certificate) from error
     if certificate.version is not x509.Version.v3 or certificate.serial_number <= 0:
         raise refuse("is malformed", certificate)
-    if any(_CRITICAL.get(oid) is not found.critical for oid, found in extensions.items()):
+    if any(_CRITICAL.get(oid) is not extension.critical for oid, extension in extensions.items()):
         raise refuse("has an unknown extension, or one that should be critical", certificate)
     name = _holder(certificate, extensions)
     if (name.kind in ("site", "submit")) != authority:
-        use = "is not allowed to issue certificates" if authority else "is an issuer's own"
+        use = (
+            "is not allowed to issue certificates"
+            if authority
+            else "may only be used to issue certificates"
+        )
         raise refuse(use, certificate)
     if _value(extensions, ExtensionOID.BASIC_CONSTRAINTS) != basic_constraints(name):
-        raise refuse("has other basic constraints than its kind: it must not issue", certificate)
+        raise refuse("has the wrong basic constraints for its kind", certificate)
     if _value(extensions, ExtensionOID.KEY_USAGE) != key_usage(name, key):
-        raise refuse("has another key usage than its kind", certificate)
+        raise refuse("has the wrong key usage for its kind", certificate)
     required = set(_CRITICAL)
     if name.kind == "site":
         required -= {ExtensionOID.EXTENDED_KEY_USAGE, ExtensionOID.AUTHORITY_KEY_IDENTIFIER}
@@ -199,7 +188,7 @@ def check_profile(certificate: x509.Certificate, *, authority: bool) -> Name:
         raise refuse("lacks an extension, or has one too many", certificate)
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     if lifetime > RULES[name.kind].longest:
-        raise refuse(f"lives longer than a {name.kind} certificate may", certificate)
+        raise refuse(f"is valid for longer than a {name.kind} certificate may be", certificate)
     return name
 
 
@@ -211,25 +200,23 @@ def _value(extensions: Extensions, oid: x509.ObjectIdentifier) -> object:
 
 
 def holder(certificate: x509.Certificate) -> Name:
-    """Whom a certificate names, not validated.
-
-    Raises:
-        SecurityError: The name is malformed.
-    """
+    """Return the name in a certificate, without validating the certificate."""
     try:
-        return _holder(certificate, {found.oid: found for found in certificate.extensions})
+        return _holder(
+            certificate, {extension.oid: extension for extension in certificate.extensions}
+        )
     except MALFORMED as error:
         raise refuse("is malformed", certificate) from error
 
 
 def _holder(certificate: x509.Certificate, extensions: Extensions) -> Name:
-    """The one URI among the names; the distinguished name must say the same."""
-    found = _value(extensions, ExtensionOID.SUBJECT_ALTERNATIVE_NAME)
-    names = list(found) if isinstance(found, x509.SubjectAlternativeName) else []
+    """Parse the single URI among the alternative names; it must match the subject name."""
+    alternative = _value(extensions, ExtensionOID.SUBJECT_ALTERNATIVE_NAME)
+    names = list(alternative) if isinstance(alternative, x509.SubjectAlternativeName) else []
     uris = [each.value for each in names if isinstance(each, x509.UniformResourceIdentifier)]
     name = parse_uri(uris[0]) if len(uris) == 1 else None
     if name is None or certificate.subject != name.distinguished:
-        raise refuse("has no name of mpidl, or two that differ", certificate)
+        raise refuse("has no valid mpidl name, or two names that differ", certificate)
     hosts = [each for each in names if isinstance(each, x509.DNSName | x509.IPAddress)]
     serves = "server" in RULES[name.kind].purposes
     if len(names) != 1 + len(hosts) or (hosts and not serves):
@@ -238,11 +225,7 @@ def _holder(certificate: x509.Certificate, extensions: Extensions) -> Name:
 
 
 def check_time(certificate: x509.Certificate, at: datetime) -> None:
-    """Refuse a certificate outside its time.
-
-    Raises:
-        SecurityError: It is not valid at that time.
-    """
+    """Check that a certificate is valid at `at`, allowing for clock skew."""
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if at < start - SKEW:
         raise refuse(f"is not valid yet: it begins at {start:%Y-%m-%d %H:%M:%S} UTC", certificate)
@@ -252,36 +235,24 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
 
 
 def check_issuer(certificate: x509.Certificate, name: Name, above: Name) -> None:
-    """Refuse a certificate whose issuer may not issue for that name.
-
-    Raises:
-        SecurityError: It is of another site, or a job of somebody else, or not a job at all.
-    """
+    """Check that the issuer `above` may certify `name`: same site, and jobs only by submitters."""
     if name.site != above.site:
-        raise refuse(f"is of the site {name.site}, not of {above.site}", certificate)
+        raise refuse(f"belongs to the site {name.site}, not to {above.site}", certificate)
     if above.kind == "submit" and name.kind != "job":
         raise refuse("was issued by a submitter, who may issue for jobs only", certificate)
     if name.kind == "job" and (above.kind != "submit" or above.name != name.submitter):
-        raise refuse("is of a job, but was not issued by that job's submitter", certificate)
+        raise refuse("names a job, but was not issued by that job's submitter", certificate)
 
 
 def check_purpose(certificate: x509.Certificate, name: Name, purpose: Purpose) -> None:
-    """Refuse a purpose that a certificate or its kind does not have; issuers pass theirs on only.
-
-    Raises:
-        SecurityError: It may not be used so.
-    """
-    found = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    if PURPOSES[purpose] not in found or purpose not in RULES[name.kind].purposes:
+    """Check that both the certificate and its kind allow `purpose`. Applies to issuers too."""
+    usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    if PURPOSES[purpose] not in usages or purpose not in RULES[name.kind].purposes:
         raise refuse(f"is not for {purpose}", certificate)
 
 
 def check_key(certificate: x509.Certificate, purpose: Purpose) -> None:
-    """Refuse a certificate whose key cannot do what its purpose asks.
-
-    Raises:
-        SecurityError: The key is of another kind.
-    """
+    """Check that the type of a certificate's key suits `purpose`."""
     key = certificate.public_key()
     if purpose == "seal":
         fits = isinstance(key, X25519PublicKey)
@@ -292,5 +263,5 @@ def check_key(certificate: x509.Certificate, purpose: Purpose) -> None:
 
 
 def is_p256(key: object) -> bool:
-    """Whether a public key is one of ECDSA on the curve P-256."""
+    """Return whether `key` is an ECDSA P-256 public key."""
     return isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1)

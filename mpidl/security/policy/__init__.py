@@ -1,4 +1,4 @@
-"""Who may do what: the site's policy, and tokens for clients."""
+"""Authorization: the site's access policy, and bearer tokens for clients."""
 
 from mpidl.former import provide_submodule_names
 

@@ -1,7 +1,8 @@
-"""Where identity meets policy: may this process do that? Also, trust that follows the site's files.
+"""Signs, loads and applies the site's policy (policy.toml and policy.toml.sig).
 
-Who holds plain data and keys is not stopped by a check in a process of their own: what a policy
-refuses must also be sealed, or behind a server.
+The policy is signed with the root key; an unsigned, modified or rolled-back policy is rejected. A
+check inside a user's process cannot stop someone who can read the plaintext, so data that the
+policy denies must also be encrypted or be available only through a server.
 """
 
 from __future__ import annotations
@@ -32,11 +33,7 @@ RESIGN = "find out who changed it; then sign it with 'mpidl policy sign'"
 
 
 class PolicyStatement(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What is signed of a policy.
-
-    Attributes:
-        sha256: The digest of the policy's file, in hexadecimal.
-    """
+    """The signed payload for a policy; `sha256` is the hexadecimal digest of its file."""
 
     sha256: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
     site: Annotated[str, msgspec.Meta(max_length=64)]
@@ -44,23 +41,19 @@ class PolicyStatement(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 def policy_file() -> Path:
-    """The site's policy."""
     return site_folder() / "policy.toml"
 
 
 def signature_file(path: Path) -> Path:
-    """Where the signature of a policy is."""
     return path.with_name(f"{path.name}.sig")
 
 
 def sign_policy(path: Path, authority: Authority) -> Policy:
-    """Sign a policy.
+    """Validate a policy file and write its signature.
 
     Raises:
-        ConfigError: It is malformed.
-        SecurityError: It is of another site, or others could change it.
-        DataError: It cannot be read.
-        OSError: Its signature cannot be written.
+        ConfigError: The policy is malformed.
+        SecurityError: The policy belongs to another site, or is writable by others.
     """
     content = read_public(path, MOST_BYTES)
     policy = parse_policy(content, str(path))
@@ -71,15 +64,11 @@ def sign_policy(path: Path, authority: Authority) -> Policy:
 
 
 def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
-    """The site's policy.
-
-    Args:
-        path: The file of the policy; None: policy.toml in the site's folder.
+    """Read and verify a policy, by default policy.toml in the site's folder.
 
     Raises:
-        ConfigError: It is malformed.
-        SecurityError: It is not the one that the site has signed last.
-        DataError: A file cannot be read.
+        ConfigError: The policy is malformed.
+        SecurityError: The policy is unsigned, modified or rolled back.
     """
     path = path or policy_file()
     content = read_public(path, MOST_BYTES)
@@ -90,7 +79,7 @@ def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
         )
     message = jws.parse(read_public(signature, jws.MOST_BYTES), TYPE, signature)
     key = trust.root.public_key()
-    assert isinstance(key, Ed25519PublicKey)  # `SiteTrust.load` has seen to it
+    assert isinstance(key, Ed25519PublicKey)  # ensured by `SiteTrust.load`
     try:
         statement = msgspec.json.decode(message.verify(key), type=PolicyStatement)
     except UNDECODABLE as error:
@@ -111,32 +100,31 @@ def _statement(content: bytes, policy: Policy) -> PolicyStatement:
 def _check_site(policy: Policy, site: str, path: Path) -> None:
     if policy.rules.site != site:
         raise SecurityError(
-            f"is of the site {policy.rules.site}, not of {site}",
+            f"belongs to the site {policy.rules.site}, not to {site}",
             file=path,
             remedy="correct its 'site', or use the policy of this site",
         )
 
 
-# What a process shows that it is, by the kind of its identity
+# Kind of identity -> the certificate purpose with which it authenticates
 PURPOSE: dict[Kind, Purpose] = {
     "person": "login",
     "service": "login",
     "node": "server",
     "job": "job-rank",
 }
-PAUSE = 1.0  # seconds between looks at the site's files
+PAUSE = 1.0  # seconds between checks of the site's files
 
 
 def open_access(folder: Path, passphrase: bytes | None = None) -> Callable[..., Decision]:
-    """`Policy.require` for the holder of an identity: takes a right, and the object that it is for.
+    """Return `Policy.require` bound to the identity in `folder`; it takes a right and an object.
 
     Args:
-        passphrase: Decrypts its key; asked for if the key is encrypted and this is None.
+        passphrase: Passphrase of the key. If None and the key is encrypted, it is prompted for.
 
     Raises:
-        SecurityError: The identity is not valid, or the policy is not the site's.
-        ConfigError: It may stand for nobody; or the policy is malformed.
-        DataError: A file cannot be read.
+        SecurityError: The identity or the policy's signature is invalid.
+        ConfigError: This kind of identity cannot be a subject, or the policy is malformed.
     """
     identity = load_identity(folder, passphrase)
     if identity.kind not in PURPOSE:
@@ -151,45 +139,42 @@ def open_access(folder: Path, passphrase: bytes | None = None) -> Callable[..., 
 
 
 class SiteFiles:
-    """The site's trust and policy as they are now: a server reads them again when they change.
+    """The site's trust anchors and policy, reloaded by a server whenever their files change.
 
-    A change that is not valid raises at each look until it is mended: nothing is answered from
-    what was valid before.
+    It fails closed: after an invalid change, every call raises until the files are fixed.
 
     Args:
-        clock: Returns seconds that never go back.
+        clock: A monotonic clock in seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._looked = -PAUSE
+        self._checked_at = -PAUSE
         self._state: object = None
-        self._found: tuple[SiteTrust, Policy] | None = None
+        self._loaded: tuple[SiteTrust, Policy] | None = None
 
     def load(self) -> tuple[SiteTrust, Policy]:
-        """Trust and policy; looks at the files once a second at most.
+        """Return the trust anchors and the policy, checking the files at most once a second.
 
         Raises:
-            SecurityError: They are not the site's, or older than others that were seen.
-            ConfigError: The policy is malformed.
-            DataError: They cannot be read.
+            MpidlError: A file is unreadable, malformed, not signed by the site, or rolled back.
         """
         with self._lock:
-            if self._found is not None and self._clock() - self._looked < PAUSE:
-                return self._found
+            if self._loaded is not None and self._clock() - self._checked_at < PAUSE:
+                return self._loaded
             state = _state()
-            if self._found is None or state != self._state:
-                self._found = None
+            if self._loaded is None or state != self._state:
+                self._loaded = None
                 trust = SiteTrust.load()
-                self._found = trust, load_policy(trust)
+                self._loaded = trust, load_policy(trust)
                 self._state = state
-            self._looked = self._clock()
-            return self._found
+            self._checked_at = self._clock()
+            return self._loaded
 
 
 def _state() -> object:
-    """What changes when a file of the site does."""
+    """Return a value that changes whenever one of the site's files changes."""
     policy = policy_file()
     files = [
         site_folder() / "root.pem",
@@ -202,12 +187,12 @@ def _state() -> object:
 
 
 def file_states(paths: Sequence[Path]) -> list[tuple[int, ...]]:
-    """What tells one state of files from another, also where some are missing."""
+    """Return the inode, size, modification time and mode of each file, or its error number."""
     states: list[tuple[int, ...]] = []
     for path in paths:
         try:
-            found = path.stat()
-            states.append((found.st_ino, found.st_size, found.st_mtime_ns, found.st_mode))
+            status = path.stat()
+            states.append((status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode))
         except OSError as error:
             states.append((error.errno or 0, 0, 0, 0))
     return states

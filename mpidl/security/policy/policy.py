@@ -1,22 +1,24 @@
-"""Who may do what: one TOML file of roles and grants, signed by the site; what it does not allow is
-refused.
+"""Role-based access control: a signed TOML file of roles and grants that denies by default.
 
     version = 3                         # grows with each change
     site = "cluster.example.org"
 
-    [roles.annotator]                   # beside the usual ones, see ROLES
+    [roles.annotator]                   # in addition to the built-in ROLES
     rights = ["read /project/ct/**", "infer segment-*"]
 
     [[grants]]
     role = "researcher"
     subjects = ["person:ada", "job:*"]  # kind:name
     submitters = ["ada"]                # of jobs
-    data = ["/project/ct/**"]           # narrows the role's own
+    data = ["/project/ct/**"]           # narrows the role's patterns
     days = ["mon", "tue"]               # in UTC
     hours = "08:00-18:00"
 
 Subjects are those that `SiteTrust.verify` and `TokenVerifier.verify` return. A token has a role if
-it is limited to that role and a grant gives that role to it.
+it lists that role and a grant gives the role to the token's subject.
+
+A dataset is named by the resolved absolute path of its folder (`data_object`), a model by its name.
+In patterns, `*` matches any characters but '/', and a `**` component matches zero or more folders.
 """
 
 from __future__ import annotations
@@ -42,14 +44,10 @@ _SPECIAL = set("*?[]\\")
 
 
 def check_object(name: str) -> str:
-    """An object's name, if it has one spelling only.
-
-    Raises:
-        SecurityError: It has parts such as "..", or signs that are no letters.
-    """
+    """Return a dataset or model name. Raises SecurityError unless it is in canonical form."""
     if not _is_plain(name) or _SPECIAL & set(name):
         raise SecurityError(
-            f"{name[:100]!r} is no name of a data set or a model",
+            f"{name[:100]!r} is not a valid dataset or model name",
             where="policy",
             remedy="name it without '..', '//', '*', backslashes and control characters",
         )
@@ -57,21 +55,21 @@ def check_object(name: str) -> str:
 
 
 def check_pattern(pattern: str, where: str) -> str:
-    """A pattern, if it has one spelling only."""
+    """Return a pattern of names. Raises ConfigError unless it is in canonical form."""
     parts = pattern.split("/")
     stars = any("**" in part and part != "**" for part in parts) or "**/**" in pattern
     if not _is_plain(pattern) or (_SPECIAL - {"*"}) & set(pattern) or stars:
         raise ConfigError(
-            f"{pattern[:100]!r} is no pattern of data sets or models",
+            f"{pattern[:100]!r} is not a valid pattern of datasets or models",
             where=where,
-            remedy="write '*' for any letters and '/**' for all folders below; no '..', '//', "
+            remedy="write '*' for any characters and '/**' for all folders below; no '..', '//', "
             "'?', '[', backslashes and control characters",
         )
     return pattern
 
 
 def _is_plain(text: str) -> bool:
-    """Whether a name or pattern has no other spelling."""
+    """Return whether a name or pattern is canonical: printable NFC without ".", ".." or "//"."""
     parts = text.removeprefix("/").split("/")
     return (
         0 < len(text) <= LONGEST
@@ -83,7 +81,7 @@ def _is_plain(text: str) -> bool:
 
 
 def matches(pattern: str, name: str) -> bool:
-    """Whether a checked name is among those of a checked pattern."""
+    """Return whether a validated name matches a validated pattern."""
     parts = name.split("/")
     # reached[n]: the pattern's parts so far match the first n parts of the name
     reached = [True] + [False] * len(parts)
@@ -100,17 +98,12 @@ def matches(pattern: str, name: str) -> bool:
 
 
 def _is_like(part: str, want: str) -> bool:
-    """Whether one part of a name matches; the part before a leading '/' is empty, and only that."""
+    """Match one path component. The empty component before a leading '/' matches only itself."""
     return bool(part) == bool(want) and fnmatch.fnmatchcase(part, want)
 
 
 def data_object(folder: Path) -> str:
-    """The name of a data set: the path of its folder, with links resolved.
-
-    Raises:
-        SecurityError: The path cannot be a name.
-        DataError: There is no such folder.
-    """
+    """Return the policy name of an existing dataset: its absolute path with links resolved."""
     try:
         return check_object(str(folder.resolve(strict=True)))
     except OSError as error:
@@ -128,7 +121,7 @@ OBJECTS: dict[str, Literal["data", "models"]] = {
     "load": "models",
 }
 SUBJECTS = ("person", "service", "node", "job", "token")
-# What roles may do where the file does not define them; a grant narrows data and models
+# Built-in roles, used unless the file redefines them. A grant can narrow their data and models.
 ROLES: dict[str, tuple[str, ...]] = {
     "admin": tuple(f"{right} **" if right in OBJECTS else right for right in RIGHTS),
     "operator": ("load **", "infer **", "metrics", "audit"),
@@ -153,29 +146,25 @@ Some = msgspec.Meta(min_length=1, max_length=1024)
 
 
 class Role(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A role.
-
-    Attributes:
-        rights: Each a right and, for those with objects, a pattern: "train", "read /project/**".
-    """
+    """A named set of rights, such as "train" or "read /project/**"."""
 
     rights: Annotated[tuple[Text, ...], Some]
 
 
 class Grant(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Gives a role to subjects, under conditions that must all hold.
+    """Gives a role to subjects if all its conditions hold.
 
     Attributes:
-        subjects: Who gets the role, as "kind:name"; `*` stands for any letters of a name.
-        data: Patterns of data sets; empty: those of the role.
-        models: Patterns of models; empty: those of the role.
-        sites: The sites whose subjects are meant; empty: the policy's own.
-        submitters: Who must have submitted a job (`*` for any letters); empty: anybody.
-        issuers: Who must have signed a token, such as "service:portal"; empty: anybody who may.
-        since: The first moment of the grant, with time zone.
-        until: The end of the grant, with time zone; that moment is excluded.
-        days: Days of the week, in UTC; empty: all.
-        hours: "08:00-18:00", in UTC, the end excluded; over midnight where the end is earlier.
+        subjects: Patterns "kind:name" of who gets the role; `*` matches any characters.
+        data: Patterns that narrow the role's datasets; empty: no further restriction.
+        models: Patterns that narrow the role's models; empty: no further restriction.
+        sites: Sites that the subjects may belong to; empty: the policy's site.
+        submitters: Patterns of who must have submitted a job; empty: anyone.
+        issuers: Who must have signed a token, such as "service:portal"; empty: any valid signer.
+        since: Start of the grant, with time zone.
+        until: End of the grant (exclusive), with time zone.
+        days: Days of the week in UTC; empty: every day.
+        hours: Time of day in UTC, such as "08:00-18:00" (end exclusive). May wrap past midnight.
     """
 
     role: Word
@@ -192,13 +181,11 @@ class Grant(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tru
 
 
 class Rules(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The file.
+    """The contents of policy.toml.
 
     Attributes:
-        version: Grows with each change; an older one is refused where a newer one was seen.
-        site: The site that the policy is for.
-        roles: Roles of one's own; one of the usual names replaces that role.
-        grants: Which subjects have which role.
+        version: Must increase with each change; an older version than one already seen is rejected.
+        roles: Custom roles. A role with a built-in name replaces the built-in role.
     """
 
     version: Annotated[int, msgspec.Meta(ge=1, le=1 << 53)]
@@ -209,12 +196,11 @@ class Rules(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 @dataclass(frozen=True)
 class Decision:
-    """What a policy says.
+    """The result of a policy check.
 
     Attributes:
-        subject: The subject that the decision is about.
-        object: The data set or model; empty for rights without objects.
-        reason: The grant that allows it, or what lacks of each that comes close.
+        object: The dataset or model; empty for rights without an object.
+        reason: The grant that allows the action, or why each grant for this subject does not.
     """
 
     allowed: bool
@@ -224,7 +210,6 @@ class Decision:
     reason: str
 
     def __str__(self) -> str:
-        """For people and records."""
         verdict = "may" if self.allowed else "may not"
         what = f"{self.right} {self.object}".rstrip()
         return f"{self.subject} {verdict} {what}: {self.reason}"
@@ -232,10 +217,10 @@ class Decision:
 
 @dataclass(frozen=True)
 class Policy:
-    """A policy that was parsed and checked.
+    """A parsed and validated policy.
 
     Attributes:
-        roles: All roles: name -> right -> patterns of objects ("" for rights without).
+        roles: Role name -> right -> object patterns ("" for rights without an object).
     """
 
     rules: Rules
@@ -244,17 +229,17 @@ class Policy:
     def check(
         self, subject: Subject, right: str, object: str = "", at: datetime | None = None
     ) -> Decision:
-        """Whether a subject may do something, and why.
+        """Decide whether a subject has a right, and give the reason.
 
         Args:
-            subject: As `SiteTrust.verify` or `TokenVerifier.verify` returned it.
-            right: The right that is needed, one of `RIGHTS`.
-            object: The data set or model, for rights that have one.
-            at: When, with time zone (default: now).
+            subject: The result of `SiteTrust.verify` or `TokenVerifier.verify`.
+            right: One of `RIGHTS`.
+            object: The dataset or model, for rights that have an object.
+            at: Timezone-aware time of the action; by default now.
 
         Raises:
-            ConfigError: There is no such right, or it lacks an object, or has one too many.
-            SecurityError: The object is no name.
+            ConfigError: The right is unknown, or `object` is missing or not expected.
+            SecurityError: `object` is not a canonical name.
         """
         known = check_right(right, bool(object))
         if object:
@@ -272,11 +257,7 @@ class Policy:
     def require(
         self, subject: Subject, right: str, object: str = "", at: datetime | None = None
     ) -> Decision:
-        """As `check`, but what is not allowed is an error.
-
-        Raises:
-            SecurityError: It is not allowed.
-        """
+        """Like `check`, but raise SecurityError if the action is denied."""
         decision = self.check(subject, right, object, at)
         if not decision.allowed:
             raise SecurityError(
@@ -289,14 +270,14 @@ class Policy:
     def _lacks(
         self, grant: Grant, subject: Subject, right: Right, object: str, at: datetime
     ) -> str | None:
-        """None where a grant allows it; else why not, empty where it is of other subjects."""
+        """Return None if a grant allows the action, "" if it is for others, else a reason."""
         if not any(is_subject(pattern, subject) for pattern in grant.subjects):
             return ""
-        found = self.roles[grant.role].get(right)
-        if found is None:
+        granted = self.roles[grant.role].get(right)
+        if granted is None:
             return f"the role has no right {right!r}"
         narrowed = getattr(grant, OBJECTS[right]) if object else ()
-        for patterns in (found, narrowed or found):
+        for patterns in (granted, narrowed or granted):
             if object and not any(matches(pattern, object) for pattern in patterns):
                 return f"{object} is not among {', '.join(patterns[:MOST_NEAR])}"
         return _unmet(grant, subject, self.rules.site, at)
@@ -306,11 +287,7 @@ MOST_NEAR = 8  # grants or patterns that an explanation names
 
 
 def check_right(right: str, has_object: bool) -> Right:
-    """A right by name.
-
-    Raises:
-        ConfigError: There is none, or it lacks an object, or has one too many.
-    """
+    """Return `right` as a `Right`; raise ConfigError if unknown or if `has_object` is wrong."""
     known = next((each for each in RIGHTS if each == right), None)
     if known is None:
         raise ConfigError(f"there is no right {right[:80]!r}", remedy=nearest(right, RIGHTS))
@@ -322,16 +299,16 @@ def check_right(right: str, has_object: bool) -> Right:
 
 
 def is_subject(pattern: str, subject: Subject) -> bool:
-    """Whether a checked pattern "kind:name" is of a subject."""
+    """Return whether a subject matches a validated "kind:name" pattern."""
     kind, _, name = pattern.partition(":")
     return kind == subject.kind and fnmatch.fnmatchcase(subject.name, name)
 
 
 def _unmet(grant: Grant, subject: Subject, site: str, at: datetime) -> str | None:
-    """The first condition of a grant that does not hold."""
+    """Describe the first condition of a grant that does not hold, or return None."""
     when = at.astimezone(UTC)
     if subject.site not in (grant.sites or (site,)):
-        return f"the subject is of the site {subject.site}"
+        return f"the subject belongs to the site {subject.site}"
     if subject.kind == "token" and grant.role not in subject.roles:
         return "the token is not for that role"
     if not _listed(subject.submitter, grant.submitters):
@@ -343,9 +320,9 @@ def _unmet(grant: Grant, subject: Subject, site: str, at: datetime) -> str | Non
     if grant.until is not None and when >= grant.until:
         return f"it ended at {grant.until}"
     if grant.days and DAYS[when.weekday()] not in grant.days:
-        return f"it holds on {', '.join(grant.days)}"
+        return f"it applies on {', '.join(grant.days)}"
     if grant.hours and not _within(grant.hours, f"{when:%H:%M}"):
-        return f"it holds from {grant.hours} UTC"
+        return f"it applies from {grant.hours} UTC"
     return None
 
 
@@ -359,11 +336,7 @@ def _within(hours: str, now: str) -> bool:
 
 
 def parse_policy(content: bytes, where: str) -> Policy:
-    """A policy from its file.
-
-    Raises:
-        ConfigError: It is malformed, or names what does not exist.
-    """
+    """Parse a policy file. Raises ConfigError if it is malformed or uses unknown names."""
     try:
         if len(content) > MOST_BYTES:
             raise ValueError(f"it has more than {MOST_BYTES} bytes")
@@ -373,12 +346,14 @@ def parse_policy(content: bytes, where: str) -> Policy:
             ": ".join(reversed(at_place(error))), file=where, remedy=DOCUMENTS
         ) from error
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"is no policy: {error}", file=where, remedy=DOCUMENTS) from error
-    texts = {name: role.rights for name, role in rules.roles.items()}
+        raise ConfigError(
+            f"is not a valid policy: {error}", file=where, remedy=DOCUMENTS
+        ) from error
+    entries = {name: role.rights for name, role in rules.roles.items()}
     try:
         roles = {
-            name: _rights(texts, f"{where}, roles.{name}")
-            for name, texts in (ROLES | texts).items()
+            name: _rights(entries, f"{where}, roles.{name}")
+            for name, entries in (ROLES | entries).items()
         }
         for number, grant in enumerate(rules.grants, 1):
             _check_grant(grant, roles, f"{where}, grants, number {number}")
@@ -387,10 +362,10 @@ def parse_policy(content: bytes, where: str) -> Policy:
     return Policy(rules, roles)
 
 
-def _rights(texts: tuple[str, ...], where: str) -> dict[Right, tuple[str, ...]]:
-    """Rights and the patterns of their objects, from "right pattern"."""
-    found: dict[Right, tuple[str, ...]] = {}
-    for text in texts:
+def _rights(entries: tuple[str, ...], where: str) -> dict[Right, tuple[str, ...]]:
+    """Parse "right pattern" strings into the object patterns of each right."""
+    rights: dict[Right, tuple[str, ...]] = {}
+    for text in entries:
         word, _, pattern = text.partition(" ")
         try:
             right = check_right(word, bool(pattern))
@@ -398,8 +373,8 @@ def _rights(texts: tuple[str, ...], where: str) -> dict[Right, tuple[str, ...]]:
             raise error.replace(where=where) from error
         if pattern:
             check_pattern(pattern, where)
-        found[right] = (*found.get(right, ()), pattern)
-    return found
+        rights[right] = (*rights.get(right, ()), pattern)
+    return rights
 
 
 def _check_grant(grant: Grant, roles: dict[str, Any], where: str) -> None:
@@ -414,7 +389,7 @@ def _check_grant(grant: Grant, roles: dict[str, Any], where: str) -> None:
             raise ConfigError(
                 f"{pattern[:80]!r} matches no possible subject",
                 where=where,
-                remedy="write names in small letters, '*' for any letters",
+                remedy="write names in lowercase, with '*' for any characters",
             )
     if grant.since is not None and grant.until is not None and grant.since >= grant.until:
         raise ConfigError("ends before it begins", where=where, remedy="correct since or until")

@@ -1,9 +1,8 @@
-"""Short-lived tokens for clients of a server: JSON Web Tokens (RFC 7519), signed with Ed25519.
+"""Short-lived bearer tokens for server clients: JSON Web Tokens (RFC 7519) signed with Ed25519.
 
-A token names a subject, the one audience that it is for, roles to which it is limited, and a short
-time. Its signer's certificates travel in it and must be for "tokens"; so a certificate of a person
-or a job makes none. A token's identifier is a number as those of certificates, so that the site's
-list of revoked certificates revokes tokens too. Which rights a role has is said by the policy.
+A token names a subject, one audience, the roles it is limited to, and an expiry time. It embeds the
+signer's certificate chain, which must have the purpose "tokens". A token's id has the form of a
+certificate serial number, so the site's revocation list can revoke tokens too.
 """
 
 from __future__ import annotations
@@ -35,16 +34,16 @@ Seconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
 
 
 class Claims(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What a token says; all of it is required.
+    """The claims of a token; all are required.
 
     Attributes:
-        iss: The signer, as "service:portal".
+        iss: The signer, such as "service:portal".
         sub: The name of the token's holder.
-        aud: The server that it is for.
+        aud: The name of the server that accepts the token.
         roles: The roles that the token is limited to.
-        iat: When it was made, in seconds since 1970.
-        exp: Until when it is valid.
-        jti: The number of the token, 40 hexadecimal digits.
+        iat: Time of issue, in Unix seconds.
+        exp: Time of expiry, in Unix seconds.
+        jti: The token's id, 40 hexadecimal digits.
     """
 
     iss: Annotated[str, msgspec.Meta(max_length=128)]
@@ -64,17 +63,16 @@ def make_token(
     lifetime: timedelta,
     at: datetime | None = None,
 ) -> str:
-    """Make a token.
+    """Create and sign a token.
 
     Args:
-        signer: Who vouches for it; its certificate must be for "tokens", which verifiers check.
-        audience: The one server that it is for.
-        roles: The roles that the token is limited to.
-        lifetime: How long the token is valid from `at` on, 1 second to 24 hours.
-        at: The time, with time zone; None: now.
+        signer: The signing identity. Verifiers require its certificate to be for "tokens".
+        audience: The name of the server that accepts the token.
+        lifetime: Validity from `at`, between 1 second and 24 hours.
+        at: Timezone-aware time of issue; by default now.
 
     Raises:
-        ConfigError: A name, a role or the lifetime is impossible.
+        ConfigError: A name, a role or the lifetime is invalid.
     """
     start = int((at or datetime.now(UTC)).timestamp())
     if not timedelta(seconds=1) <= lifetime <= LONGEST:
@@ -94,19 +92,15 @@ def make_token(
         content = msgspec.json.encode(msgspec.convert(claims, Claims))
     except msgspec.ValidationError as error:
         raise ConfigError(
-            f"no such token is possible: {error}",
-            remedy="use small letters, digits, '.', '-', '_' in names, and 1 to 16 roles",
+            f"invalid token claims: {error}",
+            remedy="use lowercase letters, digits, '.', '-', '_' in names, and 1 to 16 roles",
         ) from error
     return jws.sign(TYPE, content, signer.key, signer.chain)
 
 
 @dataclass(frozen=True)
 class Known:
-    """A token that was accepted once.
-
-    Attributes:
-        until: When the first of its signer's certificates expires.
-    """
+    """A cached valid token. `until` is the earliest expiry in its signer's chain."""
 
     subject: Subject
     claims: Claims
@@ -115,14 +109,14 @@ class Known:
 
 @dataclass(frozen=True)
 class TokenVerifier:
-    """Tells whom tokens name; make a new one for a new `SiteTrust`.
+    """Verifies tokens. Create a new verifier whenever the `SiteTrust` changes.
 
-    A client sends its token with every request, so that those that were accepted are kept: then
-    only time can make them invalid.
+    Clients send their token with every request, so valid tokens are cached and only their times are
+    checked again.
 
     Attributes:
         audience: The name of this server.
-        known: Accepted tokens, by their text.
+        known: The cache, keyed by the encoded token.
     """
 
     trust: SiteTrust
@@ -130,31 +124,27 @@ class TokenVerifier:
     known: dict[str | bytes, Known] = field(default_factory=dict, repr=False, compare=False)
 
     def verify(self, text: str | bytes, at: datetime | None = None) -> Subject:
-        """Whom a token names.
-
-        Args:
-            text: The token as it came; it may hold anything.
-            at: The time, with time zone; None: now.
+        """Verify an untrusted token at time `at` (default: now) and return its subject.
 
         Raises:
-            SecurityError: It is not valid. A server answers all reasons with the same words.
+            SecurityError: The token is invalid. A server must not reveal the reason to the client.
         """
         now = at or datetime.now(UTC)
-        found = self.known.get(text)
-        if found is None or now > found.until or now > self.trust.revocations.until:
-            found = self._verify(text, now)
+        entry = self.known.get(text)
+        if entry is None or now > entry.until or now > self.trust.revocations.until:
+            entry = self._verify(text, now)
             if len(self.known) >= MOST_KNOWN:
                 self.known.clear()
-            self.known[text] = found
-        _check_time(found.claims, now)
-        return found.subject
+            self.known[text] = entry
+        _check_time(entry.claims, now)
+        return entry.subject
 
     def _verify(self, text: str | bytes, now: datetime) -> Known:
         message = jws.parse(text, TYPE, WHERE)
         chain = message.chain()
         signer = self.trust.verify(chain, "tokens", now=now)
         key = chain[0].public_key()
-        assert isinstance(key, Ed25519PublicKey)  # `SiteTrust.verify` has seen to it
+        assert isinstance(key, Ed25519PublicKey)  # ensured by `SiteTrust.verify`
         try:
             claims = msgspec.json.decode(message.verify(key), type=Claims)
         except UNDECODABLE as error:

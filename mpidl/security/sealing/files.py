@@ -1,4 +1,4 @@
-"""Seals, opens and re-wraps files of any kind."""
+"""Encrypts and decrypts whole files, and changes their recipients."""
 
 from __future__ import annotations
 
@@ -20,18 +20,11 @@ from mpidl.security.sealing.reader import READ_BYTES, SealedFile, open_header
 from mpidl.security.sealing.writer import SealedWriter
 from mpidl.storage.sealed import is_sealed
 
-JOURNAL = ".rewrap"  # a new header beside its file, until it is in place
+JOURNAL = ".rewrap"  # suffix of the file that holds a new header during `rewrap`
 
 
 def seal_file(path: Path, target: Path, envelope: SealingKey) -> None:
-    """Write a sealed copy of a file, or of one that is sealed already.
-
-    Args:
-        target: The file to write; it may be the same.
-
-    Raises:
-        DataError: A file cannot be read or written.
-    """
+    """Write an encrypted copy of a plaintext or encrypted file. `target` may equal `path`."""
     with writing(target), write_atomically(target) as partial:
         if is_sealed(path):
             with reading(path), SealedFile(path) as file:
@@ -56,11 +49,11 @@ def write_encrypted(pieces: Iterable[Any], path: Path, envelope: SealingKey) -> 
 
 
 def unseal_file(path: Path, target: Path) -> None:
-    """Write the plaintext of a sealed file; for the user alone (mode 600).
+    """Write the plaintext of an encrypted file to `target`, with mode 0600.
 
     Raises:
-        DataError: A file cannot be read or written, or is not sealed.
-        SecurityError: It is sealed for others.
+        DataError: A file cannot be read or written, or `path` is not encrypted.
+        SecurityError: No available key decrypts the file.
     """
     with writing(target), write_atomically(target) as partial, reading(path):
         partial.unlink(missing_ok=True)
@@ -71,43 +64,37 @@ def unseal_file(path: Path, target: Path) -> None:
 
 
 def check_file(path: Path) -> None:
-    """Authenticate every segment.
-
-    Raises:
-        DataError: One is not what was sealed.
-    """
+    """Authenticate every segment of an encrypted file. Raises DataError if any is damaged."""
     with reading(path), SealedFile(path) as file:
         for _ in file.pieces():
             pass
 
 
 def recipients(path: Path) -> tuple[str, ...]:
-    """Names of who can open a sealed file; no key is needed to tell.
-
-    Raises:
-        DataError: It is damaged, or cannot be read.
-    """
+    """Return the recipient names in an encrypted file's header. No key is needed."""
     with reading(path), open(path, "rb") as file:
-        return tuple(one.name for one in decode_header(file.read(ROOM), path).recipients)
+        return tuple(
+            recipient.name for recipient in decode_header(file.read(ROOM), path).recipients
+        )
 
 
 def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -> tuple[str, ...]:
-    """Change who can open a file, without a touch of its data.
+    """Change the recipients of an encrypted file by rewriting only its header.
 
-    The new header is kept beside the file until it is in place: a job that is killed leaves a file
-    that `rewrap` completes.
+    The new header is first written to a journal file, so that another call can complete an
+    interrupted change.
 
     Args:
-        path: A sealed file that this process can open.
+        path: An encrypted file that this process can decrypt.
         add: Names of new recipients, see `find_recipient`.
-        remove: Names, also of who is no recipient (any more).
+        remove: Names to remove; names that are not recipients are ignored.
 
     Returns:
-        The names of its recipients.
+        The names of the file's recipients after the change.
 
     Raises:
-        SecurityError: This process cannot open it, who is added is unknown, or nobody is left.
-        DataError: It is damaged, or cannot be written.
+        SecurityError: No key decrypts the file, a new name is unknown, or no recipient is left.
+        DataError: The file is damaged or cannot be written.
     """
     journal = path.with_name(path.name + JOURNAL)
     _detach(path)
@@ -129,7 +116,7 @@ def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -
             write_file(journal, encoded + keys.mac(encoded))
             _complete(handle, path, journal)
             keyring().remember_generation(changed, path)
-        return tuple(one.name for one in changed.recipients)
+        return tuple(recipient.name for recipient in changed.recipients)
     finally:
         os.close(handle)
 
@@ -146,16 +133,16 @@ def _detach(path: Path) -> None:
 def encrypt_anew(
     path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()
 ) -> tuple[str, ...]:
-    """As `rewrap`, under a new data key: the whole file is encrypted anew, and replaced."""
+    """Like `rewrap`, but re-encrypt and replace the whole file under a new data key."""
     with reading(path), SealedFile(path) as file:
-        held = file.header.recipients
-    envelope = rewrapped(held, [find_recipient(name) for name in add], remove)
+        current = file.header.recipients
+    envelope = rewrapped(current, [find_recipient(name) for name in add], remove)
     seal_file(path, path, envelope)
-    return tuple(one.name for one in envelope.recipients)
+    return tuple(recipient.name for recipient in envelope.recipients)
 
 
 def _complete(handle: int, path: Path, journal: Path) -> None:
-    """Put a header that is kept beside the file in its place, if there is one of this file."""
+    """Copy the header from the journal into the file, if a journal exists, and delete it."""
     try:
         with open(journal, "rb") as file:
             stored = file.read(ROOM + 1)
@@ -164,13 +151,13 @@ def _complete(handle: int, path: Path, journal: Path) -> None:
     new, _ = open_header(stored, journal)
     times = os.fstat(handle)
     others = new.stored != times.st_size
-    with suppress(DataError):  # of a header that was half replaced
+    with suppress(DataError):  # the file's header may be half overwritten
         others |= open_header(os.pread(handle, ROOM, 0), path)[0].identity != new.identity
     if others:
         raise DataError("belongs to another file", file=journal, remedy="remove it")
     os.pwrite(handle, stored, 0)
     os.fsync(handle)
-    # The content is as it was: jobs that read the file go on
+    # The content is unchanged: restore the mtime so that jobs reading the file continue
     os.utime(handle, ns=(times.st_atime_ns, times.st_mtime_ns))
     journal.unlink()
 

@@ -1,14 +1,13 @@
-"""The format of a sealed file: a header of fixed room, then segments that are encrypted apart.
+"""The "sealed" format for encrypted files: a fixed-size header, then separately encrypted segments.
 
     magic (8 bytes), length of the header's record (4 bytes, little endian), the record (msgpack),
     zeros up to `ROOM` - 32, HMAC-SHA256 of all before it
     segment 0, segment 1, ...: each ciphertext of `segment` bytes (the last one fewer) and a tag
 
-Segments are those of streaming AES-GCM-HKDF (Google's Tink): the key is derived from the data key
+Segments follow streaming AES-GCM-HKDF from Google's Tink: the key is derived from the data key
 and a salt; a nonce is a prefix, the number of the segment and whether it is the last one; the
-associated data are the identity of the file. Hence a segment fits at its own place of its own file
-only. A segment that was written twice has a prefix of its own, listed in the header: no nonce is
-used twice.
+associated data are the identity of the file. A segment therefore cannot be moved within or between
+files. A segment that is rewritten gets a new prefix, listed in the header, so no nonce is reused.
 
 The data key is wrapped by a key-encryption key (AES key wrap, RFC 3394), and that one for each
 recipient (HPKE, RFC 9180: X25519, HKDF-SHA256, AES-256-GCM). The header's HMAC has a key that is
@@ -28,25 +27,25 @@ from mpidl.storage.sealed import MAGIC as MAGIC
 from mpidl.storage.sealed import ROOM as ROOM
 
 TAG, MAC, PREFIX = 16, 32, 7  # bytes
-SEGMENT = 16 << 10  # bytes of plaintext: small reads decrypt little that nobody asked for
+SEGMENT = 16 << 10  # bytes of plaintext: small segments keep small reads cheap
 MOST_RECIPIENTS = 32
 MOST_REWRITTEN = 512  # segments
 LARGEST = (1 << 32) * SEGMENT - 1  # a nonce has four bytes for the number of a segment
 _HEAD = struct.Struct("<8sI")
 _NUMBER = struct.Struct(">IB")
-_REMEDY = "copy the file again from where it was sealed"
+_REMEDY = "copy the file again from its source"
 
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.@+-]{1,64}\Z")]
 
 
 class Wrapped(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The key-encryption key for one recipient.
+    """The key-encryption key, wrapped for one recipient.
 
     Attributes:
-        name: The recipient's name, shown to people.
+        name: The recipient's name, for display only.
         key: The recipient's X25519 public key.
-        sealed: The key-encryption key, encrypted by HPKE: 80 bytes.
+        sealed: The key-encryption key, encrypted with HPKE (80 bytes).
     """
 
     name: Name
@@ -62,19 +61,18 @@ class Rewritten(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What a sealed file says of itself.
+    """The header of an encrypted file.
 
     Attributes:
-        cipher: The cipher that encrypts the segments.
-        segment: Bytes of plaintext in each segment but the last.
-        size: Bytes of plaintext.
-        identity: 32 random bytes that tell this file from all others.
-        salt: 32 random bytes, from which the keys are derived with the data key.
+        segment: Plaintext bytes in each segment except the last.
+        size: Total plaintext size in bytes.
+        identity: A random 32-byte id of the file.
+        salt: 32 random bytes for deriving the file's keys from the data key.
         prefix: The first 7 bytes of each segment's nonce.
-        generation: Rises with each change of the recipients.
-        data_key: Wrapped by the key-encryption key.
-        recipients: The key-encryption key for each recipient.
-        rewritten: Segments with prefixes of their own.
+        generation: A counter that increases with each change of recipients.
+        data_key: The data key, wrapped by the key-encryption key.
+        recipients: The key-encryption key, wrapped for each recipient.
+        rewritten: The segments that use a different nonce prefix.
     """
 
     version: Literal[1] = 1
@@ -91,42 +89,39 @@ class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
     @property
     def segments(self) -> int:
-        """Their number; an empty file has none."""
+        """Return the number of segments, which is 0 for an empty file."""
         return -(-self.size // self.segment)
 
     @property
     def stored(self) -> int:
-        """Bytes of the whole file."""
+        """Return the size of the file on disk in bytes."""
         return ROOM + self.size + TAG * self.segments
 
     @property
     def context(self) -> bytes:
-        """What keys are derived for: a key of another format or file is another one."""
+        """Return the HKDF context, which binds derived keys to this format and this file."""
         return b"mpidl sealed file 1 AES-256-GCM " + str(self.segment).encode() + self.identity
 
     def nonce(self, number: int, prefix: bytes = b"") -> bytes:
-        """The nonce of a segment: that of the header, or with a prefix of its own."""
+        """Return the nonce of a segment, using `prefix` if given and otherwise the header's."""
         last = number == self.segments - 1
         return (prefix or self.prefix) + _NUMBER.pack(number, last)
 
 
 def encode_header(header: Header) -> bytes:
-    """The header's bytes before its HMAC."""
+    """Encode and pad a header, without its HMAC."""
     record = msgspec.msgpack.encode(header)
     return (_HEAD.pack(MAGIC, len(record)) + record).ljust(ROOM - MAC, b"\0")
 
 
 def decode_header(stored: bytes, where: Any) -> Header:
-    """The header in the first `ROOM` bytes of a file; its HMAC is still to be checked.
-
-    Args:
-        stored: The first 16 KiB of the file.
+    """Parse the first `ROOM` bytes of a file. The caller must still verify the HMAC.
 
     Raises:
-        DataError: They are no header of this version.
+        DataError: The bytes are not a header of this format version.
     """
     if len(stored) != ROOM:
-        raise damaged_file(where, "is truncated: it has no room for a header")
+        raise damaged_file(where, "is truncated: it is shorter than a header")
     magic, length = _HEAD.unpack_from(stored)
     end = _HEAD.size + length
     if magic != MAGIC:
@@ -137,12 +132,12 @@ def decode_header(stored: bytes, where: Any) -> Header:
         header = msgspec.msgpack.decode(stored[_HEAD.size : end], type=Header)
     except UNDECODABLE as error:
         raise damaged_file(where, "its header is damaged, or of another version") from error
-    numbers = [one.number for one in header.rewritten]
+    numbers = [segment.number for segment in header.rewritten]
     if numbers != sorted(set(numbers)) or (numbers and numbers[-1] >= header.segments):
         raise damaged_file(where, "its header is damaged")
     return header
 
 
 def damaged_file(where: Any, what: str) -> DataError:
-    """The error for a file that is not what was sealed."""
+    """Return the error for a damaged or modified encrypted file."""
     return DataError(what, file=where, remedy=_REMEDY)

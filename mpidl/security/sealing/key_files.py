@@ -1,8 +1,8 @@
-"""Files of keys, in the layout of identities.
+"""Reads the key files used for file encryption.
 
-`KEYS`/NAME/sealing.pem is a person's or service's X25519 key, sealing-certificate.pem what others
-need to seal for it, and retired/*.pem are its keys of before. `KEYS`/sealed-generations keeps which
-changes of recipients this user has made.
+In the key folder, NAME/sealing.pem is the X25519 private key of a person or service,
+NAME/sealing-certificate.pem is the certificate that others encrypt for, and NAME/retired/*.pem are
+old keys. The file sealed-generations records the recipient changes that this user has made.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 PRIVATE, CERTIFICATE, RETIRED = "sealing.pem", "sealing-certificate.pem", "retired"
 GENERATIONS = "sealed-generations"
 MOST_NOTES = 64 << 20  # bytes of the file of generations
-ACTIVITY = "sealed files"
+ACTIVITY = "file encryption"
 _NOTE = re.compile(rb"([0-9a-f]{64}) ([1-9][0-9]{0,15})")
 
 
 def crypto(module: str) -> Any:
-    """A module of `cryptography`, below its `hazmat.primitives`."""
+    """Import a submodule of `cryptography.hazmat.primitives`."""
     return load_extra(f"cryptography.hazmat.primitives.{module}", ACTIVITY)
 
 
 def load_private(path: Path) -> X25519PrivateKey:
-    """The X25519 key of a PEM file.
+    """Read an X25519 private key from a PEM file.
 
     Raises:
-        SecurityError: Others can read it, or it is none, or its passphrase is wrong.
-        DataError: It cannot be read.
+        SecurityError: The file is readable by others or has another type of key, or the passphrase
+            is wrong.
     """
     kind = crypto("asymmetric.x25519").X25519PrivateKey
     from mpidl.security.identity import keystore
@@ -45,17 +45,12 @@ def load_private(path: Path) -> X25519PrivateKey:
     key = keystore.load_key(path)
     if not isinstance(key, kind):
         raise SecurityError("is not an X25519 key", file=path, remedy="issue the identity again")
-    found: X25519PrivateKey = key
-    return found
+    private: X25519PrivateKey = key
+    return private
 
 
 def load_public(path: Path) -> X25519PublicKey:
-    """The key of a sealing certificate, which is not validated.
-
-    Raises:
-        SecurityError: It is none, or others can change it.
-        DataError: It cannot be read.
-    """
+    """Read the public key of a sealing certificate, without validating the certificate."""
     crypto("serialization")
     from mpidl.security.identity.keystore import load_certificates
 
@@ -63,11 +58,7 @@ def load_public(path: Path) -> X25519PublicKey:
 
 
 def public_key(certificate: Certificate, where: Path) -> X25519PublicKey:
-    """The key of a sealing certificate.
-
-    Raises:
-        SecurityError: It has another kind of key.
-    """
+    """Return a certificate's X25519 key. Raises SecurityError for another type of key."""
     key = certificate.public_key()
     if not isinstance(key, crypto("asymmetric.x25519").X25519PublicKey):
         raise SecurityError(
@@ -75,8 +66,8 @@ def public_key(certificate: Certificate, where: Path) -> X25519PublicKey:
             file=where,
             remedy="name a valid sealing-certificate.pem",
         )
-    found: X25519PublicKey = key
-    return found
+    public: X25519PublicKey = key
+    return public
 
 
 def is_certificate_path(name: str) -> bool:
@@ -94,17 +85,16 @@ def has_certificate(name: str, folder: Path) -> bool:
 
 
 def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
-    """Name and key of somebody to seal for.
+    """Return the name and public key of a recipient.
 
-    Where there is a site (root.pem below MPIDL_SITE), it must know the certificate.
+    If a site is configured (root.pem in MPIDL_SITE), the certificate must be valid under its root.
 
     Args:
-        name: The name of an identity below `folder` or in the site, or the path of a certificate
-            (with a / or ending in .pem).
+        name: An identity in `folder` or in the site, or the path of a certificate (containing a
+            slash or ending in .pem).
 
     Raises:
-        SecurityError: There is no such certificate, or it is not valid now.
-        DataError: It cannot be read.
+        SecurityError: The certificate is missing or not currently valid.
     """
     crypto("serialization")
     from mpidl.security.identity import identity, keystore
@@ -115,35 +105,37 @@ def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     known = is_path or path.exists()
     chain = load_certificates(path) if known else identity.load_published(name)
     if (keystore.site_folder() / "root.pem").exists():
-        found = identity.SiteTrust.load().verify(chain, "seal").name
+        holder = identity.SiteTrust.load().verify(chain, "seal").name
     else:
-        found = _check_alone(chain[0], path)
-    if not is_path and found != name:
-        raise SecurityError(f"is of {found}, not of {name}", file=path, remedy="look")
-    return found, public_key(chain[0], path)
+        holder = _check_alone(chain[0], path)
+    if not is_path and holder != name:
+        raise SecurityError(f"belongs to {holder}, not to {name}", file=path, remedy="replace it")
+    return holder, public_key(chain[0], path)
 
 
 def _check_alone(certificate: Certificate, path: Path) -> str:
-    """The name of a certificate that is valid now, for users without a site."""
+    """Check only a certificate's validity period and return its name; used without a site."""
     now = datetime.now(UTC)
     if not certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc:
         remedy = "name a valid sealing-certificate.pem"
         error = ExpiredError if now > certificate.not_valid_after_utc else SecurityError
         raise error("is not valid now", file=path, remedy=remedy)
     common = load_extra("cryptography.x509", ACTIVITY).NameOID.COMMON_NAME
-    names = [str(one.value) for one in certificate.subject.get_attributes_for_oid(common)]
+    names = [
+        str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(common)
+    ]
     return names[0] if names else path.parent.name
 
 
 def read_generations(folder: Path) -> dict[str, int]:
-    """The newest change of recipients by file, as far as this user has made it.
+    """Return the latest header generation that this user has written, for each file.
 
     Raises:
-        SecurityError: The notes are not what `append_generation` wrote.
+        SecurityError: The generations file is damaged.
     """
-    path, found = folder / GENERATIONS, dict[str, int]()
+    path, generations = folder / GENERATIONS, dict[str, int]()
     if not path.exists():
-        return found
+        return generations
     crypto("serialization")
     from mpidl.security.identity import keystore
 
@@ -152,16 +144,12 @@ def read_generations(folder: Path) -> dict[str, int]:
         if match is None:
             raise SecurityError("is damaged", file=path, remedy="restore it from a backup")
         identity = match[1].decode()
-        found[identity] = max(found.get(identity, 0), int(match[2]))
-    return found
+        generations[identity] = max(generations.get(identity, 0), int(match[2]))
+    return generations
 
 
 def append_generation(folder: Path, identity: str, generation: int) -> None:
-    """Keep a change of recipients; one short write, so that several may write at once.
-
-    Raises:
-        OSError: It cannot be written.
-    """
+    """Record a change of recipients with one short append, which is safe under concurrency."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
     handle = os.open(folder / GENERATIONS, flags, 0o600)
     try:

@@ -1,4 +1,4 @@
-"""Keys of sealed files: who can open one, and the keys of this process."""
+"""Key management for encrypted files: recipients, key wrapping, and this process's keyring."""
 
 from __future__ import annotations
 
@@ -121,52 +121,52 @@ def _suite() -> Any:
 
 @dataclass(frozen=True)
 class SealingKey:
-    """A key-encryption key, wrapped for its recipients; one for all files of a writer.
-
-    Attributes:
-        key: 32 bytes.
-    """
+    """A 32-byte key-encryption key, wrapped for each recipient. A writer reuses it across files."""
 
     key: bytes
     recipients: tuple[Wrapped, ...]
 
     @staticmethod
     def make(recipients: Sequence[Recipient]) -> SealingKey:
-        """A new key for these recipients.
+        """Generate a new key and wrap it for these recipients.
 
         Raises:
-            SecurityError: There are none, too many, or one twice.
+            SecurityError: The recipients are empty, too many, or contain a duplicate.
         """
-        count = len({one.key for one in recipients})
+        count = len({recipient.key for recipient in recipients})
         if not 0 < count <= MOST_RECIPIENTS or count < len(recipients):
-            what = f"a file is sealed for 1 to {MOST_RECIPIENTS} different recipients, not for"
+            what = f"a file must have 1 to {MOST_RECIPIENTS} different recipients, got"
             raise SecurityError(f"{what} {len(recipients)}", remedy="name each once")
         key, suite = secrets.token_bytes(32), _suite()
         public = crypto("asymmetric.x25519").X25519PublicKey.from_public_bytes
         wrapped = tuple(
-            Wrapped(one.name, one.key, suite.encrypt(key, public(one.key), info=_INFO + one.key))
-            for one in recipients
+            Wrapped(
+                recipient.name,
+                recipient.key,
+                suite.encrypt(key, public(recipient.key), info=_INFO + recipient.key),
+            )
+            for recipient in recipients
         )
         _remember(wrapped[0].sealed, key)
         return SealingKey(key, wrapped)
 
     def wrap(self, data_key: bytes) -> bytes:
-        """A data key under this one."""
+        """Wrap a data key with this key (RFC 3394)."""
         wrapped: bytes = crypto("keywrap").aes_key_wrap(self.key, data_key)
         return wrapped
 
     def __repr__(self) -> str:
-        return f"Envelope for {', '.join(one.name for one in self.recipients)}"
+        return f"Envelope for {', '.join(recipient.name for recipient in self.recipients)}"
 
 
 @dataclass(frozen=True, repr=False)
 class FileKeys:
-    """The keys of one file.
+    """The keys of one encrypted file.
 
     Attributes:
-        data: The data key, from which the others come.
-        segments: Encrypts the segments.
-        header: The key of the header's HMAC.
+        data: The data key, from which the other two keys are derived.
+        segments: The AES key for the segments.
+        header: The HMAC key for the header.
     """
 
     data: bytes
@@ -175,31 +175,31 @@ class FileKeys:
 
     @staticmethod
     def derive(data: bytes, header: Header) -> FileKeys:
-        """The keys of a file from its data key; HKDF with SHA-256, RFC 5869."""
+        """Derive a file's keys from its data key with HKDF-SHA-256 (RFC 5869)."""
         hashes, hkdf = crypto("hashes"), crypto("kdf.hkdf")
 
         def derive(purpose: bytes) -> bytes:
             info = header.context + purpose
-            made: bytes = hkdf.HKDF(hashes.SHA256(), 32, header.salt, info).derive(data)
-            return made
+            derived: bytes = hkdf.HKDF(hashes.SHA256(), 32, header.salt, info).derive(data)
+            return derived
 
         return FileKeys(data, derive(b"segments"), derive(b"header"))
 
     def mac(self, encoded: bytes) -> bytes:
-        """The HMAC of an encoded header."""
+        """Return the HMAC of an encoded header."""
         return hmac.digest(self.header, encoded, "sha256")
 
 
 class Keyring:
-    """The private keys of a folder of identities, or of one identity.
+    """The private decryption keys of one or more identities.
 
     Any thread may call `unwrap`: a process-wide lock protects the keys that are loaded on demand.
 
     Args:
-        folder: With sealing.pem, or with folders that have one.
+        folder: A folder that contains sealing.pem, or whose subfolders do.
 
     Raises:
-        SecurityError: A key can be read by others, or is none.
+        SecurityError: A key is invalid or readable by others.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -210,7 +210,7 @@ class Keyring:
         self._generations = read_generations(self.folder)
 
     def _find(self) -> Iterator[Path]:
-        """The private keys there are."""
+        """Yield the paths of the private keys."""
         if (self.folder / PRIVATE).exists():
             yield self.folder / PRIVATE
             return
@@ -225,14 +225,14 @@ class Keyring:
                 yield self.folder / name / PRIVATE
 
     def _id(self, path: Path) -> bytes:
-        """Which key a file has, by the certificate beside it: no passphrase is asked for."""
+        """Return a key file's public key, from its certificate to avoid a passphrase prompt."""
         certificate = path.with_name(CERTIFICATE)
         known = certificate.exists()
         public = load_public(certificate) if known else load_private(path).public_key()
         return public.public_bytes_raw()
 
     def _add_retired(self) -> bool:
-        """Know the keys of before too, for what is still sealed for them; True the first time."""
+        """Add the retired keys to the ring; return False if they were already added."""
         if self._has_retired:
             return False
         self._has_retired = True
@@ -243,22 +243,22 @@ class Keyring:
         return True
 
     def _private(self, key: bytes) -> X25519PrivateKey:
-        """The private key of an id that is in this ring."""
+        """Load and cache the private key for a public key in this ring."""
         if key not in self._keys:
-            found = load_private(self._paths[key])
-            if found.public_key().public_bytes_raw() != key:
+            private = load_private(self._paths[key])
+            if private.public_key().public_bytes_raw() != key:
                 from mpidl.security.identity.keystore import mismatch
 
                 raise mismatch(self._paths[key])
-            self._keys[key] = found
+            self._keys[key] = private
         return self._keys[key]
 
     def unwrap(self, header: Header, where: Any) -> FileKeys:
-        """The keys of a file, by the first of its recipients that is in this ring.
+        """Return a file's keys, using the first of its recipients whose key is in this ring.
 
         Raises:
-            SecurityError: None is.
-            DataError: The header is not what was sealed.
+            SecurityError: The ring has no key for any recipient.
+            DataError: The header is damaged.
         """
         invalid = load_extra("cryptography.exceptions", ACTIVITY).InvalidTag
         keywrap = crypto("keywrap")
@@ -271,23 +271,23 @@ class Keyring:
         return FileKeys.derive(data, header)
 
     def _key_encryption_key(self, header: Header, where: Any) -> bytes:
-        for one in header.recipients:
-            if one.sealed in _known:
-                return _known[one.sealed]
-        own = [one for one in header.recipients if one.key in self._paths]
-        if not own and self._add_retired():
-            own = [one for one in header.recipients if one.key in self._paths]
-        if not own:
-            names = ", ".join(one.name for one in header.recipients)
+        for recipient in header.recipients:
+            if recipient.sealed in _known:
+                return _known[recipient.sealed]
+        usable = [recipient for recipient in header.recipients if recipient.key in self._paths]
+        if not usable and self._add_retired():
+            usable = [recipient for recipient in header.recipients if recipient.key in self._paths]
+        if not usable:
+            names = ", ".join(recipient.name for recipient in header.recipients)
             raise SecurityError(
-                f"is sealed for {names}, and the key of none of them is in {self.folder}",
+                f"is sealed for {names}, but {self.folder} has none of their keys",
                 file=where,
-                remedy="name the folder of your keys by MPIDL_KEYS or security.key_folder, or have "
+                remedy="set MPIDL_KEYS or security.key_folder to your key folder, or have "
                 "the file re-wrapped: mpidl rewrap --add",
             )
-        private = self._private(own[0].key)
-        key: bytes = _suite().decrypt(own[0].sealed, private, info=_INFO + own[0].key)
-        _remember(own[0].sealed, key)
+        private = self._private(usable[0].key)
+        key: bytes = _suite().decrypt(usable[0].sealed, private, info=_INFO + usable[0].key)
+        _remember(usable[0].sealed, key)
         return key
 
     def is_rotation(self, old: bytes, new: bytes) -> bool:
@@ -305,7 +305,7 @@ class Keyring:
         known = max(self._generations.get(entry, 0) for entry in entries)
         if header.generation < known:
             raise SecurityError(
-                f"its recipients are those of change {header.generation - 1}, and you have made "
+                f"the header has recipient change {header.generation - 1}, but you have made "
                 f"change {known - 1}: an earlier header was put back",
                 file=where,
                 remedy="find out who did; re-wrap the file with --new-key",
@@ -328,12 +328,12 @@ def _generation_entries(header: Header, path: Path | str) -> set[str]:
 
 
 _chosen: list[Path] = []
-_known: dict[bytes, bytes] = {}  # wrapped key-encryption keys -> those of this process
+_known: dict[bytes, bytes] = {}  # wrapped key-encryption keys -> unwrapped keys
 _keys_lock = RLock()  # for `_known` and the private keys of every `Keyring`
 
 
 def _remember(wrapped: bytes, key: bytes) -> None:
-    """Keep a key-encryption key: it opens many files, and what this process has sealed."""
+    """Cache a key-encryption key, so that its other files open without a private key."""
     with _keys_lock:
         while len(_known) >= MOST_KNOWN:
             del _known[next(iter(_known))]
@@ -341,12 +341,12 @@ def _remember(wrapped: bytes, key: bytes) -> None:
 
 
 def use(folder: Path | str) -> None:
-    """Open sealed files with the keys of this folder from now on, see `security.key_folder`."""
+    """Use the keys in `folder` for decryption from now on (`security.key_folder`)."""
     _chosen[:] = [Path(folder)]
 
 
 def keyring() -> Keyring:
-    """The keys of this process: of `use`, or of MPIDL_KEYS."""
+    """Return this process's keyring, from the folder given to `use` or else from MPIDL_KEYS."""
     return _ring(_chosen[0] if _chosen else Path(environment.KEYS.value))
 
 
@@ -356,47 +356,42 @@ def _ring(folder: Path) -> Keyring:
 
 
 def forget() -> None:
-    """Drop the keys in memory; they are read anew when they are needed."""
+    """Drop all cached keys; they are read again when needed."""
     _chosen.clear()
     _known.clear()
     _ring.cache_clear()
 
 
 def find_recipient(name: str) -> Recipient:
-    """The recipient of a sealing certificate.
-
-    Args:
-        name: The name of an identity in `KEYS` or in the site, or the path of a certificate (with a
-            / or ending in .pem).
-
-    Raises:
-        SecurityError: There is none, or it is not valid now.
-        DataError: It cannot be read.
-    """
+    """Return the recipient for an identity name or a certificate path; see `load_recipient`."""
     folder = _chosen[0] if _chosen else Path(environment.KEYS.value)
-    found, public = load_recipient(name, folder.expanduser())
-    return Recipient(_plain(found), public.public_bytes_raw())
+    holder, public = load_recipient(name, folder.expanduser())
+    return Recipient(_plain(holder), public.public_bytes_raw())
 
 
 def _plain(name: str) -> str:
-    """A name with nothing but the letters that a header allows."""
+    """Replace the characters that a header does not allow in a name, and truncate it."""
     kept = "".join(c if c.isascii() and (c.isalnum() or c in "_.@+-") else "-" for c in name)
     return kept[:64] or "-"
 
 
 def rewrapped(
-    held: Sequence[Wrapped], add: Sequence[Recipient], remove: Sequence[str]
+    current: Sequence[Wrapped], add: Sequence[Recipient], remove: Sequence[str]
 ) -> SealingKey:
-    """A new key for the recipients of a header, but for some names, and for more.
+    """Return a new key for a header's recipients, minus the names in `remove`, plus `add`.
 
     Raises:
-        SecurityError: Nobody would be left.
+        SecurityError: No recipient would be left.
     """
-    kept = [Recipient(one.name, one.key) for one in held if one.name not in remove]
-    known = {one.key for one in kept}
-    return SealingKey.make([*kept, *(one for one in add if one.key not in known)])
+    kept = [
+        Recipient(recipient.name, recipient.key)
+        for recipient in current
+        if recipient.name not in remove
+    ]
+    known = {recipient.key for recipient in kept}
+    return SealingKey.make([*kept, *(recipient for recipient in add if recipient.key not in known)])
 
 
 def envelope_for(names: Sequence[str]) -> SealingKey:
-    """A new key for recipients, see `find_recipient`."""
+    """Return a new key for the named recipients; see `find_recipient`."""
     return SealingKey.make([find_recipient(name) for name in names])

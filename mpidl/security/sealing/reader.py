@@ -1,4 +1,4 @@
-"""Reads sealed files: any range, each segment authenticated before a byte of it is used."""
+"""Random-access reading of encrypted files. Each segment is authenticated before it is used."""
 
 from __future__ import annotations
 
@@ -20,45 +20,33 @@ from mpidl.security.sealing.keys import FileKeys, keyring
 from mpidl.storage.sealed import ROOM, Recipient, record_input
 from mpidl.storage.sealed import NotAuthentic as NotAuthentic
 
-MOST_CACHED = 16  # segments of a file, for readers of small pieces
-READ_BYTES = 4 << 20  # of the plaintext of a whole file, at a time
+MOST_CACHED = 16  # decrypted segments cached per file, for small reads
+READ_BYTES = 4 << 20  # chunk size for reading a whole file
 TOGETHER = 16  # segments that are read together: their ciphertext stays in the cache
 
 
 class Cipher:
-    """Encrypts and decrypts segments of one file, outside of Python's lock."""
+    """Encrypts and decrypts the segments of one file, releasing the GIL."""
 
     def __init__(self, header: Header, keys: FileKeys) -> None:
         self.header = header
         self.key = keys.segments
-        self.prefixes = {one.number: one.prefix for one in header.rewritten}
+        self.prefixes = {segment.number: segment.prefix for segment in header.rewritten}
         self._aead = crypto("ciphers.aead").AESGCM(keys.segments)
         self._invalid = load_extra("cryptography.exceptions", ACTIVITY).InvalidTag
 
     def nonce(self, number: int) -> bytes:
-        """The nonce of a segment."""
         return self.header.nonce(number, self.prefixes.get(number, b""))
 
     def encrypt_into(self, number: int, data: Any, out: Any, nonce: bytes = b"") -> None:
-        """Encrypt a segment.
-
-        Args:
-            number: The number of the segment, from 0.
-            out: Memory that takes ciphertext and tag.
-            nonce: The nonce to use in place of the one that the header gives.
-        """
+        """Encrypt segment `number` into `out` (ciphertext and tag); `nonce` is an override."""
         self._aead.encrypt_into(nonce or self.nonce(number), data, self.header.identity, out)
 
     def decrypt_into(self, number: int, sealed: Any, out: Any) -> None:
-        """Decrypt a segment.
-
-        Args:
-            number: The number of the segment, from 0.
-            sealed: The ciphertext of the segment and its tag.
-            out: Memory that takes the plaintext.
+        """Decrypt segment `number` (ciphertext and tag) into `out`.
 
         Raises:
-            NotAuthentic: The segment was changed; `out` is then filled with zeros.
+            NotAuthentic: The segment was modified; `out` is then filled with zeros.
         """
         try:
             self._aead.decrypt_into(self.nonce(number), sealed, self.header.identity, out)
@@ -69,21 +57,21 @@ class Cipher:
 
 
 class SealedFile(io.RawIOBase):
-    """A sealed file, open for reading: a file object over its plaintext.
+    """A read-only, seekable file object over the plaintext of an encrypted file.
 
     Several threads may call `read_into` at once. The file position (`seek`, `readinto`) belongs to
     one thread at a time; h5py's global lock ensures that for HDF5.
 
     Args:
-        descriptor: It, already open, to be closed by this object; -1: it is opened.
+        descriptor: An open descriptor of the file, which this object will close; -1 opens `path`.
 
     Attributes:
-        size: Bytes of plaintext.
+        size: Plaintext size in bytes.
 
     Raises:
-        SecurityError: No key of this process opens it.
-        DataError: It is damaged.
-        UnreadableError: It cannot be read now.
+        SecurityError: No available key decrypts the file.
+        DataError: The file is damaged.
+        UnreadableError: The file cannot be opened.
     """
 
     def __init__(self, path: Path | str, descriptor: int = -1) -> None:
@@ -100,7 +88,7 @@ class SealedFile(io.RawIOBase):
             stored = os.fstat(self._file).st_size
             if stored != self.header.stored:
                 what = f"is truncated or extended: it has {stored:,} bytes, and "
-                raise damaged_file(path, f"{what}{self.header.stored:,} were sealed")
+                raise damaged_file(path, f"{what}{self.header.stored:,} are expected")
         except BaseException:
             self.close()
             raise
@@ -112,15 +100,11 @@ class SealedFile(io.RawIOBase):
         self._bounce_lock = Lock()
 
     def read_into(self, memory: Any, offset: int) -> None:
-        """Read exactly as many bytes as `memory` has.
-
-        Args:
-            memory: The buffer that takes the bytes.
-            offset: The first byte, counted in the plaintext.
+        """Fill `memory` with the plaintext that starts at byte `offset`.
 
         Raises:
-            NotAuthentic: A segment is not what was sealed.
-            OSError: The file ends before, or cannot be read.
+            NotAuthentic: A segment fails authentication.
+            OSError: The range exceeds the file, or reading fails.
         """
         view, each = memoryview(memory).cast("B"), self.header.segment
         if offset < 0 or offset + len(view) > self.size:
@@ -138,7 +122,7 @@ class SealedFile(io.RawIOBase):
             view, offset = view[count:], offset + count
 
     def _whole_segments(self, number: int, count: int) -> int:
-        """How many segments from `number` on lie in the next `count` bytes, at most at a time."""
+        """Count the whole segments in `count` bytes from segment `number`, up to `TOGETHER`."""
         end = number * self.header.segment + count
         last = self.header.segments if end >= self.size else end // self.header.segment
         return min(last - number, TOGETHER)
@@ -147,22 +131,22 @@ class SealedFile(io.RawIOBase):
         """Decrypt the segments from `number` on that fill `out`."""
         each = self.header.segment
         count = -(-len(out) // each)
-        # Memory that was used before has its pages; another thread takes fresh one
-        mine = self._bounce_lock.acquire(blocking=False)
+        # Reusing the buffer avoids page faults; a concurrent thread allocates a new one
+        acquired = self._bounce_lock.acquire(blocking=False)
         try:
-            room = self._bounce if mine else bytearray(TOGETHER * (each + TAG))
+            room = self._bounce if acquired else bytearray(TOGETHER * (each + TAG))
             sealed = memoryview(room)[: len(out) + count * TAG]
             self._read_stored(number, sealed)
             for index in range(count):
-                own = out[index * each : (index + 1) * each]
-                here = sealed[index * (each + TAG) :][: len(own) + TAG]
-                self.cipher.decrypt_into(number + index, here, own)
+                plain = out[index * each : (index + 1) * each]
+                here = sealed[index * (each + TAG) :][: len(plain) + TAG]
+                self.cipher.decrypt_into(number + index, here, plain)
         finally:
-            if mine:
+            if acquired:
                 self._bounce_lock.release()
 
     def _read_stored(self, number: int, out: memoryview) -> None:
-        """Ciphertext from a segment on."""
+        """Fill `out` with ciphertext, starting at segment `number`."""
         offset = ROOM + number * (self.header.segment + TAG)
         while out:
             got = os.preadv(self._file, [out], offset)
@@ -171,46 +155,41 @@ class SealedFile(io.RawIOBase):
             out, offset = out[got:], offset + got
 
     def _segment(self, number: int) -> bytearray:
-        """A whole segment; the last ones are kept."""
+        """Return the plaintext of a segment through an LRU cache."""
         with self._lock:
-            held = self._cached.get(number)
-            if held is not None:
+            segment = self._cached.get(number)
+            if segment is not None:
                 self._cached.move_to_end(number)
-                return held
+                return segment
         start = number * self.header.segment
-        held = bytearray(min(self.header.segment, self.size - start))
-        self._decrypt(number, memoryview(held))
+        segment = bytearray(min(self.header.segment, self.size - start))
+        self._decrypt(number, memoryview(segment))
         with self._lock:
-            self._cached[number] = held
+            self._cached[number] = segment
             while len(self._cached) > MOST_CACHED:
                 self._cached.popitem(last=False)
-        return held
+        return segment
 
     @property
     def descriptor(self) -> int:
-        """Of the file on disk."""
+        """Return the file descriptor of the encrypted file."""
         return self._file
 
     def readable(self) -> bool:
-        """See `io.RawIOBase`."""
         return True
 
     def seekable(self) -> bool:
-        """See `io.RawIOBase`."""
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """See `io.RawIOBase`."""
         base = (0, self._position, self.size)[whence]
         self._position = max(0, base + offset)
         return self._position
 
     def tell(self) -> int:
-        """See `io.RawIOBase`."""
         return self._position
 
     def readinto(self, memory: Any) -> int:
-        """See `io.RawIOBase`."""
         view = memoryview(memory).cast("B")
         count = max(0, min(len(view), self.size - self._position))
         self.read_into(view[:count], self._position)
@@ -218,15 +197,14 @@ class SealedFile(io.RawIOBase):
         return count
 
     def pieces(self) -> Iterator[memoryview]:
-        """The plaintext piece by piece, valid until the next one."""
-        held = bytearray(min(READ_BYTES, self.size))
+        """Yield the plaintext in chunks. Each chunk is valid only until the next is requested."""
+        buffer = bytearray(min(READ_BYTES, self.size))
         for start in range(0, self.size, READ_BYTES):
-            piece = memoryview(held)[: min(READ_BYTES, self.size - start)]
+            piece = memoryview(buffer)[: min(READ_BYTES, self.size - start)]
             self.read_into(piece, start)
             yield piece
 
     def close(self) -> None:
-        """Close the file."""
         if not self.closed:
             super().close()
             if self._file >= 0:
@@ -235,14 +213,11 @@ class SealedFile(io.RawIOBase):
 
 
 def open_header(stored: bytes, path: Path | str) -> tuple[Header, FileKeys]:
-    """A header, authenticated, and the keys of the file.
-
-    Args:
-        stored: The first bytes of the file.
+    """Authenticate the header in a file's first `ROOM` bytes; return it with the file's keys.
 
     Raises:
-        SecurityError: No key of this process opens it, or it is from before a change of recipients.
-        DataError: It is damaged.
+        SecurityError: No available key decrypts the file, or its header was rolled back.
+        DataError: The header is damaged.
     """
     header, ring = decode_header(stored, path), keyring()
     keys = ring.unwrap(header, path)

@@ -1,9 +1,11 @@
-"""Writes sealed files, in any order of writes: no plaintext reaches the disk, not for a moment.
+"""Writes encrypted files with random access. No plaintext ever reaches the disk.
 
-A segment stays in memory until all of it was written; it is then encrypted once. The last segment
-so far and the first one, which HDF5 writes once more at the end, stay to the end. Where a segment
-on disk is written to again, it is decrypted, and encrypted under a nonce with a prefix of its own.
-The header is written last: until then the file opens nowhere.
+A segment stays in memory until it is completely written, and is then encrypted once. The last
+segment and the first, which HDF5 rewrites on close, stay in memory until the end. Writing to a
+segment that is already on disk decrypts it and re-encrypts it with a new nonce prefix. The header
+is written last, so an unfinished file cannot be opened.
+
+`ChunkCipher` encrypts the chunks of a file that several ranks fill in any order.
 """
 
 from __future__ import annotations
@@ -81,11 +83,11 @@ TOGETHER = 64  # segments of one write to the disk
 
 
 class _Segment:
-    """A segment in memory, and which of its bytes were written."""
+    """A plaintext segment in memory, and the byte ranges written so far."""
 
     def __init__(self, room: int) -> None:
         self.data = bytearray(room)
-        self.ranges: list[tuple[int, int]] = []  # ascending, apart
+        self.ranges: list[tuple[int, int]] = []  # sorted and disjoint
 
     def write(self, start: int, data: memoryview) -> None:
         stop = start + len(data)
@@ -101,7 +103,7 @@ class _Segment:
 
 
 def new_header(envelope: SealingKey) -> tuple[Header, FileKeys]:
-    """The header of a new file, still of no size, and the keys of the file."""
+    """Return the header of a new, empty file, and the file's keys."""
     data = secrets.token_bytes(32)
     header = Header(
         size=0,
@@ -116,16 +118,12 @@ def new_header(envelope: SealingKey) -> tuple[Header, FileKeys]:
 
 
 class SealedWriter:
-    """The sealed file that is written: positioned reads and writes of its plaintext.
+    """An encrypted file being written, with positioned reads and writes of its plaintext.
 
-    Args:
-        path: The file, which is emptied.
+    Call `start`, then `write` in any order, then `finish` and `close`. I/O errors raise OSError.
 
     Attributes:
-        size: Bytes of plaintext so far.
-
-    Raises:
-        OSError: It cannot be written.
+        size: Current plaintext size in bytes.
     """
 
     def __init__(self, path: Path | str, envelope: SealingKey) -> None:
@@ -149,11 +147,7 @@ class SealedWriter:
         os.ftruncate(self.file, ROOM)
 
     def write(self, data: Any, offset: int) -> None:
-        """Write all of `data` at an offset of the plaintext.
-
-        Raises:
-            OSError: The disk is full, or such.
-        """
+        """Write all of `data` at a plaintext offset."""
         view = memoryview(data).cast("B")
         touched = {self._last}
         self.size = max(self.size, offset + len(view))
@@ -165,15 +159,15 @@ class SealedWriter:
                 self._seal(number, view[:count])
             else:
                 count = min(len(view), self._each - within)
-                self._held(number).write(within, view[:count])
+                self._in_memory(number).write(within, view[:count])
                 touched.add(number)
             view, offset = view[count:], offset + count
         self._evict(touched)
 
     def _fresh(self, number: int, most: int) -> int:
-        """How many segments from `number` on can be encrypted straight from the caller's memory.
+        """Count the segments from `number` on that can be encrypted from the caller's memory.
 
-        Not the first, not the last so far, none that is known already.
+        This excludes the first and last segments, and segments that were written before.
         """
         count, last = 0, self._last
         while count < min(most, TOGETHER):
@@ -187,8 +181,8 @@ class SealedWriter:
     def _last(self) -> int:
         return max(0, -(-self.size // self._each) - 1)
 
-    def _held(self, number: int) -> _Segment:
-        """A segment in memory; one on disk is decrypted, and will have another nonce."""
+    def _in_memory(self, number: int) -> _Segment:
+        """Return a segment in memory, loading it if it is on disk."""
         segment = self._open.get(number)
         if segment is None:
             segment = self._open[number] = _Segment(self._each)
@@ -198,9 +192,9 @@ class SealedWriter:
         return segment
 
     def _load(self, number: int, segment: _Segment) -> None:
-        """Take a segment back from disk."""
-        held = os.pread(self.file, self._each + TAG, self._place(number))
-        self._cipher.decrypt_into(number, held, memoryview(segment.data))
+        """Decrypt a segment from disk, and assign it a new nonce prefix for its next write."""
+        stored = os.pread(self.file, self._each + TAG, self._place(number))
+        self._cipher.decrypt_into(number, stored, memoryview(segment.data))
         segment.ranges = [(0, self._each)]
         self._stored.discard(number)
         self._prefixes[number] = secrets.token_bytes(PREFIX)
@@ -211,7 +205,7 @@ class SealedWriter:
         return ROOM + number * (self._each + TAG)
 
     def _evict(self, touched: set[int]) -> None:
-        """Encrypt what is complete of what a write touched; of too many others the oldest."""
+        """Write out the touched segments that are complete, and the oldest if memory is full."""
         kept = {0, self._last}
         free = [n for n in touched - kept if n in self._open and self._open[n].is_full]
         excess = len(self._open) - len(free) - MOST_PARTIAL
@@ -221,24 +215,22 @@ class SealedWriter:
             self._seal(number, memoryview(self._open.pop(number).data))
 
     def _seal(self, number: int, data: memoryview, last: bytes = b"") -> None:
-        """Encrypt consecutive segments, and write them.
+        """Encrypt and write consecutive segments, starting with segment `number`.
 
         Args:
-            number: The number of the first segment, from 0.
-            data: The plaintext of the segments.
-            last: The nonce, of the last segment of the file.
+            last: The nonce to use if this is the file's final segment.
         """
         each = self._each
         out, count = memoryview(self._bounce), -(-len(data) // each)
         for index in range(count):
             start = index * (each + TAG)
-            own = data[index * each : (index + 1) * each]
-            sealed = out[start : start + len(own) + TAG]
-            self._cipher.encrypt_into(number + index, own, sealed, last)
+            plain = data[index * each : (index + 1) * each]
+            sealed = out[start : start + len(plain) + TAG]
+            self._cipher.encrypt_into(number + index, plain, sealed, last)
         try:
             self._put(out[: len(data) + count * TAG], self._place(number))
         except BaseException:
-            # some of it may be on the disk: what is written here next is under other nonces
+            # Part of the ciphertext may be on disk, so a retry must not reuse these nonces
             for here in range(number, number + count):
                 self._prefixes[here] = secrets.token_bytes(PREFIX)
             raise
@@ -251,11 +243,7 @@ class SealedWriter:
             rest, offset = rest[count:], offset + count
 
     def read_into(self, memory: Any, offset: int) -> int:
-        """Read what was written, up to the end.
-
-        Returns:
-            Bytes read.
-        """
+        """Read plaintext into `memory`, stopping at the end of the file; return the byte count."""
         view = memoryview(memory).cast("B")[: max(0, self.size - offset)]
         done = 0
         while done < len(view):
@@ -265,9 +253,9 @@ class SealedWriter:
             if number in self._open:
                 data = self._open[number].data
             elif number in self._stored:
-                held = os.pread(self.file, self._each + TAG, self._place(number))
+                stored = os.pread(self.file, self._each + TAG, self._place(number))
                 data = bytearray(self._each)
-                self._cipher.decrypt_into(number, held, memoryview(data))
+                self._cipher.decrypt_into(number, stored, memoryview(data))
             view[done : done + count] = memoryview(data)[within : within + count]
             done += count
         return len(view)
@@ -277,31 +265,27 @@ class SealedWriter:
         if size < self.size:
             number, within = divmod(size, self._each)
             if within:
-                segment = self._held(number)
+                segment = self._in_memory(number)
                 segment.data[within:] = bytes(self._each - within)
             beyond = number + bool(within)
             for other in [n for n in self._open if n >= beyond]:
                 del self._open[other]
             for other in [n for n in self._stored if n >= beyond]:
                 self._stored.discard(other)
-                self._prefixes[other] = secrets.token_bytes(PREFIX)  # of what is written there next
+                self._prefixes[other] = secrets.token_bytes(PREFIX)  # avoid nonce reuse
         self.size = size
 
     def finish(self) -> None:
-        """Encrypt the rest, and write the header: now the file opens.
-
-        Raises:
-            OSError: The disk is full, or such.
-        """
+        """Encrypt the remaining segments and write the header, which makes the file readable."""
         header = msgspec.structs.replace(self._header, size=self.size)
         count = header.segments
         for number in range(count):
             if number in self._stored and number != count - 1:
                 continue
-            data = memoryview(self._held(number).data)
-            own = min(self._each, self.size - number * self._each)
+            data = memoryview(self._in_memory(number).data)
+            length = min(self._each, self.size - number * self._each)
             last = header.nonce(number, self._prefixes.get(number, b""))
-            self._seal(number, data[:own], last if number == count - 1 else b"")
+            self._seal(number, data[:length], last if number == count - 1 else b"")
             del self._open[number]
         rewritten = tuple(
             Rewritten(number, prefix)

@@ -1,8 +1,8 @@
-"""Signed envelopes: DSSE in a Sigstore bundle (v0.3), the form that model-signing writes and reads.
+"""Signed envelopes: DSSE in a Sigstore bundle (v0.3), as read and written by model-signing.
 
-What is signed is not the payload but its pre-authentication encoding, which holds the type of the
-payload too (github.com/secure-systems-lab/dsse, protocol.md). Every field that is not covered by
-the signature is checked or refused, so that no bit of a bundle can change unnoticed.
+The signature covers the payload's pre-authentication encoding, which includes the payload type
+(github.com/secure-systems-lab/dsse, protocol.md). Every field outside the signature is validated or
+rejected, so no part of a bundle can change unnoticed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from mpidl.errors import SecurityError
 
 MEDIA_TYPE: Final = "application/vnd.dev.sigstore.bundle.v0.3+json"
 IN_TOTO = "application/vnd.in-toto+json"
-MOST_BYTES = 64 << 20  # a bundle over 300,000 files has fewer
+MOST_BYTES = 64 << 20  # enough for a bundle that covers 300,000 files
 MOST_CERTIFICATES = 8
 AGAIN = "get the signature again from whoever signed, or have it signed again (mpidl sign)"
 
@@ -68,13 +68,13 @@ class _Bundle(_Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Envelope:
-    """A signed payload, and who says to have signed it.
+    """A signed payload and its claimed signer.
 
     Attributes:
-        payload_type: What they are, a media type.
-        signature: The signature of what `encode_for_signing` makes of them.
-        hint: SHA-256 of the PEM text of the public key, in hexadecimal; empty with a chain.
-        chain: Certificates in DER, that of the signer first; empty with a hint.
+        payload_type: Media type of the payload.
+        signature: Signature over the result of `encode_for_signing`.
+        hint: Hexadecimal SHA-256 of the public key's PEM text; empty if there is a chain.
+        chain: DER certificates, leaf first; empty if there is a hint.
     """
 
     payload: bytes
@@ -84,10 +84,12 @@ class Envelope:
     chain: tuple[bytes, ...] = ()
 
     def encode(self) -> bytes:
-        """The bundle, one line of JSON without its end."""
+        """Return the bundle as one line of JSON, without a newline."""
         chain = None
         if self.chain:
-            chain = _Chain(tuple(_Certificate(_to_base64(one)) for one in self.chain))
+            chain = _Chain(
+                tuple(_Certificate(_to_base64(certificate)) for certificate in self.chain)
+            )
         key = None if self.chain else _PublicKey(self.hint)
         bundle = _Bundle(
             MEDIA_TYPE,
@@ -102,13 +104,10 @@ class Envelope:
 
     @staticmethod
     def decode(raw: bytes, where: str) -> Envelope:
-        """The envelope of a bundle; nothing of it is verified yet.
-
-        Args:
-            raw: The file's bytes; they may be anything.
+        """Parse an untrusted bundle without verifying its signature.
 
         Raises:
-            SecurityError: It is no such bundle, or has parts that nothing covers.
+            SecurityError: The bundle is malformed or has unexpected fields.
         """
         if len(raw) > MOST_BYTES:
             raise _malformed(where, f"has more than {MOST_BYTES >> 20} MiB")
@@ -124,20 +123,22 @@ class Envelope:
                 dsse.payloadType,
                 _from_base64(dsse.signatures[0].sig),
                 key.hint if key else "",
-                tuple(_from_base64(one.rawBytes) for one in chain.certificates) if chain else (),
+                tuple(_from_base64(certificate.rawBytes) for certificate in chain.certificates)
+                if chain
+                else (),
             )
         except (ValueError, RecursionError) as error:  # msgspec's errors are ValueErrors
-            raise _malformed(where, "is no signature bundle of the form v0.3") from error
+            raise _malformed(where, "is not a Sigstore v0.3 signature bundle") from error
 
 
 def encode_for_signing(payload: bytes, payload_type: str) -> bytes:
-    """The pre-authentication encoding (PAE) of DSSE v1."""
+    """Return the DSSE v1 pre-authentication encoding (PAE)."""
     kind = payload_type.encode()
     return b"DSSEv1 %d %s %d %s" % (len(kind), kind, len(payload), payload)
 
 
 def _once(pairs: list[tuple[str, Any]]) -> None:
-    """Refuse a name that comes twice: readers differ in which of the two counts."""
+    """Reject duplicate JSON keys, because parsers disagree on which value wins."""
     if len({name for name, _ in pairs}) < len(pairs):
         raise ValueError("a name comes twice")
 
@@ -147,11 +148,7 @@ def _to_base64(data: bytes) -> str:
 
 
 def _from_base64(text: str) -> bytes:
-    """The bytes of canonical base64.
-
-    Raises:
-        ValueError: Other characters, wrong padding, or unused bits that are not 0.
-    """
+    """Decode base64. Raises ValueError unless the encoding is canonical."""
     try:
         data = base64.b64decode(text, validate=True)
     except binascii.Error as error:

@@ -19,24 +19,20 @@ from mpidl.storage.sealed import signature_path
 
 @dataclass(frozen=True)
 class Verified:
-    """A signature that holds."""
+    """A valid signature: its signer and the signed statement."""
 
     signatory: Signatory
     statement: Statement
 
 
 def sign(path: Path, signer: Signer, signature: Path | None = None) -> Path:
-    """Sign a file or a folder.
+    """Sign a file or a folder, and return the path of the signature.
 
     Args:
-        signature: The file to write; None: `signature_path`.
-
-    Returns:
-        The file of the signature.
+        signature: The file to write; by default `signature_path(path)`.
 
     Raises:
-        SecurityError: It holds links or special files, or nothing.
-        DataError: A file cannot be read.
+        SecurityError: The folder is empty, or contains links or special files.
     """
     target = signature or signature_path(path)
     payload = statement.describe(path, signature=target)
@@ -45,13 +41,13 @@ def sign(path: Path, signer: Signer, signature: Path | None = None) -> Path:
 
 
 def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None = None) -> Verified:
-    """The signature of a file or a folder, verified; its files are not looked at.
+    """Verify the signature of a file or a folder, without checking the signed files.
 
     Args:
-        signature: The file of the signature; None: `signature_path`.
+        signature: The signature file; by default `signature_path(path)`.
 
     Raises:
-        SecurityError: There is none, or it does not hold.
+        SecurityError: The signature is missing, invalid or untrusted.
     """
     source = signature or signature_path(path)
     if not source.is_file():
@@ -68,29 +64,21 @@ def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None =
 
 
 def verify(path: Path, trusted: TrustedSigners, signature: Path | None = None) -> Verified:
-    """Refuse a file or a folder that is not, byte for byte, what somebody trusted has signed.
-
-    Args:
-        signature: The file of the signature; None: `signature_path`.
-
-    Raises:
-        SecurityError: It is not.
-        DataError: A file cannot be read.
-    """
-    found = read_signature(path, trusted, signature)
-    statement.compare(path, found.statement)
-    return found
+    """Like `read_signature`, but also check that every file matches its signed digest."""
+    verified = read_signature(path, trusted, signature)
+    statement.compare(path, verified.statement)
+    return verified
 
 
 @contextmanager
 def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
-    """A block that may use a file, which is verified before, and must not change meanwhile.
+    """Verify a file before a block, and check afterward that it did not change.
 
     Args:
-        trusted: Whom signatures are accepted from; None: it need not be signed.
+        trusted: The trusted signers; None skips both checks.
 
     Raises:
-        SecurityError: It is not signed by anybody trusted, or has changed in the block.
+        SecurityError: No trusted signer has signed the file, or it changed during the block.
     """
     if trusted is None:
         yield
@@ -107,7 +95,7 @@ def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
 
 
 def _state(path: Path) -> tuple[int, ...]:
-    """What tells one state of a file from another; the kernel alone sets the time of change."""
+    """Return the metadata that reveals a change. Unlike mtime, ctime cannot be set by users."""
     with reading(path):
-        found = path.stat()
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+        status = path.stat()
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

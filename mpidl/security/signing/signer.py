@@ -1,4 +1,4 @@
-"""Who signs: a private key with its certificates, loaded from files that nobody else can read."""
+"""Loads signing keys and signs payloads."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from mpidl.security.signing.envelope import Envelope, encode_for_signing
 
 PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
 PublicKey = ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
-# Pairs (key, certificates) of an identity's folder; the first is the kind that others verify too
+# (key, certificates) files of an identity, preferring the pair that model-signing can verify
 PAIRS = (("signing.pem", "signing-certificate.pem"), ("key.pem", "certificate.pem"))
 _HASHES = {"secp256r1": hashes.SHA256(), "secp384r1": hashes.SHA384(), "secp521r1": hashes.SHA512()}
 
 
 @dataclass(frozen=True)
 class Signer:
-    """A private key and what tells others whose it is.
+    """A private signing key and its certificates.
 
     Attributes:
-        key: ECDSA over P-256, P-384 or P-521, which model-signing verifies too; or Ed25519.
-        chain: Certificates, that of `key` first, without the root; empty: the key alone is trusted.
+        key: An ECDSA key (P-256, P-384 or P-521), which model-signing can verify, or Ed25519.
+        chain: The chain, leaf first, without the root. Empty if the bare key is trusted.
     """
 
     key: PrivateKey = field(repr=False)
@@ -42,43 +42,39 @@ class Signer:
     name: str = ""
 
     def sign(self, payload: bytes, payload_type: str) -> Envelope:
-        """`payload` in a signed envelope.
-
-        Args:
-            payload_type: Their media type, which is signed too.
-        """
+        """Return a signed envelope. The signature also covers the media type `payload_type`."""
         message = encode_for_signing(payload, payload_type)
         if isinstance(self.key, ed25519.Ed25519PrivateKey):
             signature = self.key.sign(message)
         else:
             signature = self.key.sign(message, ec.ECDSA(_HASHES[self.key.curve.name]))
-        chain = tuple(one.public_bytes(Encoding.DER) for one in self.chain)
+        chain = tuple(certificate.public_bytes(Encoding.DER) for certificate in self.chain)
         hint = "" if chain else key_hint(self.key.public_key())
         return Envelope(payload, payload_type, signature, hint, chain)
 
 
 def user() -> str:
-    """The name of the user of the operating system."""
+    """Return the operating system user name, or the user id if there is no name."""
     with suppress(KeyError, OSError):
         return getpass.getuser()
     return str(os.getuid())
 
 
 def key_hint(key: PublicKey) -> str:
-    """The SHA-256 of a public key's PEM text, in hexadecimal: its name in bundles."""
+    """Return a key's id in bundles: the hexadecimal SHA-256 of its PEM text."""
     pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(pem).hexdigest()
 
 
 def is_supported(key: object) -> bool:
-    """Whether a key, public or private, is of a kind that signs here."""
+    """Return whether a public or private key has a supported signature algorithm."""
     if isinstance(key, (ec.EllipticCurvePrivateKey, ec.EllipticCurvePublicKey)):
         return key.curve.name in _HASHES
     return isinstance(key, (ed25519.Ed25519PrivateKey, ed25519.Ed25519PublicKey))
 
 
 def is_signature(key: PublicKey, signature: bytes, message: bytes) -> bool:
-    """Whether `signature` of `message` was made with the private part of `key`."""
+    """Return whether `signature` is a valid signature of `message` under `key`."""
     try:
         if isinstance(key, ed25519.Ed25519PublicKey):
             key.verify(signature, message)
@@ -90,11 +86,10 @@ def is_signature(key: PublicKey, signature: bytes, message: bytes) -> bool:
 
 
 def find_folder(identity: str) -> Path:
-    """The folder of who acts in this process.
+    """Return the key folder of the identity that this process acts as.
 
     Args:
-        identity: The name of an identity, or else a folder; empty: the job's, else that with the
-            user's name.
+        identity: An identity name or a folder. If empty, the job's identity or else the user name.
     """
     named = identity or JOB_CERTIFICATE.value or user()
     folder = key_folder(named)
@@ -102,16 +97,15 @@ def find_folder(identity: str) -> Path:
 
 
 def load_signer(identity: str) -> Signer:
-    """The signer that a setting or an argument names.
+    """Load the signing key of an identity.
 
     Args:
-        identity: A folder or the name of an identity (`mpidl.security.identity.identity`), or the
-            PEM file of a private key; empty: the job's, else that with the user's name.
+        identity: An identity name, a folder, or the PEM file of a private key. If empty, the job's
+            identity or else the user name.
 
     Raises:
-        ConfigError: There is none.
-        SecurityError: Others can read the key, it cannot be opened, or is of no kind that signs.
-        DataError: A file cannot be read.
+        ConfigError: There is no such identity or file.
+        SecurityError: The key is readable by others, cannot be decrypted, or cannot sign.
     """
     folder = find_folder(identity)
     for key, certificates in PAIRS:
@@ -132,7 +126,7 @@ def _load(path: Path, certificates: Path, name: str) -> Signer:
     key = load_key(path)
     if not is_supported(key):
         raise SecurityError(
-            "this kind of key does not sign",
+            "this kind of key cannot be used for signing",
             file=path,
             remedy="use an EC key (P-256, P-384, P-521) or Ed25519",
         )

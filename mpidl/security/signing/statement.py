@@ -1,6 +1,6 @@
-"""What is signed of files: an in-toto statement with the predicate of model-signing v1.0.
+"""The signed description of files: an in-toto statement with the model-signing v1.0 predicate.
 
-A name and a digest for each file, and one digest over all of them, which is the subject.
+It lists a name and a digest for each file. Its subject is one digest over all file digests.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from mpidl.security.signing.envelope import AGAIN
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://model_signing/signature/v1.0"
-GIT = (".git", ".gitattributes", ".github", ".gitignore")  # model-signing leaves them out too
+GIT = (".git", ".gitattributes", ".github", ".gitignore")  # model-signing ignores them too
 PIECE = 4 << 20  # bytes hashed at a time
 MOST_FILES = 1 << 20
 Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2}){32,64}\Z")]
@@ -38,15 +38,14 @@ class Resource(msgspec.Struct, frozen=True):
 
 
 class Serialization(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How files became resources.
+    """How files are mapped to resources and hashed.
 
     Attributes:
-        method: One for each file ("."; for a file alone), or for each range of `shard_size` bytes.
-        hash_type: The hash function of the digests.
-        allow_symlinks: Whether the signer followed symbolic links; they are refused here in any
-            case.
-        ignore_paths: Not signed; relative to the folder.
-        shard_size: Bytes in each range, but for the last of a file; None with the method "files".
+        method: "files": one resource per file (a single file is named "."); "shards": one resource
+            per range of `shard_size` bytes.
+        allow_symlinks: Whether the signer followed symbolic links. mpidl always rejects them.
+        ignore_paths: Paths, relative to the folder, that are not signed.
+        shard_size: Bytes in each range except a file's last; None for the method "files".
     """
 
     method: Literal["files", "shards"]
@@ -57,14 +56,14 @@ class Serialization(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Predicate(msgspec.Struct, frozen=True):
-    """The files."""
+    """The list of signed files and how they were hashed."""
 
     serialization: Serialization
     resources: Annotated[tuple[Resource, ...], Meta(max_length=MOST_FILES)]
 
 
 class SignedSubject(msgspec.Struct, frozen=True):
-    """What is signed: its name, for people, and the digest over all resources."""
+    """The display name of the signed file or folder, and the digest over all resources."""
 
     name: Name
     digest: dict[str, Hex]
@@ -80,27 +79,23 @@ class Statement(msgspec.Struct, frozen=True):
 
     @property
     def digests(self) -> dict[str, str]:
-        """Name -> digest."""
-        return {one.name: one.digest for one in self.predicate.resources}
+        """Return the digest of each resource, by name."""
+        return {resource.name: resource.digest for resource in self.predicate.resources}
 
 
 def describe(path: Path, *, signature: Path) -> bytes:
-    """The statement over a file or a folder as it is now.
+    """Hash a file or a folder and return its statement as JSON.
 
     Args:
-        signature: Where the signature will lie; it is not signed.
-
-    Returns:
-        JSON.
+        signature: Path of the future signature file, which is excluded.
 
     Raises:
-        SecurityError: It holds links or special files, or nothing.
-        DataError: A file cannot be read.
+        SecurityError: The folder is empty, or contains links or special files.
     """
     ignored: tuple[str, ...] = ()
     if path.is_dir():
-        own = os.path.relpath(signature, path)
-        ignored = (*GIT, *([] if own.startswith("..") else [own]))
+        relative = os.path.relpath(signature, path)
+        ignored = (*GIT, *([] if relative.startswith("..") else [relative]))
     how = Serialization("files", "sha256", False, ignored)
     resources = measure(path, how)
     if not resources:
@@ -112,31 +107,24 @@ def describe(path: Path, *, signature: Path) -> bytes:
 
 
 def parse(payload: bytes, where: str) -> Statement:
-    """The statement in a signed payload.
-
-    Raises:
-        SecurityError: It is none, or its parts do not agree.
-    """
+    """Parse a signed payload. Raises SecurityError if it is malformed or inconsistent."""
     try:
-        found = msgspec.json.decode(payload, type=Statement)
+        statement = msgspec.json.decode(payload, type=Statement)
     except UNDECODABLE as error:
-        raise _refuse("is no statement of model-signing v1.0", where) from error
-    resources = found.predicate.resources
-    if len(found.digests) != len(resources):
+        raise _refuse("is not a model-signing v1.0 statement", where) from error
+    resources = statement.predicate.resources
+    if len(statement.digests) != len(resources):
         raise _refuse("names a file twice", where)
-    if found.subject[0].digest.get("sha256") != _root_digest(resources):
+    if statement.subject[0].digest.get("sha256") != _root_digest(resources):
         raise _refuse("its digests do not agree", where)
-    return found
+    return statement
 
 
 def compare(path: Path, signed: Statement) -> None:
-    """Refuse files that are not, one for one, what was signed.
-
-    Raises:
-        SecurityError: One has changed, is missing, or was added; the message names the first.
-        DataError: One cannot be read.
-    """
-    now = {one.name: one.digest for one in measure(path, signed.predicate.serialization)}
+    """Raise SecurityError, naming the first such file, if any was changed, removed or added."""
+    now = {
+        resource.name: resource.digest for resource in measure(path, signed.predicate.serialization)
+    }
     then = signed.digests
     if now == then:
         return
@@ -145,13 +133,13 @@ def compare(path: Path, signed: Statement) -> None:
     if name not in now:
         words = "was signed, and is missing now"
     elif name not in then:
-        words = "was not there when the rest was signed"
+        words = "was added after the folder was signed"
     shown = path if name == "." else path / name
     raise SecurityError(words, file=shown, remedy=AGAIN)
 
 
 def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
-    """The resources of a file or a folder as it is now, in the order of their names."""
+    """Hash a file or a folder and return its resources, sorted by name."""
     files = sorted(_files(path, how.ignore_paths), key=lambda pair: pair[0].parts)
     if len(files) > MOST_FILES:
         remedy = "sign its folders one by one"
@@ -176,25 +164,25 @@ def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
 
 
 def _files(path: Path, ignored: tuple[str, ...]) -> Iterator[tuple[PurePosixPath, Path]]:
-    """Name and path of each file; links and special files are refused."""
+    """Yield the relative name and the path of each file, rejecting links and special files."""
     if path.is_file() and not path.is_symlink():
         yield PurePosixPath("."), path
         return
     if not path.is_dir():
         raise SecurityError("is neither a file nor a folder", file=path, remedy="check the path")
-    skipped = [PurePosixPath(one) for one in ignored]
+    skipped = [PurePosixPath(prefix) for prefix in ignored]
     for folder, folders, names in os.walk(path, onerror=_raise):
         here = Path(folder)
         for name in [*folders, *names]:
             file = here / name
             relative = PurePosixPath(file.relative_to(path))
-            if any(relative.is_relative_to(one) for one in skipped):
+            if any(relative.is_relative_to(prefix) for prefix in skipped):
                 if name in folders:
                     folders.remove(name)
                 continue
             if file.is_symlink() or not (file.is_dir() or file.is_file()):
                 raise SecurityError(
-                    "is a link or a special file, which nothing can be signed through",
+                    "is a link or a special file, which cannot be signed",
                     file=file,
                     remedy="put the file itself there, or take it out of the folder",
                 )
@@ -207,23 +195,23 @@ def _raise(error: OSError) -> None:
 
 
 def _digest(algorithm: str, path: Path, start: int, stop: int) -> str:
-    """Of bytes [start, stop) of a file, in hexadecimal; stop -1: to its end."""
-    found = hashlib.new(algorithm)
+    """Return the hexadecimal digest of bytes [start, stop) of a file; stop -1 means the end."""
+    hasher = hashlib.new(algorithm)
     left: float = float("inf") if stop < 0 else stop - start
     with reading(path), open(path, "rb", buffering=0) as file:
         file.seek(start)
         buffer = memoryview(bytearray(int(min(PIECE, left)) or 1))
         while left > 0 and (count := file.readinto(buffer[: int(min(len(buffer), left))])):
-            found.update(buffer[:count])
+            hasher.update(buffer[:count])
             left -= count
-    return found.hexdigest()
+    return hasher.hexdigest()
 
 
 def _root_digest(resources: tuple[Resource, ...]) -> str:
-    found = hashlib.sha256()
-    for one in resources:
-        found.update(bytes.fromhex(one.digest))
-    return found.hexdigest()
+    hasher = hashlib.sha256()
+    for resource in resources:
+        hasher.update(bytes.fromhex(resource.digest))
+    return hasher.hexdigest()
 
 
 def _refuse(what: str, where: str) -> SecurityError:

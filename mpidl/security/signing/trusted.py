@@ -1,4 +1,4 @@
-"""Whom signatures are accepted from: public keys, and roots of certificates."""
+"""Verifies signatures against trusted public keys and root certificates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mpidl.security.identity.validation import check_chain, refuse
 from mpidl.security.signing.envelope import AGAIN, Envelope, encode_for_signing
 from mpidl.security.signing.signer import PublicKey, is_signature, is_supported, key_hint
 
-SITE = "site"  # in place of a file
+SITE = "site"  # entry of security.trusted that stands for the site's root
 MOST_BYTES = 1 << 20  # of a file with keys, certificates or revocations
 _ASK = "ask whoever signed for their public key or root, and add it to security.trusted"
 # Critical extensions that a path check understands; others are refused (RFC 5280, 4.2)
@@ -28,11 +28,11 @@ _KNOWN = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage, x509.Subj
 
 @dataclass(frozen=True)
 class Signatory:
-    """Who has signed.
+    """The verified signer of an envelope.
 
     Attributes:
-        name: The common name in the certificate, or the first digits of the key's hint.
-        fingerprint: SHA-256 of the certificate or of the key's PEM text, in hexadecimal.
+        name: The name in the certificate, or the first digits of the key's hint.
+        fingerprint: Hexadecimal SHA-256 of the certificate or of the key's PEM text.
     """
 
     name: str
@@ -41,13 +41,13 @@ class Signatory:
 
 @dataclass(frozen=True)
 class TrustedSigners:
-    """Keys and roots that are believed.
+    """The trusted public keys and root certificates.
 
     Attributes:
-        keys: Public keys by their hint (`key_hint`).
-        roots: Root certificates of other authorities than the site's.
-        revoked: (issuer, serial number) of certificates that their issuers have withdrawn.
-        site: The site's own root and its list of revoked certificates.
+        keys: Public keys, indexed by `key_hint`.
+        roots: Root certificates of external certificate authorities.
+        revoked: (issuer, serial number) of the certificates that those authorities have revoked.
+        site: The site's root and revocation list, if the site is trusted.
     """
 
     keys: dict[str, PublicKey] = field(default_factory=dict)
@@ -57,20 +57,19 @@ class TrustedSigners:
 
     @staticmethod
     def load(paths: Sequence[Path | str]) -> TrustedSigners:
-        """From PEM files of public keys, of other roots, and of their revocation lists.
+        """Read PEM files with public keys, root certificates and revocation lists.
 
         Args:
-            paths: The files; the word `SITE` stands for everybody in the site who may sign.
+            paths: The files. The entry `SITE` trusts every member of the site who may sign.
 
         Raises:
-            SecurityError: One holds neither, or a revocation list is not signed by a root.
-            DataError: One cannot be read.
+            SecurityError: A file has no usable content, or no root has signed a revocation list.
         """
         keys: dict[str, PublicKey] = {}
         roots: list[x509.Certificate] = []
         lists: list[tuple[Path, x509.CertificateRevocationList]] = []
         site = SiteTrust.load() if SITE in map(str, paths) else None
-        for path in (Path(one) for one in paths if str(one) != SITE):
+        for path in (Path(item) for item in paths if str(item) != SITE):
             with reading(path), open(path, "rb") as file:
                 raw = file.read(MOST_BYTES)
             try:
@@ -96,27 +95,27 @@ class TrustedSigners:
     def verify(
         self, envelope: Envelope, payload_type: str, where: str, *, at: datetime | None = None
     ) -> Signatory:
-        """Refuse an envelope unless somebody who is trusted has signed it as what it is used for.
+        """Verify an envelope and return its signer.
 
         Args:
-            payload_type: The only one that is accepted.
-            at: When the certificates have to be valid; None: at the first moment of the signer's
-                own, as in model-signing, since nothing tells the time of a signature.
+            payload_type: The media type that the payload must have.
+            at: Time at which the certificates must be valid. By default the start of the signer's
+                certificate, as in model-signing, because a signature has no trusted timestamp.
 
         Raises:
-            SecurityError: Nobody who is trusted has, or it is of another type.
+            SecurityError: The signature is invalid or untrusted, or the payload has another type.
         """
         if envelope.payload_type != payload_type:
             raise SecurityError("is a signature of something else", file=where, remedy=AGAIN)
         if envelope.chain:
             key, signatory = self._key_of_chain(envelope.chain, where, at)
         else:
-            found = self.keys.get(envelope.hint)
-            if found is None:
+            public_key = self.keys.get(envelope.hint)
+            if public_key is None:
                 raise SecurityError(
                     "is signed with a key that is not trusted", file=where, remedy=_ASK
                 )
-            key, signatory = found, _named_by_key(envelope.hint)
+            key, signatory = public_key, _named_by_key(envelope.hint)
         message = encode_for_signing(envelope.payload, envelope.payload_type)
         if not is_signature(key, envelope.signature, message):
             raise SecurityError("its signature is wrong", file=where, remedy=AGAIN)
@@ -126,7 +125,7 @@ class TrustedSigners:
         self, encoded: tuple[bytes, ...], where: str, at: datetime | None
     ) -> tuple[PublicKey, Signatory]:
         try:
-            chain = [x509.load_der_x509_certificate(one) for one in encoded]
+            chain = [x509.load_der_x509_certificate(der) for der in encoded]
             key = chain[0].public_key()
             at = at or chain[0].not_valid_before_utc
             if self.site is not None and _names_site(chain, self.site.root):
@@ -138,59 +137,61 @@ class TrustedSigners:
             name = str(names[0].value) if names else chain[0].subject.rfc4514_string()
         except SecurityError as error:
             raise error.replace(where=f"{where}: {error.where}", file=where) from error
-        except Exception as error:  # the library has a dozen for certificates of strangers
+        except Exception as error:  # cryptography raises many types for untrusted certificates
             raise SecurityError("its certificates are malformed", file=where, remedy=AGAIN) from (
                 error
             )
         if not is_supported(key):
-            raise SecurityError("this kind of key does not sign here", file=where, remedy=AGAIN)
+            raise SecurityError("this kind of key is not supported", file=where, remedy=AGAIN)
         assert isinstance(key, PublicKey)
         return key, Signatory(name, chain[0].fingerprint(hashes.SHA256()).hex())
 
     def _key_of_member(
         self, chain: list[x509.Certificate], at: datetime
     ) -> tuple[PublicKey, Signatory]:
-        """As `_key_of_chain`, of somebody in the site."""
+        """Validate the chain of a member of the site, and return its key and signer."""
         assert self.site is not None
         if chain[-1] in self.site.roots and len(chain) > 1:
             chain = chain[:-1]  # model-signing puts it there
         subject = self.site.verify(chain, "sign", at)
         key = chain[0].public_key()
-        assert isinstance(key, PublicKey)  # `verify` knows no other one that signs
+        assert isinstance(key, PublicKey)  # ensured by `verify`
         return key, Signatory(str(subject), chain[0].fingerprint(hashes.SHA256()).hex())
 
     def _check_foreign(self, chain: list[x509.Certificate], at: datetime) -> None:
-        """Refuse a chain, leaf first, that does not lead to the root of another authority.
+        """Validate a chain, leaf first, against the external roots.
 
-        Every certificate in it has to be part of the way: others would be covered by nothing. So
-        a root at its end is accepted if it is one of ours, bit for bit.
+        Every certificate must be on the path, since nothing would authenticate an extra one. A root
+        at the end of the chain is therefore accepted only if it is identical to a trusted root.
         """
         if chain[-1] in self.roots and len(chain) > 1:
             chain = chain[:-1]
-        root = next((one for one in self.roots if _issued(chain[-1], one)), None)
+        root = next(
+            (certificate for certificate in self.roots if _issued(chain[-1], certificate)), None
+        )
         if root is None:
             raise refuse("does not lead to a root that is trusted", chain[-1], _ASK)
         try:
             check_chain(chain, root, at, _inspect)
         except SecurityError as error:
             raise error.replace(remedy=_ASK) from error
-        for one in chain:
-            if (one.issuer, one.serial_number) in self.revoked:
-                raise refuse("was revoked", one, _ASK)
+        for certificate in chain:
+            if (certificate.issuer, certificate.serial_number) in self.revoked:
+                raise refuse("was revoked", certificate, _ASK)
         if not _usage(chain[0]).digital_signature:
-            raise refuse("is not one for signing", chain[0], _ASK)
+            raise refuse("is not valid for signing", chain[0], _ASK)
 
 
 def _inspect(certificate: x509.Certificate, issuer: x509.Certificate, depth: int) -> None:
-    """What `check_chain` asks of certificates of other authorities."""
+    """Check one link of a chain from an external authority; the callback for `check_chain`."""
     if not _issued(certificate, issuer):
         raise refuse("does not lead to a root that is trusted", certificate)
     limits = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value
     if not limits.ca or not _usage(issuer).key_cert_sign:
-        raise refuse("is not that of an authority", issuer)
-    for one in (certificate, issuer):
-        if any(each.critical and not isinstance(each.value, _KNOWN) for each in one.extensions):
-            raise refuse("has critical extensions that are not known here", one)
+        raise refuse("is not an authority's certificate", issuer)
+    for checked in (certificate, issuer):
+        if any(each.critical and not isinstance(each.value, _KNOWN) for each in checked.extensions):
+            raise refuse("has critical extensions that are not known to mpidl", checked)
 
 
 def _usage(certificate: x509.Certificate) -> x509.KeyUsage:
@@ -202,7 +203,7 @@ def _named_by_key(hint: str) -> Signatory:
 
 
 def _names_site(chain: list[x509.Certificate], root: x509.Certificate) -> bool:
-    """Whether a chain says to lead to the site's root; whether it does is another question."""
+    """Return whether a chain claims the site's root as its issuer, without verifying that."""
     return chain[-1].issuer == root.subject
 
 
@@ -217,9 +218,9 @@ def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
 def _revoked(
     path: Path, crl: x509.CertificateRevocationList, roots: list[x509.Certificate]
 ) -> list[tuple[x509.Name, int]]:
-    """The entries of a list that one of the roots has signed."""
-    issuers = [one for one in roots if one.subject == crl.issuer]
-    if not any(crl.is_signature_valid(one.public_key()) for one in issuers):  # type: ignore[arg-type]
+    """Return the entries of a revocation list, which one of `roots` must have signed."""
+    issuers = [root for root in roots if root.subject == crl.issuer]
+    if not any(crl.is_signature_valid(root.public_key()) for root in issuers):  # type: ignore[arg-type]
         raise SecurityError(
             "no trusted root has signed this revocation list",
             file=path,

@@ -1,4 +1,4 @@
-"""Who a client is, and what it may ask for."""
+"""Authentication, authorization, rate limits and TLS for the server and its clients."""
 
 from mpidl.former import provide_submodule_names
 

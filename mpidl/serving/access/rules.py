@@ -1,6 +1,8 @@
-"""What the server asks of every request: who it is from, and whether they may ask that.
+"""The server's access control interface, with rate limiting and lockout.
 
-Without settings everybody may; `mpidl.serving.access.secured` has the rest, and what it needs.
+Without an identity in the settings, every client may do everything. Certificates, tokens and the
+policy are implemented in `mpidl.serving.access.secured`. The limiters take the current time in
+seconds as an argument, and bound their memory by forgetting the least recently seen clients.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
     from mpidl.serving.access.secured import ServerTls
 
-MOST = 1 << 14  # of those that are remembered
+MOST = 1 << 14  # default capacity of `RecentEntries`
 V = TypeVar("V")
 
 
 class RecentEntries(Generic[V]):
-    """A dictionary of at most `MOST` entries, without the least recently used ones."""
+    """An LRU dictionary with at most `most` entries."""
 
     def __init__(self, most: int = MOST) -> None:
         self._most = most
@@ -32,41 +34,39 @@ class RecentEntries(Generic[V]):
         return len(self._entries)
 
     def get(self, key: str) -> V | None:
-        """The value of a key, which is used now."""
+        """Return the value for `key`, or None, and mark the key as recently used."""
         if key in self._entries:
             self._entries.move_to_end(key)
         return self._entries.get(key)
 
     def set(self, key: str, value: V) -> None:
-        """Set the value of a key, which is used now."""
         self._entries[key] = value
         self._entries.move_to_end(key)
         if len(self._entries) > self._most:
             self._entries.popitem(last=False)
 
     def items(self) -> list[tuple[str, V]]:
-        """All keys and values, the least recently used first; none counts as used now."""
+        """Return all entries, least recently used first, without changing their order."""
         return list(self._entries.items())
 
     def clear(self) -> None:
-        """Forget all."""
         self._entries.clear()
 
 
 @dataclass
 class _Bucket:
-    """What is left of a rate: requests, and when that was true."""
+    """A token bucket: `left` requests were available at time `at`."""
 
     left: float
     at: float
 
 
 class RateLimit:
-    """A token bucket for each name.
+    """A token bucket rate limiter for each client name.
 
     Args:
-        rate: Requests a second; 0: any number.
-        burst: Requests at once after a pause.
+        rate: Requests per second; 0 disables the limit.
+        burst: Bucket capacity, the number of requests allowed at once after a pause.
     """
 
     def __init__(self, rate: float, burst: int) -> None:
@@ -75,7 +75,7 @@ class RateLimit:
         self._buckets: RecentEntries[_Bucket] = RecentEntries()
 
     def take(self, name: str, now: float) -> bool:
-        """Whether one more request is within the limit; it then counts."""
+        """Return whether another request is within the limit, and count it if so."""
         if not self._rate:
             return True
         bucket = self._buckets.get(name) or _Bucket(self._burst, now)
@@ -87,7 +87,7 @@ class RateLimit:
 
 @dataclass
 class _Failures:
-    """Failures since `since`; `until`: locked."""
+    """The failures of an address since time `since`, and the end of its lockout, `until`."""
 
     since: float
     count: int = 0
@@ -95,11 +95,11 @@ class _Failures:
 
 
 class Lockout:
-    """Refuses addresses that have failed to say who they are too often.
+    """Locks out client addresses after repeated authentication failures.
 
     Args:
-        failures: Within `seconds`, after which an address is locked; 0: never.
-        seconds: Time for which failures are counted, and an address is locked.
+        failures: Number of failures within `seconds` that triggers a lockout; 0 disables it.
+        seconds: Length of both the counting window and the lockout.
     """
 
     def __init__(self, failures: int, seconds: float) -> None:
@@ -108,20 +108,19 @@ class Lockout:
         self._addresses: RecentEntries[_Failures] = RecentEntries()
 
     def is_locked(self, address: str, now: float) -> bool:
-        """Whether an address is refused whatever it says."""
-        found = self._addresses.get(address)
-        return found is not None and now < found.until
+        failures = self._addresses.get(address)
+        return failures is not None and now < failures.until
 
     def fail(self, address: str, now: float) -> bool:
-        """Count a failure; returns whether the address is locked from now on."""
-        found = self._addresses.get(address)
-        if found is None or now - found.since > self._seconds:
-            found = _Failures(now)
-        found.count += 1
-        locks = bool(self._most) and found.count >= self._most
+        """Count a failure, and return whether it triggers a lockout."""
+        failures = self._addresses.get(address)
+        if failures is None or now - failures.since > self._seconds:
+            failures = _Failures(now)
+        failures.count += 1
+        locks = bool(self._most) and failures.count >= self._most
         if locks:
-            found = _Failures(now, until=now + self._seconds)
-        self._addresses.set(address, found)
+            failures = _Failures(now, until=now + self._seconds)
+        self._addresses.set(address, failures)
         return locks
 
 
@@ -130,11 +129,11 @@ Record = Callable[..., None]
 
 @dataclass(frozen=True)
 class Peer:
-    """Who asks, as far as the connection tells.
+    """What a connection reveals about its client.
 
     Attributes:
-        certificate: Certificate in DER, whose key the client has; None: it has shown none.
-        authorization: The header of that name; None: there is none.
+        certificate: The client's TLS certificate in DER, if it presented one.
+        authorization: The value of the Authorization header, if any.
     """
 
     address: str
@@ -143,39 +142,37 @@ class Peer:
 
 
 class AccessRules(Protocol):
-    """What the server asks of every request.
+    """Authenticates and authorizes requests.
 
     Attributes:
-        is_open: Whether everybody may do everything.
+        is_open: Whether every client may do everything.
     """
 
     is_open: bool
 
     def admit(self, peer: Peer) -> Subject | None:
-        """Whom a request is from.
+        """Authenticate a request and return its subject.
 
         Raises:
-            ServingError: It does not say so, or asks too often.
+            ServingError: Authentication failed, or the client exceeded its rate limit.
         """
 
     def may(self, subject: Subject | None, right: str, name: str = "") -> bool:
-        """Whether a subject has a right (to a model)."""
+        """Return whether a subject has a right, for the model `name` if the right takes one."""
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
-        """As `may`, but raises `Forbidden`."""
+        """Like `may`, but raise `Forbidden` if the right is missing."""
 
 
 class OpenAccess:
-    """Everybody may do everything: for a server that this machine alone can reach."""
+    """Allows every request; for a server that is reachable only from its own machine."""
 
     is_open = True
 
     def admit(self, peer: Peer) -> None:
-        """See `AccessRules`."""
         return
 
     def may(self, subject: Subject | None, right: str, name: str = "") -> bool:
-        """See `AccessRules`."""
         return True
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
@@ -183,17 +180,17 @@ class OpenAccess:
 
 
 def sees(access: AccessRules, subject: Subject | None, name: str) -> bool:
-    """Whether a subject may know of a model."""
+    """Return whether a subject may know that a model exists."""
     return access.may(subject, "infer", name) or access.may(subject, "load", name)
 
 
 @dataclass(frozen=True)
 class AccessControl:
-    """How clients come in.
+    """A server's access rules and TLS configuration.
 
     Attributes:
-        tls: Certificates and keys of both protocols; None: connections are not encrypted.
-        token_file: File with a token that clients may show, or "".
+        tls: TLS for both REST and gRPC; None if connections are not encrypted.
+        token_file: A token file that clients may use, or "".
     """
 
     access: AccessRules
@@ -202,14 +199,13 @@ class AccessControl:
 
 
 def control_access(settings: SecuritySettings, record: Record) -> AccessControl:
-    """How clients of a server come in.
+    """Create a server's access control from the [security] section of models.toml.
 
     Args:
-        settings: The section [security]; without an identity everybody may ask.
-        record: Told what is refused: name of the event, and fields.
+        record: Audit callback for denied requests, called with an event name and fields.
 
     Raises:
-        MpidlError: The identity, the site's files or its policy are not right.
+        MpidlError: The identity, the site's files or the policy are invalid.
     """
     if not settings.identity:
         return AccessControl(OpenAccess())

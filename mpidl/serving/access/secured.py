@@ -1,7 +1,7 @@
-"""Clients of a server that say who they are: certificates or tokens, the site's policy, limits.
+"""Server-side TLS, authentication by certificate or bearer token, and policy enforcement.
 
-A client says who it is by a certificate (TLS) or by a token (`Authorization: Bearer ...`). What it
-is told where that fails does not depend on the reason; the reason goes to the record.
+A client that fails authentication always gets the same error; the reason goes to the audit log. The
+server's certificate and the site's roots may be renewed while the server runs.
 """
 
 from __future__ import annotations
@@ -43,25 +43,23 @@ from mpidl.serving.settings import SecuritySettings
 
 PLAIN, BROWSER = "tls-certificate.pem", "browser-certificate.pem"
 FILES = (KEY, PLAIN, BROWSER)
-PAUSE = 1.0  # seconds between looks at the files
+PAUSE = 1.0  # seconds between checks of the files
 
 
 class ServerTls:
-    """TLS of a server: with the site's roots and the server's own certificate of now.
-
-    Both may be renewed while the server runs: `refresh` takes them up for new connections.
+    """The TLS configuration of a server. `refresh` applies renewed files to new connections.
 
     Args:
         folder: The folder of the server's identity.
-        passphrase: Decrypts the server's keys; None: they are not encrypted.
-        clients: What clients show, see `SecuritySettings`.
+        passphrase: Passphrase of the server's keys, or None if they are not encrypted.
+        clients: The accepted client credentials; see `SecuritySettings`.
 
     Attributes:
-        context: TLS of REST.
-        fingerprint: SHA-256 of the certificate that the server shows, in hexadecimal.
+        context: The SSL context for REST.
+        fingerprint: Hexadecimal SHA-256 of the server's current certificate.
 
     Raises:
-        MpidlError: The site's files or those of the identity are not right.
+        MpidlError: The files of the site or of the identity are invalid.
     """
 
     def __init__(
@@ -77,32 +75,32 @@ class ServerTls:
         self.context.sni_callback = self._select
 
     def _look(self) -> tuple[SiteTrust, object]:
-        """The site's trust, and what changes when its roots or the server's own files do."""
+        """Return the site's trust, and a value that changes with the roots or server's files."""
         trust = self._site.load()[0]
         return trust, (trust.roots, file_states([self._folder / name for name in FILES]))
 
     def _load(self, trust: SiteTrust) -> tuple[ssl.SSLContext, tuple[bytes, bytes, bytes], str]:
-        """The context of REST, what gRPC takes, and the fingerprint."""
+        """Return the SSL context for REST, the PEM data for gRPC, and the fingerprint."""
         key, chain = load_server_pair(self._folder, trust, self._passphrase)
         pem = keystore.dump_key(key, None), dump_chain(chain), dump_chain(trust.roots)
-        made = tls_context(ssl.PROTOCOL_TLS_SERVER, trust)
-        made.load_cert_chain(_certificates(self._folder), self._folder / KEY, self._passphrase)
-        made.verify_mode = {
+        context = tls_context(ssl.PROTOCOL_TLS_SERVER, trust)
+        context.load_cert_chain(_certificates(self._folder), self._folder / KEY, self._passphrase)
+        context.verify_mode = {
             "certificates": ssl.CERT_REQUIRED,
             "tokens": ssl.CERT_NONE,
             "either": ssl.CERT_OPTIONAL,
         }[self._clients]
-        made.set_alpn_protocols(["http/1.1"])
-        return made, pem, fingerprint(chain[0])
+        context.set_alpn_protocols(["http/1.1"])
+        return context, pem, fingerprint(chain[0])
 
     def refresh(self, announce: Callable[[str], None]) -> None:
-        """Take up what was renewed.
+        """Reload the certificates and roots if their files have changed.
 
         Args:
-            announce: Called with another fingerprint before the first client sees it.
+            announce: Called with a new fingerprint before any client sees the new certificate.
 
         Raises:
-            MpidlError: The files are not right; what was valid before stays in use.
+            MpidlError: The files are invalid; the previous configuration stays in use.
         """
         trust, state = self._look()
         if state == self._state:
@@ -113,22 +111,22 @@ class ServerTls:
         self._current, self._pem, self.fingerprint, self._state = current, pem, shown, state
 
     def _select(self, connection: Any, name: str | None, context: ssl.SSLContext) -> None:
-        """Let a handshake over REST use the present context."""
+        """Switch a REST handshake to the current context; used as the SNI callback."""
         connection.context = self._current
 
     @property
     def credentials(self) -> Any:
-        """The credentials of the server of gRPC.
+        """Return the gRPC server credentials.
 
-        Where clients may show either, gRPC takes tokens: it cannot ask for a certificate without
-        insisting on it.
+        If clients may use either certificates or tokens, gRPC accepts only tokens, because it
+        cannot request a client certificate without requiring one.
         """
         grpc = load_extra("grpc", "serving over gRPC")
 
         used = None
 
         def configure() -> Any:
-            """What has changed since the last handshake; None: nothing."""
+            """Return the new certificate configuration, or None if it has not changed."""
             nonlocal used
             if used is self._pem:
                 return None
@@ -142,16 +140,10 @@ class ServerTls:
 def load_server_pair(
     folder: Path, trust: SiteTrust, passphrase: bytes | None
 ) -> tuple[EllipticCurvePrivateKey, Chain]:
-    """The key for TLS of a server, and the certificates to show: those that browsers accept.
-
-    Args:
-        folder: The folder of the server's identity.
-        trust: The site's roots, to which the certificate of that key must lead.
-        passphrase: Decrypts the key; None: it is not encrypted.
+    """Return a server's TLS key and the chain to present, preferring the browser chain.
 
     Raises:
-        SecurityError: There is no such key, or its certificate is not valid.
-        DataError: A file cannot be read.
+        SecurityError: The key is missing, or its certificate is not valid under `trust`.
     """
     if not (folder / KEY).exists():
         remedy = "have a new one issued: 'mpidl keys rotate'"
@@ -167,16 +159,12 @@ def load_server_pair(
 
 
 def _certificates(folder: Path) -> Path:
-    """The certificates that a server shows; earlier releases issue none for browsers."""
+    """Return the chain file that a server presents. Earlier releases issued no browser chain."""
     return folder / (BROWSER if (folder / BROWSER).exists() else PLAIN)
 
 
 async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> None:
-    """Take up renewed roots and certificates, once a second; say what is in the way.
-
-    Args:
-        announce: See `ServerTls.refresh`.
-    """
+    """Call `ServerTls.refresh` once a second, and report errors that persist."""
     last = told = ""
     while True:
         await asyncio.sleep(PAUSE)
@@ -185,7 +173,7 @@ async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> No
             tls.refresh(announce)
         except (MpidlError, OSError) as error:
             problem = str(error)
-        if problem and problem == last != told:  # not only while files are being replaced
+        if problem and problem == last != told:  # ignore errors during a file replacement
             logger.notice(
                 f"{problem}\n  the server continues with its former certificate and roots"
             )
@@ -198,17 +186,16 @@ MOST_TOKEN = 16 << 10  # characters
 
 
 class SecuredAccess:
-    """Certificates and tokens of a site, and its policy.
+    """`AccessRules` that use the site's certificates, tokens and policy.
 
     Args:
         identity: The server's identity, whose name is the audience of tokens.
-        site: Whom the site believes, and its policy.
-        settings: What clients show, and limits.
-        record: Told what was refused: name of the event and fields.
-        clock: Seconds.
+        settings: The accepted client credentials and the rate limits.
+        record: Audit callback for denied requests, called with an event name and fields.
+        clock: A monotonic clock in seconds.
 
     Raises:
-        MpidlError: The site's files or its policy are not right.
+        MpidlError: The site's files or the policy are invalid.
     """
 
     is_open = False
@@ -237,27 +224,26 @@ class SecuredAccess:
         self._known.clear()
 
     def _load(self) -> Policy:
-        """The site's policy now; where its files have changed, clients are looked at again."""
+        """Return the current policy, dropping cached credentials if the site's files changed."""
         try:
             trust, policy = self._site.load()
         except MpidlError as error:
             self._record("access.closed", decision="denied", error=str(error)[:500])
-            what = "the server cannot tell now who may ask"
-            raise Unavailable(what, remedy="tell its administrator") from None
+            what = "the server cannot verify access at the moment"
+            raise Unavailable(what, remedy="contact its administrator") from None
         if trust is not self._trust:
             self._use(trust)
         return policy
 
-    # --- who ---
+    # --- authentication ---
     def admit(self, peer: Peer) -> Subject:
-        """See `Access`."""
         now = self._clock()
         if self._lockout.is_locked(peer.address, now):
             raise TooMany("too many failed attempts to authenticate", remedy="wait")
         try:
             subject = self._identify(peer)
         except SecurityError as error:
-            # who shows nothing guesses nothing, such as a page before somebody signs in
+            # A request without credentials, such as the web page's before sign-in, is not a guess
             shown = peer.certificate is not None or peer.authorization is not None
             locked = shown and self._lockout.fail(peer.address, now)
             self._record(
@@ -281,10 +267,10 @@ class SecuredAccess:
             return self._tokens.verify(token)
         if peer.certificate is not None and self.settings.clients != "tokens":
             return self._identify_certificate(peer.certificate)
-        raise SecurityError("shows neither a certificate nor a token that the server takes")
+        raise SecurityError("the client presented neither an accepted certificate nor a token")
 
     def _identify_certificate(self, der: bytes) -> Subject:
-        """Whom a certificate names; one that was accepted is believed until it may not be valid."""
+        """Return a certificate's subject, cached until the certificate or the CRL expires."""
         key, now = hashlib.sha256(der).hexdigest(), datetime.now(UTC)
         known = self._known.get(key)
         if known is not None and known.expires is not None:
@@ -295,17 +281,15 @@ class SecuredAccess:
         self._known.set(key, subject)
         return subject
 
-    # --- what ---
+    # --- authorization ---
     def may(self, subject: Subject | None, right: str, name: str = "") -> bool:
-        """See `Access`."""
         assert subject is not None
         try:
             return self._load().check(subject, right, name).allowed
         except SecurityError:
-            return False  # a name that no policy can speak of
+            return False  # not a valid model name
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
-        """See `Access`."""
         if not self.may(subject, right, name):
             self._record(
                 "access.denied", decision="denied", subject=str(subject), right=right, object=name
@@ -317,14 +301,14 @@ class SecuredAccess:
 
 
 def _read_token(header: str | None) -> str | None:
-    """The token in a header."""
+    """Extract the bearer token from an Authorization header, or return None."""
     if header is None or len(header) > MOST_TOKEN or not header.lower().startswith(SCHEME):
         return None
     return header[len(SCHEME) :].strip()
 
 
 def _verify(trust: SiteTrust, der: bytes) -> Subject:
-    """Whom a certificate names."""
+    """Validate a DER client certificate and return its subject."""
     try:
         certificate = x509.load_der_x509_certificate(der)
     except MALFORMED as error:
@@ -333,15 +317,7 @@ def _verify(trust: SiteTrust, der: bytes) -> Subject:
 
 
 def open_secured(settings: SecuritySettings, record: Record) -> AccessControl:
-    """How clients come in that have to say who they are.
-
-    Args:
-        settings: With the identity of the server.
-        record: See `SecuredAccess`.
-
-    Raises:
-        MpidlError: The identity, the site's files or its policy are not right.
-    """
+    """Create the access control for a server with an identity; see `control_access`."""
     folder = named_folder(settings.identity)
     passphrase = keystore.passphrase_of(folder / "key.pem", str(folder))
     identity, site = load_identity(folder, passphrase), SiteFiles()

@@ -1,4 +1,4 @@
-"""TLS 1.3 with certificates of the site: what servers and clients share, and clients."""
+"""TLS 1.3 contexts for servers and clients, client credentials, and certificate pinning."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Login:
-    """What a client shows to servers of its site.
+    """The credentials that a client presents to servers of its site.
 
     Attributes:
-        identity: Name in the folder of keys, or a folder; "": no certificate.
-        token_file: With a token, of mode 0600; None: no token.
+        identity: An identity name or folder; "" for no client certificate.
+        token_file: A file of mode 0600 that holds a token; None for no token.
     """
 
     identity: str = ""
@@ -33,14 +33,10 @@ class Login:
 
     @cached_property
     def headers(self) -> dict[str, str]:
-        """Headers that every request has.
-
-        Raises:
-            SecurityError: Others could read the token.
-        """
+        """The HTTP headers for every request. Raises SecurityError if others can read the token."""
         if self.token_file is None:
             return {}
-        load_extra("cryptography", "asking with a token")
+        load_extra("cryptography", "authenticating with a token")
         from mpidl.security.identity.keystore import read_private
 
         content = read_private(self.token_file, 16 << 10)
@@ -48,12 +44,8 @@ class Login:
 
     @cached_property
     def context(self) -> ssl.SSLContext:
-        """Settings of TLS, with the certificate to show.
-
-        Raises:
-            MpidlError: The site's root or the identity cannot be used.
-        """
-        load_extra("cryptography", "asking a server with a certificate")
+        """The client's SSL context. Raises MpidlError if the root or the identity is unusable."""
+        load_extra("cryptography", "connecting to a server over TLS")
         from mpidl.security.identity import keystore
         from mpidl.security.identity.identity import SiteTrust, named_folder
 
@@ -65,13 +57,11 @@ class Login:
 
 
 class PinnedConnection(http.client.HTTPSConnection):
-    """A connection to the one server whose certificate is known.
+    """An HTTPS connection that accepts only one server certificate.
 
     Args:
-        host: Name or address of the server.
-        port: Port of REST.
-        timeout: Seconds without a byte.
-        fingerprint: SHA-256 of the server's certificate.
+        timeout: Socket timeout in seconds.
+        fingerprint: Hexadecimal SHA-256 of the expected certificate.
     """
 
     def __init__(
@@ -81,60 +71,56 @@ class PinnedConnection(http.client.HTTPSConnection):
         self._fingerprint = fingerprint
 
     def connect(self) -> None:
-        """Connect, and look at the certificate before anything is sent.
-
-        Raises:
-            SecurityError: It is another server.
-        """
+        """Connect, and raise SecurityError before sending anything if the certificate differs."""
         super().connect()
         connected: Any = self.sock
-        found = hashlib.sha256(connected.getpeercert(True)).hexdigest()
-        if not hmac.compare_digest(found, self._fingerprint):
+        actual = hashlib.sha256(connected.getpeercert(True)).hexdigest()
+        if not hmac.compare_digest(actual, self._fingerprint):
             self.close()
             raise SecurityError(
                 "the server has another certificate than its endpoint.json says",
                 where=f"https://{self.host}:{self.port}",
-                remedy="see which program listens there; nothing was sent to it",
+                remedy="check which program listens on that port; nothing was sent to it",
             )
 
 
-# gRPC's Python API cannot ask for TLS 1.3. Of TLS 1.2 it is left with suites that need an RSA key,
-# and the keys here are ECDSA: no handshake succeeds but one of TLS 1.3.
+# gRPC's Python API cannot require TLS 1.3. Instead, TLS 1.2 is limited to a cipher suite that needs
+# an RSA key. Our keys are ECDSA, so only TLS 1.3 handshakes can succeed.
 SUITES = "GRPC_SSL_CIPHER_SUITES"
 ONLY_RSA = "ECDHE-RSA-AES128-GCM-SHA256"
 KEY = "tls.pem"  # in the folder of an identity
 
 
 def refuse_old_tls() -> None:
-    """Let gRPC speak TLS 1.3 only; before it is imported, and for the whole process."""
+    """Restrict gRPC to TLS 1.3 for the whole process. Call this before importing gRPC."""
     os.environ[SUITES] = ONLY_RSA
 
 
 def client_context(
     trust: SiteTrust, folder: Path | None, passphrase: bytes | None
 ) -> ssl.SSLContext:
-    """The context of a client of REST; it believes services of the site, whatever their host.
+    """Return the SSL context of a REST client. It trusts the site's services on any host.
 
     Args:
-        folder: The folder of the client's identity; None: the client shows no certificate.
-        passphrase: Decrypts the client's keys; None: they are not encrypted.
+        folder: The folder of the client's identity; None for no client certificate.
+        passphrase: Passphrase of the client's key, or None if it is not encrypted.
     """
-    made = tls_context(ssl.PROTOCOL_TLS_CLIENT, trust)
-    made.check_hostname = False  # jobs run on any node: the name in the certificate is checked
+    context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trust)
+    context.check_hostname = False  # jobs run on any node: the name in the certificate is checked
     if folder is not None:
-        made.load_cert_chain(folder / "tls-certificate.pem", folder / KEY, passphrase)
-    return made
+        context.load_cert_chain(folder / "tls-certificate.pem", folder / KEY, passphrase)
+    return context
 
 
 def tls_context(protocol: int, trust: SiteTrust) -> ssl.SSLContext:
-    """A context of TLS 1.3 that accepts what the site's roots have certified.
+    """Return a TLS 1.3 context that trusts the site's roots.
 
     Args:
         protocol: `ssl.PROTOCOL_TLS_SERVER` or `ssl.PROTOCOL_TLS_CLIENT`.
     """
     from mpidl.security.identity.certificates import dump_chain
 
-    made = ssl.SSLContext(protocol)
-    made.minimum_version = ssl.TLSVersion.TLSv1_3
-    made.load_verify_locations(cadata=dump_chain(trust.roots).decode())
-    return made
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.load_verify_locations(cadata=dump_chain(trust.roots).decode())
+    return context

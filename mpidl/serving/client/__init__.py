@@ -1,4 +1,4 @@
-"""Clients of a server."""
+"""Clients for the inference server."""
 
 from mpidl.former import provide_submodule_names
 

@@ -1,4 +1,4 @@
-"""A client that speaks to a server by files (`mpidl serve --channel`), without a network."""
+"""A client that exchanges files with a server (`mpidl serve --channel`) instead of using TCP."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from mpidl.serving.client.query import DAMAGED
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE
 
-MODELS = "models.json"  # in the folder: what is served
+MODELS = "models.json"  # lists the served models
 POLL = 0.05  # seconds
 MOST_SAMPLES = 1 << 20  # of a file
 MOST_BYTES = 1 << 24  # of models.json, or of an error
 
 
 class FolderClient:
-    """Sends requests into a folder and waits for the answers.
+    """Writes requests into a folder and waits for the response files.
 
     Args:
         folder: The folder that was given to `mpidl serve --channel`.
-        wait: Seconds to wait for each answer.
+        wait: Timeout for each response in seconds.
     """
 
     def __init__(self, folder: Path, wait: float) -> None:
@@ -40,32 +40,24 @@ class FolderClient:
         self._wait = wait
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: there is no connection."""
 
     def models(self) -> list[ModelDescription]:
-        """The models of the server; it cuts files into batches, so that they may have more samples.
-
-        Raises:
-            DataError: models.json cannot be read.
-        """
-        found: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
-        return [msgspec.structs.replace(model, max_batch_size=MOST_SAMPLES) for model in found]
+        """Return the served models, with a large batch limit because the server splits files."""
+        models: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
+        return [msgspec.structs.replace(model, max_batch_size=MOST_SAMPLES) for model in models]
 
     def no_model(self, name: str, models: list[str]) -> ConfigError:
-        """The error for a model that is not served."""
+        """Return the error for a model that is not served."""
         remedy = f"choose one with --model: {', '.join(models[:20])}"
         return ConfigError(f"there is no model {name!r}", file=self.where, remedy=remedy)
 
     def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """The outputs for some samples.
-
-        Args:
-            name: The model's name.
-            inputs: Name and tensor of each input, (rows, ...).
+        """Run the model `name` on named input arrays of shape (rows, ...) and return its outputs.
 
         Raises:
-            ConfigError: The server refuses the request.
-            PlatformError: There is no answer within `wait`; the request is withdrawn.
+            ConfigError: The server rejects the request.
+            PlatformError: No response arrives within `wait`; the request is withdrawn.
             DataError: The folder cannot be written or read.
         """
         key = uuid.uuid4().hex
@@ -82,7 +74,7 @@ class FolderClient:
                 raise ConfigError(what, file=self.where)
             try:
                 with np.load(answer, allow_pickle=False) as archive:
-                    return {one: archive[one] for one in archive.files}
+                    return {output: archive[output] for output in archive.files}
             except DAMAGED as error:
                 raise unusable(error, answer, "send the request again") from error
         finally:
@@ -91,12 +83,14 @@ class FolderClient:
                     path.unlink()
 
     def malformed(self, what: str) -> PlatformError:
-        """The error for an answer that does not fit the request."""
-        remedy = "see which program writes into that folder"
-        return PlatformError(f"the answer does not fit: {what}", file=self.where, remedy=remedy)
+        """Return the error for a response that does not match the request."""
+        remedy = "check which program writes into that folder"
+        return PlatformError(
+            f"the response does not fit the request: {what}", file=self.where, remedy=remedy
+        )
 
     def _await(self, path: Path, other: Path, what: str) -> Path:
-        """The first of two files that is there."""
+        """Wait until either of two files exists, and return that file."""
         end = time.monotonic() + self._wait
         while True:
             for each in (path, other):
@@ -106,18 +100,17 @@ class FolderClient:
                 raise PlatformError(
                     f"{what} within {self._wait:g} s",
                     file=self.where,
-                    remedy="see whether a server runs with --channel and this folder (squeue), or "
+                    remedy="check that a server runs with --channel and this folder (squeue), or "
                     "wait longer with --wait",
                 )
             time.sleep(POLL)
 
 
 def find_channel(path: Path, wait: float) -> bool:
-    """Whether a path is the folder of a channel, and not what is served over the network.
+    """Return whether `path` is a channel folder rather than a network server's run or endpoint.
 
     Args:
-        path: The argument of the command.
-        wait: Seconds in which a server may start that writes one or the other.
+        wait: Seconds to wait for a starting server to write either kind of file.
     """
     end = time.monotonic() + wait
     while True:
@@ -135,5 +128,5 @@ def _decode(path: Path, kind: Any) -> Any:
     try:
         return msgspec.json.decode(content, type=kind)
     except UNDECODABLE as error:
-        what = f"is not what a server writes: {str(error)[:300]}"
+        what = f"was not written by an mpidl server: {str(error)[:300]}"
         raise DataError(what, file=path, remedy="start the server again") from error

@@ -1,4 +1,4 @@
-"""Sends the samples of a file to a server, in batches, and puts the outputs in order."""
+"""Sends the samples in a file to a server in batches, and collects the outputs in order."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _SAVE_AGAIN = "save it again without objects: numpy.save or numpy.savez"
 
 
 class InferenceClient(Protocol):
-    """To a server, of one thread."""
+    """A connection to a server, used by a single thread."""
 
     def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> Arrays:
         """See `Client.infer`."""
@@ -51,11 +51,11 @@ def _read_npy(path: Path) -> Arrays:
 
 
 def _read_npz(path: Path) -> Arrays:
-    found = np.load(path, allow_pickle=False)
-    if not isinstance(found, np.lib.npyio.NpzFile):
-        raise ValueError("it is no archive")  # but one array
-    with found:
-        return {name: found[name] for name in found.files}
+    archive = np.load(path, allow_pickle=False)
+    if not isinstance(archive, np.lib.npyio.NpzFile):
+        raise ValueError("it is a single array, not an archive")
+    with archive:
+        return {name: archive[name] for name in archive.files}
 
 
 def _read_raw(path: Path) -> Arrays:
@@ -93,19 +93,16 @@ def _task_of(model: ModelDescription) -> Task:
     try:
         spec = msgspec.json.decode(model.spec, type=InputSpec)
         return TASKS[spec.task](TASKS[spec.task].Options(), spec)
-    except (msgspec.MsgspecError, KeyError) as error:  # of a newer server
+    except (msgspec.MsgspecError, KeyError) as error:  # from a newer server
         raise PlatformError(
-            f"the server describes the model {model.name!r} in a way that is not known here",
+            f"the server describes the model {model.name!r} in a format that this client does not "
+            "know",
             remedy="install the release of mpidl that the server has, or send a .npz file",
         ) from error
 
 
 def check_input_file(path: Path) -> None:
-    """Refuse a file that no format takes, or that is out of reach, before a server is asked.
-
-    Raises:
-        DataError: It is.
-    """
+    """Raise DataError if a file is unreadable or has an unknown format."""
     with reading(path), open(path, "rb"):
         pass  # missing, or out of reach
     if path.suffix not in READERS:
@@ -113,11 +110,7 @@ def check_input_file(path: Path) -> None:
 
 
 def read_arrays(path: Path) -> Arrays:
-    """The arrays of a file by name; of a file without names the one array is called "".
-
-    Raises:
-        DataError: It cannot be read.
-    """
+    """Return the arrays in a file by name. A format without names yields the single key ""."""
     check_input_file(path)
     try:
         return READERS.get(path.suffix, _read_raw)(path)
@@ -126,20 +119,16 @@ def read_arrays(path: Path) -> Arrays:
 
 
 def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
-    """The inputs of a model from the arrays of a file.
+    """Match the arrays of a file to a model's inputs, each of shape (n, *shape).
 
-    Args:
-        arrays: By name. Others than the inputs of the model are left out; the only array of a
-            file, or of an archive, is the only input, whatever its name.
-
-    Returns:
-        (n, *shape) of each input, in a dtype of the protocol.
+    Arrays that the model does not need are ignored. If there is one array and one input, their
+    names need not match.
 
     Raises:
-        DataError: They do not fit.
+        DataError: An input is missing, or has the wrong shape or dtype.
     """
     only = len(model.inputs) == 1 and len(arrays) == 1
-    found: Arrays = {}
+    inputs: Arrays = {}
     for spec in model.inputs:
         array = next(iter(arrays.values())) if only else arrays.get(spec.name)
         if array is None:
@@ -150,20 +139,20 @@ def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
                 remedy=f"{describe(model)}; save them by these names in one .npz file",
                 column=spec.name,
             )
-        found[spec.name] = _fit_one(spec, array, model, path)
-    lengths = {name: len(array) for name, array in found.items()}
+        inputs[spec.name] = _fit_one(spec, array, model, path)
+    lengths = {name: len(array) for name, array in inputs.items()}
     if len(set(lengths.values())) > 1:
         what = f"the inputs have different numbers of samples: {lengths}"
         raise DataError(what, file=path, remedy="save the same number of samples of each")
     if not all(lengths.values()):
         raise DataError("has no samples", file=path, remedy="check the file")
-    return found
+    return inputs
 
 
 def _fit_one(
     spec: TensorSpec, array: NDArray[Any], model: ModelDescription, path: Path
 ) -> NDArray[Any]:
-    """One input, (n, *shape)."""
+    """Reshape and validate one input as (n, *shape)."""
     if path.suffix not in READERS and array[:1].size == np.prod(spec.shape):
         array = array.reshape(len(array), *spec.shape)  # a line holds the elements in order
     if array.shape == spec.shape:
@@ -183,7 +172,7 @@ def _fit_one(
 
 
 def describe(model: ModelDescription) -> str:
-    """What a model takes, in words."""
+    """Describe a model's inputs for an error message."""
     inputs = ", ".join(
         f"{spec.name!r} of shape ({', '.join(['n', *map(str, spec.shape)])}) and datatype "
         f"{spec.datatype}"
@@ -193,7 +182,7 @@ def describe(model: ModelDescription) -> str:
 
 
 def convert_input(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
-    """An array in a dtype that travels: its own where that is smaller than the model's."""
+    """Convert an array for transmission, keeping its dtype unless the model's is smaller."""
     small = array.dtype in NAMES and array.dtype.itemsize <= spec.dtype.itemsize
     if array.dtype.kind == "b" or not small:
         with np.errstate(over="ignore"):
@@ -204,16 +193,16 @@ def convert_input(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
 def find_server(
     place: Path, address: tuple[str, int] | None, wait: float, login: Login | None = None
 ) -> Client:
-    """A connection to a server that takes requests.
+    """Connect to a server once it is ready.
 
     Args:
-        place: Its endpoint.json.
-        address: Host and port of REST, in place of what the file says.
-        wait: Seconds to wait for it.
-        login: What to show to a server that asks who is there.
+        place: The server's endpoint.json.
+        address: Host and REST port that override those in the file.
+        wait: Seconds to keep retrying.
+        login: Credentials, for a server that requires authentication.
 
     Raises:
-        MpidlError: There is none within `wait`.
+        MpidlError: No server is ready within `wait`.
     """
     end = time.monotonic() + wait
     while True:
@@ -222,7 +211,7 @@ def find_server(
             if client.is_ready():
                 return client
             error: MpidlError = PlatformError(
-                "the server does not take requests: it is stopping, or a model is not ready",
+                "the server does not take requests now: it is stopping, or a model is not ready",
                 where=client.where,
                 remedy="try again later, or wait for it with --wait",
             )
@@ -234,20 +223,20 @@ def find_server(
 
 
 def _connect(place: Path, address: tuple[str, int] | None, login: Login | None) -> Client:
-    """A connection to a server; its file says whether it speaks TLS."""
+    """Create a client, with TLS if endpoint.json lists a certificate."""
     if address is not None and not place.is_file():
         return Client(*address)
-    found = read_endpoint(place)
-    if found.token_file and login == Login():
-        login = Login(token_file=Path(found.token_file))
-    return Client(*(address or reach(found)), login=login, fingerprint=found.fingerprint)
+    endpoint = read_endpoint(place)
+    if endpoint.token_file and login == Login():
+        login = Login(token_file=Path(endpoint.token_file))
+    return Client(*(address or reach(endpoint)), login=login, fingerprint=endpoint.fingerprint)
 
 
 def reach(endpoint: Endpoint) -> tuple[str, int]:
-    """The address to connect to from this machine.
+    """Return the host and REST port at which this machine can reach the server.
 
     Raises:
-        PlatformError: The server listens on its own machine only, and this is another one.
+        PlatformError: The server listens on the loopback interface of another machine.
     """
     target = endpoint.target
     if target is not None:
@@ -264,11 +253,7 @@ def reach(endpoint: Endpoint) -> tuple[str, int]:
 
 
 def choose_model(models: list[str], name: str | None) -> str:
-    """The model to ask.
-
-    Raises:
-        ConfigError: The server has several, and none is named.
-    """
+    """Return `name`, or else the server's only model. Raises ConfigError if that is ambiguous."""
     if name is not None:
         return name
     if len(models) != 1:
@@ -284,35 +269,28 @@ def infer_all(
     inputs: Mapping[str, NDArray[Any]],
     attempts: int,
 ) -> Arrays:
-    """The outputs for all samples, in their order.
+    """Run all samples through a model and return each output as (n, ...) in sample order.
 
-    Requests of several connections are under way at once, so that all ranks of the server have
-    work.
+    Requests run concurrently on several connections to keep all ranks of the server busy.
 
     Args:
-        connect: Makes a connection to the server, also when it has moved to another node.
-        inputs: See `fit_inputs`.
-        attempts: How often a request is sent at most, each time over a new connection.
-
-    Returns:
-        (n, ...) of each output.
-
-    Raises:
-        MpidlError: A request is not answered.
+        connect: Opens a connection, even if the server has moved to another node.
+        inputs: The result of `fit_inputs`.
+        attempts: Maximum number of tries per request, each on a new connection.
     """
     total = len(next(iter(inputs.values())))
     bytes_each = sum(int(np.prod(spec.shape)) * spec.dtype.itemsize for spec in model.inputs)
     rows = max(1, min(model.max_batch_size, REQUEST_BYTES // max(1, bytes_each)))
-    found: Arrays = {
+    results: Arrays = {
         spec.name: np.empty((total, *spec.shape), spec.dtype) for spec in model.outputs
     }
-    own = local()
+    per_thread = local()
 
     def send(low: int) -> None:
         part = slice(low, min(total, low + rows))
         batch = {spec.name: convert_input(inputs[spec.name][part], spec) for spec in model.inputs}
-        outputs = _infer(own, connect, model, batch, attempts)
-        for name, array in found.items():
+        outputs = _infer(per_thread, connect, model, batch, attempts)
+        for name, array in results.items():
             array[part] = outputs[name]
 
     connections = min(MOST_CONNECTIONS, 2 * model.ranks, -(-total // rows))
@@ -323,27 +301,27 @@ def infer_all(
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             raise
-    return found
+    return results
 
 
 def _infer(
-    own: local,
+    per_thread: local,
     connect: Callable[[], InferenceClient],
     model: ModelDescription,
     batch: Arrays,
     attempts: int,
 ) -> Arrays:
-    """The outputs of one request, over the connection of this thread."""
+    """Send one batch on this thread's connection, reconnecting after a failure."""
     rows = len(next(iter(batch.values())))
     for left in reversed(range(attempts)):
-        if not hasattr(own, "client"):
-            own.client = connect()
-        client: InferenceClient = own.client
+        if not hasattr(per_thread, "client"):
+            per_thread.client = connect()
+        client: InferenceClient = per_thread.client
         try:
             outputs = client.infer(model.name, batch)
         except PlatformError:
             client.close()
-            del own.client
+            del per_thread.client
             if left:
                 continue
             raise

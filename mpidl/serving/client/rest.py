@@ -1,4 +1,4 @@
-"""A client of the protocol over REST: tensors travel as bytes. Needs no MPI and no gRPC.
+"""A REST client that sends tensors in binary form. It needs neither MPI nor gRPC.
 
 Source: Open Inference Protocol 2 and Triton's "Binary Tensor Data Extension".
 """
@@ -21,12 +21,12 @@ from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.protocol.tensors import MOST_AXES, NAMES, TensorSpec, decode_raw, encode_raw
 
 HEADER_LENGTH = "Inference-Header-Content-Length"
-TIMEOUT = 60.0  # seconds without a byte
+TIMEOUT = 60.0  # socket timeout in seconds
 MOST_ANSWER = 1 << 30
 BUSY = 503
 PAUSES = (0.05, 0.2, 0.5, 1.0, 2.0, 4.0)  # seconds before the same request is sent again
-LOOK = "see which models it serves, and what they take: its page /ui shows them"
-LOGIN = "show a token with --token, or a certificate with --identity, that has that right"
+LOOK = "check the server's models and their inputs on its page /ui"
+LOGIN = "pass a token with --token, or a certificate with --identity, that has this right"
 T = TypeVar("T")
 Shape = Annotated[list[int], msgspec.Meta(max_length=MOST_AXES)]
 
@@ -69,29 +69,25 @@ class _Error(msgspec.Struct):
 
 
 class Address(msgspec.Struct, frozen=True):
-    """Where a server listens.
-
-    Attributes:
-        port: Port of REST or of gRPC.
-    """
+    """The host and port of a REST or gRPC server."""
 
     host: str
     port: int
 
     @property
     def text(self) -> str:
-        """As URLs have it."""
+        """Return the address as "host:port", with brackets around an IPv6 host."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
 
 class ModelDescription(msgspec.Struct, frozen=True):
-    """What a client knows of a model.
+    """A model as described to clients.
 
     Attributes:
-        max_batch_size: Samples of a request at most.
-        ranks: That compute it.
-        spec: How it reads files, an `InputSpec` in JSON; "" where the server does not say it.
+        max_batch_size: Maximum number of samples per request.
+        ranks: Number of ranks that serve the model.
+        spec: The model's `InputSpec` as JSON, used to read input files; "" if not provided.
     """
 
     name: str
@@ -103,11 +99,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
 
 
 def encode_request(inputs: Mapping[str, NDArray[Any]]) -> tuple[bytes, int]:
-    """The body of an inference request, tensors as bytes, and the bytes of JSON in front.
-
-    Args:
-        inputs: Name and tensor of each input, (rows, ...), of a dtype of the protocol.
-    """
+    """Encode named (rows, ...) arrays as a request body; return it and its JSON header's size."""
     tails = [encode_raw(array) for array in inputs.values()]
     head = msgspec.json.encode(
         {
@@ -127,19 +119,21 @@ def encode_request(inputs: Mapping[str, NDArray[Any]]) -> tuple[bytes, int]:
 
 
 def model_path(name: str) -> str:
-    """The path of a model in the protocol."""
+    """Return the URL path of a model."""
     return f"/v2/models/{quote(name, safe='')}"
 
 
 class Client:
-    """One connection to a server; it is opened again where it breaks.
+    """A connection to a server, reopened automatically if it breaks.
+
+    Requests raise PlatformError if the server does not respond or its response is malformed, and
+    ConfigError if the server rejects the request, for example for an unknown model.
 
     Args:
-        host: Name or address of the server.
-        port: Port of REST.
-        timeout: Seconds without a byte, after which the server counts as gone.
-        login: What to show to a server that asks who is there.
-        fingerprint: SHA-256 of the certificate of such a server; "": the server asks nobody.
+        port: The REST port.
+        timeout: Socket timeout in seconds.
+        login: Credentials, for a server that requires authentication.
+        fingerprint: SHA-256 of the server's TLS certificate; "" for plain HTTP.
     """
 
     def __init__(
@@ -162,11 +156,9 @@ class Client:
             self._connection = http.client.HTTPConnection(host, port, timeout=timeout)
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.close()
 
     def __enter__(self) -> Self:
-        """Nothing is opened yet."""
         return self
 
     def __exit__(
@@ -175,33 +167,19 @@ class Client:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Close the connection."""
         self.close()
 
     def is_ready(self) -> bool:
-        """Whether the server takes requests.
-
-        Raises:
-            PlatformError: No server answers.
-        """
+        """Return whether the server accepts inference requests."""
         return self._send("GET", "/v2/health/ready", None, {})[0] == http.client.OK
 
     def models(self) -> list[str]:
-        """Names of the models that take requests.
-
-        Raises:
-            PlatformError: No server answers.
-        """
+        """Return the names of the models that are ready."""
         text, _ = self._ask("POST", "/v2/repository/index", b'{"ready": true}')
-        return list(dict.fromkeys(one.name for one in self._decode(text, list[_Listed])))
+        return list(dict.fromkeys(model.name for model in self._decode(text, list[_Listed])))
 
     def tensors(self, name: str) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
-        """The inputs and the outputs of a model.
-
-        Raises:
-            ConfigError: The server has no such model.
-            PlatformError: No server answers.
-        """
+        """Return the input and output specs of a model."""
         about = self._decode(self._ask("GET", model_path(name))[0], _Metadata)
         inputs, outputs = (
             tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[1:])) for t in tensors)
@@ -210,12 +188,7 @@ class Client:
         return inputs, outputs
 
     def model(self, name: str) -> ModelDescription:
-        """What the model takes and gives, and how it is served.
-
-        Raises:
-            ConfigError: The server has no such model.
-            PlatformError: No server answers.
-        """
+        """Return a model's tensors and serving configuration."""
         inputs, outputs = self.tensors(name)
         config = self._decode(self._ask("GET", f"{model_path(name)}/config")[0], _Config)
         counts = [group.get("count") for group in config.instance_group]
@@ -224,42 +197,35 @@ class Client:
         return ModelDescription(name, inputs, outputs, config.max_batch_size, max(1, ranks), spec)
 
     def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """The outputs for some samples.
-
-        Args:
-            name: The model's name.
-            inputs: Name and tensor of each input, (rows, ...), of a dtype of the protocol.
-
-        Raises:
-            ConfigError: The server refuses the request.
-            PlatformError: No server answers, or its answer is malformed.
-        """
+        """Run the model `name` on named arrays of shape (rows, ...) and return its outputs."""
         request, head = encode_request(inputs)
         headers = {"Content-Type": "application/octet-stream", HEADER_LENGTH: str(head)}
         body, size = self._ask("POST", f"{model_path(name)}/infer", request, headers)
         return self._read_outputs(body, size)
 
     def _read_outputs(self, body: bytes, size: int | None) -> dict[str, NDArray[Any]]:
-        """The tensors of an answer."""
+        """Decode the binary output tensors of a response."""
         if size is None or not 0 <= size <= len(body):
             raise self.malformed(f"its {HEADER_LENGTH} is {size}")
         view = memoryview(body)
-        found, rest = {}, view[size:]
-        for one in self._decode(view[:size], _Answer).outputs:
-            count = one.parameters.binary_data_size
+        outputs, rest = {}, view[size:]
+        for output in self._decode(view[:size], _Answer).outputs:
+            count = output.parameters.binary_data_size
             if count > len(rest):
-                raise self.malformed(f"the output {one.name[:80]!r} is cut off")
+                raise self.malformed(f"the output {output.name[:80]!r} is cut off")
             try:
-                found[one.name] = decode_raw(one.name, one.datatype, one.shape, rest[:count])
+                outputs[output.name] = decode_raw(
+                    output.name, output.datatype, output.shape, rest[:count]
+                )
             except ServingError as error:
                 raise self.malformed(error.what) from error
             rest = rest[count:]
-        return found
+        return outputs
 
     def _ask(
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> tuple[bytes, int | None]:
-        """The body of an answer, and the bytes of JSON in it; a busy server is asked again."""
+        """Send a request, retrying while the server is busy; return the body and its JSON size."""
         status, text, size = self._send(method, path, body, headers)
         for pause in PAUSES:
             if status != BUSY:
@@ -273,7 +239,7 @@ class Client:
         except UNDECODABLE:
             what = f"HTTP status {status}"
         if status >= http.client.INTERNAL_SERVER_ERROR:
-            remedy = "try again later, or look at what the server has printed"
+            remedy = "try again later, or check the server's output"
             raise PlatformError(f"the server says: {what}", where=self.where, remedy=remedy)
         remedy = LOGIN if status in (401, 403) else LOOK
         raise ConfigError(f"the server says: {what}", where=self.where, remedy=remedy)
@@ -281,7 +247,7 @@ class Client:
     def _send(
         self, method: str, path: str, body: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, bytes, int | None]:
-        """Status, body, and bytes of JSON in the body."""
+        """Send a request and return the status, the body and the size of the body's JSON header."""
         try:
             try:
                 answer = self._exchange(method, path, body, headers)
@@ -295,7 +261,7 @@ class Client:
             raise PlatformError(
                 f"no server answers: {error or type(error).__name__}",
                 where=self.where,
-                remedy="see whether it still runs (squeue); one that was killed leaves its "
+                remedy="check that it still runs (squeue); one that was killed leaves its "
                 "endpoint.json behind. Start it again, or wait for it with --wait",
             ) from error
         if len(text) > MOST_ANSWER:
@@ -317,9 +283,9 @@ class Client:
             raise self.malformed(str(error)[:300]) from error
 
     def malformed(self, what: str) -> PlatformError:
-        """The error for an answer that is none."""
+        """Return the error for a response that does not follow the protocol."""
         return PlatformError(
-            f"the answer is not one of a server of the Open Inference Protocol: {what}",
+            f"the response does not follow the Open Inference Protocol: {what}",
             where=self.where,
-            remedy="see which program listens on that port",
+            remedy="check which program listens on that port",
         )

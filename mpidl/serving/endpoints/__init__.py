@@ -1,1 +1,1 @@
-"""Where clients reach the server: REST, gRPC, files."""
+"""The server's front ends: REST, gRPC and a file channel."""

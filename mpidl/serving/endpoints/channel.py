@@ -1,8 +1,8 @@
-"""Requests and answers as files, where the node of the server cannot be reached by TCP.
+"""A file-based front end, for servers on nodes that clients cannot reach over TCP.
 
-FOLDER/in/MODEL/NAME.npz is a request: the inputs by name. Its answer is FOLDER/out/MODEL/NAME.npz,
-or NAME.json with an error; the request is removed behind it, so that a server that starts again
-goes on with what is left. FOLDER/models.json says which models there are.
+A request is FOLDER/in/MODEL/NAME.npz with the named inputs. The response is
+FOLDER/out/MODEL/NAME.npz, or NAME.json for an error. A request is deleted only after its response
+is written, so a restarted server resumes with the rest. FOLDER/models.json lists the models.
 """
 
 from __future__ import annotations
@@ -29,22 +29,15 @@ from mpidl.serving.protocol.errors import ServingError, TooLarge, Unavailable
 from mpidl.serving.server import InferRequest, Server
 
 POLL = 0.1  # seconds
-MOST_FILES = 16  # that are answered at once; the others wait in the folder
-MOST_BATCHES = 64  # of all files that wait in the queue of the server
-ATTEMPTS = 3  # before a request that the server cannot answer now is answered with the error
+MOST_FILES = 16  # requests processed concurrently; the others wait in the folder
+MOST_BATCHES = 64  # batches in the server's queue, over all files
+ATTEMPTS = 3  # tries before `Unavailable` is reported to the client
 PAUSE = 5.0  # seconds before an answer that could not be written is tried again
 SUFFIX = ".npz"
 
 
 class FileEndpoint:
-    """Answers the files of a folder.
-
-    Args:
-        folder: Is made where it is missing.
-
-    Raises:
-        DataError: The folder cannot be written.
-    """
+    """Serves the request files in a folder, which is created if it is missing."""
 
     def __init__(self, server: Server, folder: Path) -> None:
         self._server = server
@@ -69,7 +62,7 @@ class FileEndpoint:
         self._known = text
 
     async def run(self) -> None:
-        """Answer what comes, until canceled."""
+        """Poll for requests and answer them until canceled."""
         while True:
             try:
                 await asyncio.to_thread(self._prepare, describe_models(self._server))
@@ -79,23 +72,23 @@ class FileEndpoint:
                     if len(self._tasks) < MOST_FILES and path not in in_progress:
                         self._start(path, model)
                 self._said = ""
-            except (OSError, DataError) as error:  # a file system may come back
+            except (OSError, DataError) as error:  # the file system may recover
                 if str(error) != self._said:
                     self._said = str(error)
                     logger.error(f"the channel {self._folder}: {error}")
             await asyncio.sleep(POLL)
 
     def _list(self) -> list[tuple[Path, str]]:
-        """Requests that are there, the oldest first, and their models."""
-        found = []
+        """Return the waiting request files with their model names, oldest first."""
+        requests = []
         for model in msgspec.json.decode(self._known, type=list[ModelDescription]):
             with os.scandir(self._folder / "in" / model.name) as entries:
                 for entry in entries:
                     if entry.name.endswith(SUFFIX) and not entry.name.startswith("."):
                         with suppress(FileNotFoundError):
-                            made = entry.stat(follow_symlinks=False).st_mtime_ns
-                            found.append((made, Path(entry.path), model.name))
-        return [(path, model) for _, path, model in sorted(found)]
+                            modified = entry.stat(follow_symlinks=False).st_mtime_ns
+                            requests.append((modified, Path(entry.path), model.name))
+        return [(path, model) for _, path, model in sorted(requests)]
 
     def _start(self, path: Path, model: str) -> None:
         task = asyncio.create_task(self._answer(path, model))
@@ -103,7 +96,7 @@ class FileEndpoint:
         task.add_done_callback(lambda _: self._tasks.pop(path))
 
     async def _answer(self, path: Path, model: str) -> None:
-        """Answer one request; it stays where the server cannot answer it now."""
+        """Answer one request. If the server is temporarily unavailable, leave it for a retry."""
         out = self._folder / "out" / model / path.name
         try:
             try:
@@ -129,7 +122,7 @@ class FileEndpoint:
             path.unlink()
 
     async def _compute(self, path: Path, model: str) -> Arrays:
-        """The outputs for all samples of a file."""
+        """Return the outputs for all samples in a request file."""
         most = self._server.settings.max_request_bytes
         size = await asyncio.to_thread(check_archive, path, most)
         self._server.reserve(size)
@@ -158,7 +151,7 @@ class FileEndpoint:
             self._server.release(size)
 
     async def finish(self) -> None:
-        """Wait for the requests that are being answered."""
+        """Wait for the requests in progress, up to `drain_timeout`."""
         if self._tasks:
             _, late = await asyncio.wait(
                 list(self._tasks.values()), timeout=self._server.settings.drain_timeout
@@ -169,10 +162,7 @@ class FileEndpoint:
 
 @asynccontextmanager
 async def serve_files(server: Server, folder: Path | None) -> AsyncIterator[None]:
-    """Answer the files of a folder for the time of a block; what is left then stays there.
-
-    Args:
-        folder: None: nothing is done.
+    """Serve the request files in `folder` during the block; do nothing if it is None.
 
     Raises:
         DataError: The folder cannot be written.
@@ -192,11 +182,7 @@ async def serve_files(server: Server, folder: Path | None) -> AsyncIterator[None
 
 
 def describe_model(server: Server, name: str) -> ModelDescription:
-    """What a client needs to know of a model.
-
-    Raises:
-        ServingError: It is not loaded.
-    """
+    """Describe a model for clients. Raises ServingError if it is not loaded."""
     version = server.repository.find(name, "")
     about, ranks = version.about, sum(worker.alive for worker in version.workload.workers)
     most = version.settings.max_batch_size
@@ -206,23 +192,20 @@ def describe_model(server: Server, name: str) -> ModelDescription:
 
 
 def describe_models(server: Server) -> list[ModelDescription]:
-    """All models that are loaded."""
-    found = []
+    """Describe all loaded models."""
+    models = []
     for name in server.repository.settings.models:
         with suppress(ServingError):
-            found.append(describe_model(server, name))
-    return found
+            models.append(describe_model(server, name))
+    return models
 
 
 def check_archive(path: Path, most: int) -> int:
-    """The bytes of the arrays of a request, before any is read.
-
-    Args:
-        most: Bytes at most.
+    """Return the uncompressed size of a request archive without reading its arrays.
 
     Raises:
-        TooLarge: It has more.
-        DataError: It is no archive, or no file.
+        TooLarge: The size exceeds `most` bytes.
+        DataError: The path is not a regular zip file.
     """
     try:
         if not stat.S_ISREG(path.lstat().st_mode):
@@ -244,7 +227,6 @@ def check_archive(path: Path, most: int) -> int:
 
 
 def _read(path: Path) -> Arrays:
-    """The arrays of a request."""
     try:
         with np.load(path, allow_pickle=False) as archive:
             return {name: archive[name] for name in archive.files}

@@ -1,4 +1,4 @@
-"""Requests for texts and their answers in JSON, and as server-sent events.
+"""Text generation requests: parsing, tokenization, streaming, and server-sent events.
 
 Source: Triton's "Generate Extension" and the Open Inference Protocol's "Open Inference API for text
 generation" (text_input, parameters; text_output, done).
@@ -24,18 +24,18 @@ from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavaila
 from mpidl.serving.protocol.messages import TextStart
 from mpidl.serving.server import Server, counted
 
-SHORT = 1000  # characters that are encoded at once; longer prompts would hold up other requests
+SHORT = 1000  # prompts with more characters are tokenized in a thread, off the event loop
 
 
 class TextRequest(msgspec.Struct):
-    """A request for a text.
+    """A text generation request.
 
     Attributes:
-        version: Number, or "" for the latest.
-        id: Text that the client chose; comes back in the answer.
-        max_tokens: Tokens to be written at most.
-        stop: Texts that end the text.
-        timeout: Microseconds to the first token; 0: as the settings say.
+        version: Model version number, or "" for the latest.
+        id: A client-chosen id, echoed in the response.
+        max_tokens: Maximum number of tokens to generate.
+        stop: Stop strings that end the completion.
+        timeout: Timeout for the first token in microseconds; 0 uses the model's default.
         ignore_eos: Continue past the end-of-text token.
     """
 
@@ -51,15 +51,15 @@ class TextRequest(msgspec.Struct):
 
 
 class TextPiece(msgspec.Struct):
-    """A part of a text.
+    """An increment of a generated completion.
 
     Attributes:
-        version: That writes it.
-        id: Text that the client chose.
-        text: What has been written since the last part.
-        reason: Why the text ends here: "length" or "stop"; "": it goes on.
-        tokens: That were written so far.
-        seed: That writes the same text again.
+        version: The model version that generates the completion.
+        id: The id from the request.
+        text: The text generated since the previous piece.
+        reason: Finish reason, "length" or "stop"; "" if the completion continues.
+        tokens: Number of tokens generated so far.
+        seed: The sampling seed, which reproduces the completion.
     """
 
     model: str
@@ -72,13 +72,9 @@ class TextPiece(msgspec.Struct):
 
 
 async def write(server: Server, request: TextRequest) -> AsyncGenerator[TextPiece, None]:
-    """A text, part by part.
-
-    Raises:
-        ServingError: It cannot be written.
-    """
+    """Generate a completion and yield it incrementally. Raises ServingError on failure."""
     if server.draining:
-        raise Unavailable("the server is stopping", remedy="ask another one")
+        raise Unavailable("the server is stopping", remedy="use another server")
     version = server.repository.find(request.model, request.version)
     start = time.monotonic_ns()
     with counted(version, start), server.using(version):
@@ -122,14 +118,14 @@ async def _write(
 
 
 async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...], Coder]:
-    """The tokens of a prompt, and what decodes those that follow.
+    """Tokenize a prompt; return the tokens and the tokenizer.
 
     Raises:
-        InvalidRequest: The model writes no texts, or not behind this one.
+        InvalidRequest: The model cannot generate text, or the prompt is empty or too long.
     """
     model, coder, most = version.model, version.coder, version.about.context
     if not most:
-        raise InvalidRequest(f"model {model!r} writes no texts", remedy="use infer")
+        raise InvalidRequest(f"model {model!r} does not generate text", remedy="use infer")
     if coder is None:
         what = f"the server does not know the tokenizer of model {model!r}"
         raise InvalidRequest(
@@ -154,15 +150,15 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
     return tokens, coder
 
 
-def find_timeout(version: Version, own: int) -> float | None:
-    """Seconds that a request may wait; None: any.
+def find_timeout(version: Version, requested: int) -> float | None:
+    """Return a request's timeout in seconds, or None for no limit.
 
     Args:
-        own: Microseconds that the request says; 0: none.
+        requested: The request's timeout in microseconds, or 0 if it has none.
     """
     default = version.settings.default_timeout_microseconds
-    own = own if version.settings.allow_timeout_override else 0
-    least = min(own, default) if own and default else own or default
+    requested = requested if version.settings.allow_timeout_override else 0
+    least = min(requested, default) if requested and default else requested or default
     return least * 1e-6 if least else None
 
 
@@ -195,11 +191,7 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _decode(body: bytes | bytearray) -> _Body:
-    """A request, whose parameters may also stand beside the text, as Triton's clients write them.
-
-    Raises:
-        ValueError: It is malformed.
-    """
+    """Parse a request. Parameters may also be top-level keys, as Triton's clients send them."""
     tree = msgspec.json.decode(body, type=dict[str, Any])
     beside = {key: tree.pop(key) for key in [*tree] if key not in _Body.__struct_fields__}
     nested = msgspec.convert(tree.get("parameters"), dict[str, Any] | None) or {}
@@ -210,15 +202,10 @@ def _decode(body: bytes | bytearray) -> _Body:
 
 
 def parse_text(body: bytes | bytearray, model: str, version: str) -> TextRequest:
-    """The request in a body.
-
-    Args:
-        body: JSON.
-        model: Name, from the address.
-        version: From the address.
+    """Parse a JSON generation request for the model and version named in the URL.
 
     Raises:
-        InvalidRequest: It is malformed.
+        InvalidRequest: The body is malformed, or a parameter is out of range.
     """
     try:
         request = _decode(body)
@@ -256,29 +243,25 @@ def _max_tokens(given: _Parameters) -> int:
 
 
 def format_piece(piece: TextPiece) -> bytes:
-    """A part of a text, or a whole one."""
-    found: dict[str, Any] = {"id": piece.id} if piece.id else {}
-    found |= {
+    """Encode a partial or complete completion as JSON."""
+    body: dict[str, Any] = {"id": piece.id} if piece.id else {}
+    body |= {
         "model_name": piece.model,
         "model_version": piece.version,
         "text_output": piece.text,
         "done": bool(piece.reason),
     }
     if piece.reason:
-        found["details"] = {
+        body["details"] = {
             "finish_reason": piece.reason,
             "tokens": piece.tokens,
             "seed": piece.seed,
         }
-    return msgspec.json.encode(found)
+    return msgspec.json.encode(body)
 
 
 async def collect_text(pieces: AsyncGenerator[TextPiece, None]) -> TextPiece:
-    """A whole text.
-
-    Raises:
-        ServingError: It cannot be written.
-    """
+    """Concatenate all pieces of a completion into one."""
     text = ""
     async with aclosing(pieces):
         async for piece in pieces:
@@ -289,12 +272,7 @@ async def collect_text(pieces: AsyncGenerator[TextPiece, None]) -> TextPiece:
 async def format_events(
     first: TextPiece, others: AsyncGenerator[TextPiece, None]
 ) -> AsyncGenerator[bytes, None]:
-    """A text as server-sent events; an error is the last one.
-
-    Args:
-        first: Its first part.
-        others: Those that follow.
-    """
+    """Yield the piece `first` and then `others` as server-sent events. An error ends the stream."""
     async with aclosing(others):
         yield _event(format_piece(first))
         try:

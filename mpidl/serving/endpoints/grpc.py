@@ -1,4 +1,4 @@
-"""The protocol over gRPC: a service of `grpc.aio`. Messages are parsed here, from their bytes."""
+"""The gRPC front end: a `grpc.aio` service that parses its messages from raw bytes."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from mpidl.serving.wire import SERVICE, load_messages
 if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
 
-SHARE = 4  # clients that hold all places at least
+SHARE = 4  # one client may hold at most 1 / SHARE of the slots
 
 
 class MessageIntake:
-    """The places for messages that are being read.
+    """Limits how many gRPC messages are read concurrently, and how long each may take.
 
-    Args:
-        settings: The section [server] of models.toml. There are as many places as largest requests
-            fit into `max_pending_bytes`.
+    gRPC delivers a message whole and reveals neither its size nor its progress, so each read counts
+    as a request of maximum size: there are `max_pending_bytes // max_request_bytes` slots. An
+    unread message stays at the client, except for its HTTP/2 flow control window.
     """
 
     def __init__(self, settings: ServerSettings) -> None:
@@ -43,15 +43,11 @@ class MessageIntake:
         self._end = load_extra("grpc.aio", "serving over gRPC").EOF
 
     async def read(self, context: Any, client: str) -> bytes:
-        """The message of a call that has one.
-
-        Args:
-            context: The call's context of gRPC.
-            client: Whose it is: nobody has more than a share of the places.
+        """Read the single message of a call. One `client` can hold only a fraction of the slots.
 
         Raises:
-            Unavailable: It was not there in time.
-            InvalidRequest: There is none, or it is larger than gRPC takes.
+            Unavailable: The message did not arrive in time.
+            InvalidRequest: The message is missing, or exceeds gRPC's size limit.
         """
         share = self._shares.get(client)
         if share is None:
@@ -64,8 +60,8 @@ class MessageIntake:
             raise Unavailable(what, where="", setting="server.body_timeout") from error
         if data is self._end:
             raise InvalidRequest("the request has no message, or one that is too large")
-        found: bytes = data
-        return found
+        message: bytes = data
+        return message
 
 
 CONTENTS = {
@@ -79,10 +75,10 @@ CONTENTS = {
     "BYTES": "bytes_contents",
 }
 OPEN = ("ServerLive", "ServerReady")
-STREAM_AHEAD = 64  # requests of a stream that are answered at once
-STREAMS = 64  # that are open at once; each may hold a message that has not come to its end
+STREAM_AHEAD = 64  # concurrent requests per stream
+STREAMS = 64  # maximum open streams; each may buffer an incomplete message
 CONCURRENT = 4096  # calls
-# Unread calls hold no more than a window; clients that vanish, or begin no TLS, do not stay
+# Limit unread calls to one flow control window, and drop dead or stalled connections
 OPTIONS = (
     ("grpc.so_reuseport", 0),
     ("grpc.max_send_message_length", -1),
@@ -96,33 +92,26 @@ Method = Callable[[Any], Awaitable[Any]]
 
 
 def read_message(kind: Any, data: bytes) -> Any:
-    """A message from its bytes.
-
-    Raises:
-        InvalidRequest: It is malformed.
-    """
+    """Parse a protobuf message. Raises InvalidRequest if it is malformed."""
     try:
         return kind.FromString(data)
     except Exception as error:  # DecodeError, and others of its C library
         raise InvalidRequest(f"failed to parse the request: {str(error)[:200]}") from error
 
 
-def _parameters(found: Any) -> dict[str, Any]:
+def _parameters(fields: Any) -> dict[str, Any]:
     values = {}
-    for name, value in found.items():
+    for name, value in fields.items():
         which = value.WhichOneof("parameter_choice")
         values[name] = getattr(value, which) if which else None
     return values
 
 
 def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
-    """What a ModelInferRequest says.
-
-    Args:
-        limit: Maximum number of inputs.
+    """Convert a ModelInferRequest with at most `limit` inputs to an `InferRequest`.
 
     Raises:
-        ServingError: It contradicts itself, or wants what the server does not have.
+        ServingError: The request is inconsistent or uses an unsupported extension.
     """
     parameters = _parameters(message.parameters)
     check_parameters(parameters)
@@ -160,7 +149,7 @@ def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
 
 
 def _read_contents(tensor: Any, shape: list[int]) -> Any:
-    """A tensor in typed contents."""
+    """Decode a tensor from its typed `contents` field."""
     field = CONTENTS.get(tensor.datatype)
     if field is None:
         raise InvalidRequest(
@@ -168,9 +157,9 @@ def _read_contents(tensor: Any, shape: list[int]) -> Any:
             remedy="use raw_input_contents",
             column=tensor.name[:80],
         )
-    if any(found.name != field for found, _ in tensor.contents.ListFields()):
+    if any(descriptor.name != field for descriptor, _ in tensor.contents.ListFields()):
         raise InvalidRequest(
-            f"input {tensor.name[:80]!r} of {tensor.datatype} must have {field} alone",
+            f"input {tensor.name[:80]!r} is {tensor.datatype}, so only {field} may be set",
             column=tensor.name[:80],
         )
     numbers = getattr(tensor.contents, field)
@@ -178,11 +167,7 @@ def _read_contents(tensor: Any, shape: list[int]) -> Any:
 
 
 def check_right(access: AccessRules, subject: Subject | None, name: str, request: Any) -> None:
-    """Refuse a call that its subject may not make.
-
-    Raises:
-        Forbidden: It may not.
-    """
+    """Raise Forbidden unless the subject may call the gRPC method `name` with this request."""
     if name == "ModelInfer":
         access.require(subject, "infer", request.model_name)
     elif name.startswith("RepositoryModel"):
@@ -194,7 +179,7 @@ def check_right(access: AccessRules, subject: Subject | None, name: str, request
 
 
 class Service:
-    """The methods of the service."""
+    """The gRPC service. Each RPC is implemented by the method with its name in snake case."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
@@ -209,60 +194,49 @@ class Service:
 
     # --- state ---
     async def server_live(self, request: Any) -> Any:
-        """Whether the server answers at all."""
         return self.messages.ServerLiveResponse(live=True)
 
     async def server_ready(self, request: Any) -> Any:
-        """Whether all models take requests."""
         return self.messages.ServerReadyResponse(ready=self.server.ready)
 
     async def model_ready(self, request: Any) -> Any:
-        """Whether a model takes requests."""
         ready = self.server.model_ready(request.name, request.version)
         return self.messages.ModelReadyResponse(ready=ready)
 
     async def server_metadata(self, request: Any) -> Any:
-        """Name, version, extensions."""
         return self._make("ServerMetadataResponse", self.server.metadata())
 
     async def model_metadata(self, request: Any) -> Any:
-        """Inputs and outputs of a model."""
         tree = self.server.model_metadata(request.name, request.version)
         properties = schema_as_strings(self.server.repository.find(request.name, request.version))
         fields = {key: value for key, value in tree.items() if key not in properties}
         return self._make("ModelMetadataResponse", fields | {"properties": properties})
 
     async def model_config(self, request: Any) -> Any:
-        """The configuration of a model."""
         tree = self.server.model_config(request.name, request.version)
         return self._make("ModelConfigResponse", {"config": tree})
 
     async def model_statistics(self, request: Any) -> Any:
-        """What models have done."""
-        found = self.server.statistics(request.name, request.version)
-        return self._make("ModelStatisticsResponse", {"model_stats": found})
+        statistics = self.server.statistics(request.name, request.version)
+        return self._make("ModelStatisticsResponse", {"model_stats": statistics})
 
     # --- the repository ---
     async def repository_index(self, request: Any) -> Any:
-        """All models."""
         models = list(self.server.repository.index(ready=request.ready))
         return self._make("RepositoryIndexResponse", {"models": models})
 
     async def repository_model_load(self, request: Any) -> Any:
-        """Load a model, or what is new of it."""
         if request.parameters:
             raise InvalidRequest("a load takes no parameters: change models.toml instead")
         await self.server.repository.load(request.model_name)
         return self.messages.RepositoryModelLoadResponse()
 
     async def repository_model_unload(self, request: Any) -> Any:
-        """Let a model go."""
         await self.server.repository.unload(request.model_name)
         return self.messages.RepositoryModelUnloadResponse()
 
     # --- inference ---
     async def model_infer(self, request: Any) -> Any:
-        """The outputs for a request."""
         limit = MOST_INPUTS
         if len(request.inputs) > limit:
             version = self.server.repository.find(request.model_name, request.model_version)
@@ -281,29 +255,29 @@ class Service:
         return message
 
     async def _unary(self, name: str, method: Method, context: Any) -> bytes:
-        """Answer one call, with the status of its error."""
-        held = 0
+        """Handle a unary call, converting errors to gRPC status codes."""
+        reserved = 0
         try:
             subject = self._admit(name, context)
             data = b""
-            if name not in OPEN:  # these are empty, and nobody is asked who they are
+            if name not in OPEN:  # health checks have empty messages and need no authentication
                 data = await self._intake.read(context, str(subject or context.peer()))
                 self.server.reserve(len(data))
-                held = len(data)
+                reserved = len(data)
             message = await method(self._read(name, data, subject))
             if subject is not None and name == "RepositoryIndex":
                 keep = [m for m in message.models if sees(self.server.access, subject, m.name)]
                 del message.models[:]
                 message.models.extend(keep)
-            found: bytes = message.SerializeToString()
-            return found
+            encoded: bytes = message.SerializeToString()
+            return encoded
         except Exception as error:
             await self._abort(error, context)
         finally:
-            self.server.release(held)
+            self.server.release(reserved)
 
     def _read(self, name: str, data: bytes, subject: Subject | None) -> Any:
-        """A request that its sender may make."""
+        """Parse a request and check that its subject is authorized."""
         self.server.check_size(len(data))
         request = read_message(getattr(self.messages, f"{name}Request"), data)
         CLIENT.set(str(subject or ""))
@@ -312,7 +286,7 @@ class Service:
         return request
 
     def _admit(self, name: str, context: Any) -> Subject | None:
-        """Whom a call is from, before its message is read; None where everybody may ask."""
+        """Authenticate a call before reading its message; return None if that is not required."""
         if self.server.access.is_open or name in OPEN:
             return None
         shown = context.auth_context().get("x509_pem_cert")
@@ -325,7 +299,7 @@ class Service:
         )
 
     async def _abort(self, error: Exception, context: Any) -> NoReturn:
-        """End a call with the status of an error."""
+        """End a call with the status code of an error."""
         if isinstance(error, ServingError):
             code, text = error.code, error.text
         else:
@@ -334,7 +308,7 @@ class Service:
         raise error
 
     async def _stream(self, requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
-        """Answer a stream of requests, in order; several are computed at once."""
+        """Process a stream of requests concurrently, and yield the responses in order."""
         ahead: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue(STREAM_AHEAD)
         try:
             subject = self._admit("ModelInfer", context)
@@ -344,7 +318,7 @@ class Service:
             await self._abort(error, context)
 
         async def read() -> None:
-            first = subject  # counts as who sends the first request: later ones are asked anew
+            first = subject  # covers the first request only; later ones are authenticated again
             try:
                 async for data in requests:
                     await ahead.put(asyncio.create_task(self._stream_one(data, context, first)))
@@ -365,16 +339,15 @@ class Service:
                     task.cancel()
 
     async def _stream_one(self, data: bytes, context: Any, subject: Subject | None) -> bytes:
-        """An answer of a stream: an error is one of its fields.
+        """Return the response to one streamed request; errors go into its `error_message` field.
 
         Args:
-            context: The stream's context of gRPC.
-            subject: Whom it is from, where that is known.
+            subject: The sender if already authenticated; None authenticates the request again.
         """
-        answer, held = self.messages.ModelStreamInferResponse(), 0
+        answer, reserved = self.messages.ModelStreamInferResponse(), 0
         try:
             self.server.reserve(len(data))
-            held = len(data)
+            reserved = len(data)
             request = self._read("ModelInfer", data, subject or self._admit("ModelInfer", context))
             answer.infer_response.id = request.id
             answer.infer_response.CopyFrom(await self.model_infer(request))
@@ -383,20 +356,20 @@ class Service:
         except Exception as error:
             answer.error_message = wrap(error, "answering a request").what
         finally:
-            self.server.release(held)
-        found: bytes = answer.SerializeToString()
-        return found
+            self.server.release(reserved)
+        encoded: bytes = answer.SerializeToString()
+        return encoded
 
     def handler(self) -> Any:
-        """The service as gRPC takes it, on bytes."""
+        """Return the generic gRPC handler of the service, which works on raw bytes."""
         methods: dict[str, Any] = {}
         for method in self.messages.service.methods:
             if method.client_streaming:
-                found = self._grpc.stream_stream_rpc_method_handler(self._stream)
+                handler = self._grpc.stream_stream_rpc_method_handler(self._stream)
             else:
-                # on the wire the same as unary_unary, which reads before it calls
-                found = self._grpc.stream_unary_rpc_method_handler(self._bind(method.name))
-            methods[method.name] = found
+                # Same wire format as unary_unary, but lets us authenticate before reading
+                handler = self._grpc.stream_unary_rpc_method_handler(self._bind(method.name))
+            methods[method.name] = handler
         return self._grpc.method_handlers_generic_handler(SERVICE, methods)
 
     def _bind(self, name: str) -> Callable[[Any, Any], Awaitable[bytes]]:
@@ -410,14 +383,11 @@ class Service:
 
 
 def make_server(server: Server, address: str, credentials: Any = None) -> tuple[Any, int]:
-    """A gRPC server that is not started yet.
+    """Create a gRPC server without starting it; return the server and its port.
 
     Args:
-        address: HOST:PORT; port 0: any that is free.
-        credentials: Credentials for TLS; None: connections are not encrypted.
-
-    Returns:
-        It, and its port.
+        address: HOST:PORT; port 0 selects a free port.
+        credentials: TLS credentials, or None for unencrypted connections.
 
     Raises:
         RuntimeError: The address is in use.
@@ -425,8 +395,8 @@ def make_server(server: Server, address: str, credentials: Any = None) -> tuple[
     aio = load_extra("grpc.aio", "serving over gRPC")
     most = server.settings.max_request_bytes + (1 << 16)
     options = [*OPTIONS, ("grpc.max_receive_message_length", most)]
-    made = aio.server(options=options, maximum_concurrent_rpcs=CONCURRENT)
-    made.add_generic_rpc_handlers((Service(server).handler(),))
+    grpc_server = aio.server(options=options, maximum_concurrent_rpcs=CONCURRENT)
+    grpc_server.add_generic_rpc_handlers((Service(server).handler(),))
     if credentials is not None:
-        return made, made.add_secure_port(address, credentials)
-    return made, made.add_insecure_port(address)
+        return grpc_server, grpc_server.add_secure_port(address, credentials)
+    return grpc_server, grpc_server.add_insecure_port(address)

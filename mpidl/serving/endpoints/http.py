@@ -1,4 +1,4 @@
-"""The protocol over REST: an ASGI application. It parses no body of a request that is too large."""
+"""The REST front end, an ASGI application. Oversized bodies are rejected before parsing."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TEXT = b"text/plain; version=0.0.4; charset=utf-8"
 EVENTS = b"text/event-stream; charset=utf-8"
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
-LARGE = 1 << 15  # numbers of an answer whose text would hold up other requests
+LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
 CODINGS = {b"gzip": 31, b"deflate": 15}  # window bits for zlib
 
 
@@ -51,36 +51,37 @@ def _json(value: Any) -> Answer:
 
 
 def _state(ready: bool, **more: str) -> Answer:
-    """Whether something is ready, for clients that look at the status or at the body."""
+    """Return a readiness response, which is encoded in both the status code and the body."""
     return Answer(msgspec.json.encode({**more, "ready": ready}), 200 if ready else 503)
 
 
 class Application:
-    """Answers HTTP requests."""
+    """The ASGI 3 application."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
 
     async def __call__(self, scope: dict[str, Any], receive: Receive, send: Send) -> None:
-        """One request (ASGI 3)."""
         if scope["type"] != "http":
             return
-        held = _Held(self.server)
+        reservation = _Reservation(self.server)
         try:
-            answer = held.count(await self._answer(scope, receive, held))
-            taker = AnswerSender(scope, send, self.server.settings.body_timeout)
+            answer = reservation.count(await self._answer(scope, receive, reservation))
+            sender = AnswerSender(scope, send, self.server.settings.body_timeout)
             if answer.events is None:
-                await taker.take(answer)
+                await sender.take(answer)
             else:
-                await until_gone(receive, taker.take(answer))
+                await until_gone(receive, sender.take(answer))
         except ClientGone:
             return
         finally:
-            held.release()
+            reservation.release()
 
-    async def _answer(self, scope: dict[str, Any], receive: Receive, held: _Held) -> Answer:
+    async def _answer(
+        self, scope: dict[str, Any], receive: Receive, reservation: _Reservation
+    ) -> Answer:
         try:
-            return await self._route(scope, receive, held)
+            return await self._route(scope, receive, reservation)
         except ServingError as error:
             body = msgspec.json.encode({"error": error.text})
             return Answer(body, error.status, headers=CHALLENGE if error.status == 401 else ())
@@ -90,12 +91,14 @@ class Application:
             text = str(wrap(error, "answering a request").what)
             return Answer(msgspec.json.encode({"error": text}), 500)
 
-    async def _route(self, scope: dict[str, Any], receive: Receive, held: _Held) -> Answer:
-        """Find out what is wanted."""
+    async def _route(
+        self, scope: dict[str, Any], receive: Receive, reservation: _Reservation
+    ) -> Answer:
+        """Check access and dispatch a request to its handler."""
         method, parts = scope["method"], scope["path"].strip("/").split("/")
         access, allowed = self.server.access, self.server.settings.allowed_hosts
         check_host(access, allowed, scope)
-        if method == "GET" and parts[0] in ("", "ui"):  # a browser begins at the address alone
+        if method == "GET" and parts[0] in ("", "ui"):  # the web page needs no authentication
             return _page(scope["path"])
         subject = admit(access, scope, parts)
         CLIENT.set(str(subject or ""))
@@ -106,11 +109,11 @@ class Application:
         check_origin(access, allowed, scope)
         match parts:
             case ["v2", "models", name, "infer"]:
-                return await self._infer(name, "", scope, receive, held)
+                return await self._infer(name, "", scope, receive, reservation)
             case ["v2", "models", name, "versions", version, "infer"]:
-                return await self._infer(name, version, scope, receive, held)
+                return await self._infer(name, version, scope, receive, reservation)
             case ["v2", "models", name, ("generate" | "generate_stream") as what]:
-                return await self._write(name, "", what, scope, receive, held)
+                return await self._write(name, "", what, scope, receive, reservation)
             case [
                 "v2",
                 "models",
@@ -119,13 +122,13 @@ class Application:
                 version,
                 ("generate" | "generate_stream") as what,
             ]:
-                return await self._write(name, version, what, scope, receive, held)
+                return await self._write(name, version, what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
-                body = await held.read(scope, receive)
-                found = self.server.repository.index(ready=_options(body).get("ready") is True)
-                return _json([one for one in found if sees(access, subject, one["name"])])
+                body = await reservation.read(scope, receive)
+                models = self.server.repository.index(ready=_options(body).get("ready") is True)
+                return _json([model for model in models if sees(access, subject, model["name"])])
             case ["v2", "repository", "models", name, ("load" | "unload") as what]:
-                body = await held.read(scope, receive)
+                body = await reservation.read(scope, receive)
                 if _options(body).get("parameters") not in (None, {}) and what == "load":
                     raise InvalidRequest("a load takes no parameters: change models.toml instead")
                 repository = self.server.repository
@@ -166,12 +169,17 @@ class Application:
         raise NotFound(f"a model has no {'/'.join(rest)[:200]!r}")
 
     async def _infer(
-        self, name: str, version: str, scope: dict[str, Any], receive: Receive, held: _Held
+        self,
+        name: str,
+        version: str,
+        scope: dict[str, Any],
+        receive: Receive,
+        reservation: _Reservation,
     ) -> Answer:
-        found = self.server.repository.find(name, version)  # before anything is read
-        body, header = await held.read(scope, receive), _header_size(scope)
-        check_json(found, len(body) if header is None else header)
-        request, form = parse_infer(body, header, name, version, max_inputs(found))
+        served = self.server.repository.find(name, version)  # before anything is read
+        body, header = await reservation.read(scope, receive), _header_size(scope)
+        check_json(served, len(body) if header is None else header)
+        request, form = parse_infer(body, header, name, version, max_inputs(served))
         response = await until_gone(receive, self.server.infer(request))
         if sum(array.size for _, array in response.outputs) < LARGE:
             text, json_size = format_response(response, form)
@@ -187,28 +195,25 @@ class Application:
         what: str,
         scope: dict[str, Any],
         receive: Receive,
-        held: _Held,
+        reservation: _Reservation,
     ) -> Answer:
-        """A text: whole, or part by part where `what` is "generate_stream"."""
+        """Handle a generation request, streaming the result if `what` is "generate_stream"."""
         self.server.repository.find(name, version)  # before anything is read
-        request = parse_text(await held.read(scope, receive), name, version)
+        request = parse_text(await reservation.read(scope, receive), name, version)
         pieces = write(self.server, request)
         if what == "generate":
             whole = await until_gone(receive, collect_text(pieces))
             return Answer(format_piece(whole))
-        # what is wrong with the request is known before the first part
+        # Await the first piece, so that an invalid request still gets an error status
         first = await until_gone(receive, anext(pieces))
         return Answer(kind=EVENTS, events=format_events(first, pieces))
 
 
 async def until_gone(receive: Receive, work: Coroutine[Any, Any, T]) -> T:
-    """The result of some work, which ends when the client goes away.
+    """Await `work`, but cancel it and raise ClientGone if the client disconnects.
 
     Args:
-        receive: `receive` of ASGI; the body has been read.
-
-    Raises:
-        ClientGone: The client has gone.
+        receive: The ASGI receive callable. The request body must already have been read.
     """
     task, gone = asyncio.ensure_future(work), asyncio.ensure_future(receive())
     try:
@@ -219,11 +224,11 @@ async def until_gone(receive: Receive, work: Coroutine[Any, Any, T]) -> T:
     finally:
         gone.cancel()
         if task.cancel():
-            await asyncio.wait((task,))  # it tidies up
+            await asyncio.wait((task,))  # let it clean up
 
 
-class _Held:
-    """The body of a request, which counts among the bytes that the server holds."""
+class _Reservation:
+    """Counts the bytes of one request and its response against `max_pending_bytes`."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -235,7 +240,7 @@ class _Held:
         self._size += size
 
     def count(self, answer: Answer) -> Answer:
-        """The answer, whose bytes count until the client has taken it; or that there is no room."""
+        """Reserve memory for a response and return it, or an error response if over budget."""
         try:
             self._server.reserve(len(answer.body))
         except ServingError as error:
@@ -244,16 +249,15 @@ class _Held:
         return answer
 
     def release(self) -> None:
-        """The request is answered."""
         self._server.release(self._size)
         self._size = 0
 
     async def read(self, scope: dict[str, Any], receive: Receive) -> bytearray:
-        """All of it, decompressed.
+        """Read and decompress the request body.
 
         Raises:
-            ServingError: It is too large or too slow, or cannot be decompressed.
-            ClientGone: The client has gone.
+            ServingError: The body is too large, arrives too slowly, or cannot be decompressed.
+            ClientGone: The client disconnected.
         """
         length = get_header(scope, b"content-length")
         if length is not None and length.isdigit():
@@ -283,10 +287,10 @@ class _Held:
         most = self._server.settings.max_request_bytes
         machine = zlib.decompressobj(CODINGS[coding])
         try:
-            found = machine.decompress(body, most + 1)
+            plain = machine.decompress(body, most + 1)
         except zlib.error as error:
             raise InvalidRequest(f"the request cannot be decompressed: {error}") from error
-        if len(found) > most:
+        if len(plain) > most:
             raise TooLarge(
                 f"the request has more than {most} bytes when it is decompressed",
                 where="",
@@ -294,12 +298,12 @@ class _Held:
             )
         if not machine.eof:
             raise InvalidRequest("the compressed request is cut off")
-        self._add(len(found))
-        return bytearray(found)
+        self._add(len(plain))
+        return bytearray(plain)
 
 
 def _header_size(scope: dict[str, Any]) -> int | None:
-    """Bytes of JSON in front of the tensors."""
+    """Return the size of the JSON that precedes the binary tensors, or None if there are none."""
     value = get_header(scope, HEADER_LENGTH)
     if value is None:
         return None
@@ -309,7 +313,7 @@ def _header_size(scope: dict[str, Any]) -> int | None:
 
 
 def _options(body: bytearray) -> dict[str, Any]:
-    """The JSON object of a repository request; it may be missing."""
+    """Parse the optional JSON body of a repository request."""
     if not body.strip():
         return {}
     try:
@@ -319,11 +323,11 @@ def _options(body: bytearray) -> dict[str, Any]:
 
 
 def _page(path: str) -> Answer:
-    """A file of the page. Its addresses are relative, so that it works behind a proxy's prefix."""
+    """Return a file of the web page, which uses relative URLs so that it works through a proxy."""
     if path in ("/", "/ui"):
         return Answer(status=307, kind=TEXT, headers=((b"location", b"ui/"),))
-    found = read_page_file(path.removeprefix("/ui/"))
-    if found is None:
+    page_file = read_page_file(path.removeprefix("/ui/"))
+    if page_file is None:
         raise NotFound(f"there is no GET {path[:200]}")
-    content, kind = found
+    content, kind = page_file
     return Answer(content, kind=kind, headers=HEADERS)

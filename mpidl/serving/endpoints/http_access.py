@@ -1,4 +1,4 @@
-"""Who a request over REST is from, and whether it may ask for what it asks for."""
+"""REST authentication, protection against cross-site requests, and connection handling."""
 
 from __future__ import annotations
 
@@ -20,30 +20,25 @@ if TYPE_CHECKING:
 
 # Nobody can register a name below these (RFC 6761, RFC 6762, ICANN 2024)
 RESERVED = ("localhost", "local", "internal")
-MOST_HEAD = 64 << 10  # bytes of the header of a request that are held until it is whole
+MOST_HEAD = 64 << 10  # maximum bytes buffered of an incomplete request header
 _UPGRADE = re.compile(rb"\r\nUpgrade:", re.IGNORECASE)
 CERTIFICATE = "mpidl.certificate"  # in the state of a connection
 
 
 def get_header(scope: dict[str, Any], name: bytes) -> bytes | None:
-    """A header of a request; None: it has none of that name.
-
-    Args:
-        scope: `scope` of ASGI.
-        name: In small letters.
-    """
+    """Return the header with this lowercase name from an ASGI scope, or None."""
     return next((value for key, value in scope["headers"] if key == name), None)
 
 
 def admit(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> Subject | None:
-    """Whom a request is from, if it may ask for what it asks for; before its body is read.
+    """Authenticate and authorize a request before reading its body; return its subject.
 
     Args:
-        scope: `scope` of ASGI, in which `Protocol` has put the client's certificate.
-        parts: Parts of the path, between slashes.
+        scope: The ASGI scope, in which `make_protocol` has stored the client's certificate.
+        parts: The components of the URL path.
 
     Raises:
-        ServingError: It may not.
+        ServingError: The request is not authenticated or not allowed.
     """
     if access.is_open or parts[:2] == ["v2", "health"]:
         return None
@@ -67,37 +62,30 @@ def admit(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> Subje
 
 
 def is_known(host: str, allowed: Collection[str]) -> bool:
-    """Whether a name of a server cannot belong to a site on the internet.
+    """Return whether a host name is allowed, or cannot belong to a site on the internet.
 
     Args:
-        host: Name or address, with or without a port.
-        allowed: Further names; one that begins with a dot stands for all below it.
+        host: A name or IP address, with an optional port.
+        allowed: Additional names; a leading dot matches all subdomains.
     """
     name = re.sub(r":\d+\Z", "", host).strip("[]").rstrip(".").lower()
     with suppress(ValueError):
         return bool(ipaddress.ip_address(name))
     if "." not in name or name.rpartition(".")[2] in RESERVED:
         return True
-    own = (socket.gethostname(), *allowed)
+    names = (socket.gethostname(), *allowed)
     return any(
-        name.endswith(one) if one.startswith(".") else name == one for one in map(str.lower, own)
+        name.endswith(known) if known.startswith(".") else name == known
+        for known in map(str.lower, names)
     )
 
 
 def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, Any]) -> None:
-    """Refuse a page whose site has given its own name the address of this machine (DNS rebinding).
+    """Raise Forbidden for a browser request with an unknown Host header (DNS rebinding).
 
-    Programs may use any name. Browsers send at least one of two headers, and a third one only to
-    addresses that are encrypted or local. A server without an identity does not encrypt: there, a
-    proxy has passed the request on, with a certificate for the name.
-
-    Args:
-        access: The server's rules; where they ask who is there, any name will do.
-        allowed: See `is_known`.
-        scope: `scope` of ASGI.
-
-    Raises:
-        Forbidden: It is from such a page.
+    Only servers without authentication need this, and other programs may use any name. Browsers
+    send Accept-Language or Origin. They send Sec-Fetch-Site only to local or HTTPS addresses; since
+    this server has no TLS, HTTPS means a proxy that holds a certificate for the name.
     """
     headers = dict(scope["headers"])
     browser = b"accept-language" in headers or b"origin" in headers
@@ -114,23 +102,15 @@ def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, A
 
 
 def check_origin(access: AccessRules, allowed: Collection[str], scope: dict[str, Any]) -> None:
-    """Refuse what a page of another site sends from somebody's browser.
-
-    Args:
-        allowed: See `is_known`.
-        scope: `scope` of a POST, for which browsers always name the origin.
-
-    Raises:
-        Forbidden: It is from such a page.
-    """
+    """Raise Forbidden for a POST that a page of another origin sends from a browser (CSRF)."""
     origin = get_header(scope, b"origin")
     if origin is None:
         return
-    site = get_header(scope, b"sec-fetch-site")  # right behind a proxy too
+    site = get_header(scope, b"sec-fetch-site")  # reliable even through a proxy
     host = origin.partition(b"://")[2]
     accepted = host == get_header(scope, b"host") if site is None else site == b"same-origin"
     if access.is_open and scope["path"].startswith("/v2/repository/models/"):
-        accepted = accepted and is_known(host.decode("latin-1"), allowed)  # a hub has many pages
+        accepted = accepted and is_known(host.decode("latin-1"), allowed)  # hubs share one origin
     if not accepted:
         raise Forbidden(
             f"a page of {origin.decode('latin-1')[:200]} may not ask this server for that",
@@ -139,10 +119,9 @@ def check_origin(access: AccessRules, allowed: Collection[str], scope: dict[str,
 
 
 class _HeaderTimeout:
-    """Closes a connection unless a whole header comes: idle ones would lock others out.
+    """Aborts a connection that sends no complete request header within `limit` seconds.
 
-    Args:
-        limit: Seconds.
+    Otherwise idle connections could use up the connection limit.
     """
 
     def __init__(self, transport: asyncio.Transport, limit: float) -> None:
@@ -152,30 +131,30 @@ class _HeaderTimeout:
         self.start()
 
     def start(self) -> None:
-        """Wait for a header, from now on unless this waits already."""
+        """Start the timer unless it is already running."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._limit, self._transport.abort)
 
     def stop(self) -> None:
-        """It has come, or the connection has ended."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
 class _Heads:
-    """The headers of requests, whole, without the offer of another protocol.
+    """Buffers request headers and neutralizes their Upgrade field.
 
-    The parser would take the body for that protocol, which RFC 9110, 7.8 does not allow.
+    The HTTP parser would otherwise treat the body as data of the new protocol, contrary to RFC
+    9110, 7.8.
     """
 
     def __init__(self) -> None:
-        self._head = b""  # of a request that has not come whole
-        self.within = False  # the body of a request
+        self._head = b""  # the incomplete header
+        self.within = False  # whether a request body is being received
 
     def feed(self, data: bytes) -> bytes:
-        """What the parser gets; nothing before a header is whole."""
+        """Return the bytes to pass to the parser, holding back an incomplete POST header."""
         if self.within:
             return data
         data, self._head = self._head + data, b""
@@ -187,47 +166,40 @@ class _Heads:
 
 
 def make_protocol(limit: float) -> type[asyncio.Protocol]:
-    """uvicorn's protocol, which also tells the application the certificate of its client.
+    """Return a uvicorn protocol class that passes the client's certificate to the application.
 
     Args:
-        limit: Seconds in which a client must have sent the header of a request.
+        limit: Timeout in seconds for receiving a request's header.
     """
     base: Any = load_extra("uvicorn.protocols.http.httptools_impl", "serving over REST")
 
     class Protocol(base.HttpToolsProtocol):  # type: ignore[misc]
-        """One connection."""
-
         app_state: dict[str, Any]
 
         def connection_made(self, transport: Any) -> None:
-            """The handshake is over."""
-            found = transport.get_extra_info("ssl_object")
-            known = {} if found is None else {CERTIFICATE: found.getpeercert(True)}
+            tls = transport.get_extra_info("ssl_object")
+            known = {} if tls is None else {CERTIFICATE: tls.getpeercert(True)}
             self.app_state = {**self.app_state, CONNECTION: transport, **known}
             super().connection_made(transport)
             self._heads = _Heads()
             self._timeout = _HeaderTimeout(transport, limit)
 
         def data_received(self, data: bytes) -> None:
-            """Some bytes of a request, maybe of its header."""
             if data := self._heads.feed(data):
                 super().data_received(data)
             if self.cycle is None or self.cycle.response_complete:
                 self._timeout.start()
 
         def on_headers_complete(self) -> None:
-            """A request begins."""
             self._timeout.stop()
             self._heads.within = True
             super().on_headers_complete()
 
         def on_message_complete(self) -> None:
-            """A request has come whole."""
             self._heads.within = False
             super().on_message_complete()
 
         def connection_lost(self, exc: Exception | None) -> None:
-            """The connection has ended."""
             self._timeout.stop()
             super().connection_lost(exc)
 

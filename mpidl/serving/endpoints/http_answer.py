@@ -1,4 +1,4 @@
-"""Answers over HTTP: sent as fast as the client takes them, which it must do in time."""
+"""Sends HTTP responses with backpressure, and disconnects clients that read too slowly."""
 
 from __future__ import annotations
 
@@ -15,19 +15,18 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 JSON = b"application/json"
 HEADER_LENGTH = b"inference-header-content-length"
 CONNECTION = "mpidl.connection"  # its transport, in the state of a connection
-PIECE = 256 << 10  # bytes of an answer that a client must take within the limit
-POLL = 0.02  # seconds between two looks at what it has taken
+PIECE = 256 << 10  # bytes of a response that a client must read within the timeout
+POLL = 0.02  # seconds between checks of the write buffer
 
 
 class Answer(msgspec.Struct):
-    """An answer.
+    """An HTTP response.
 
     Attributes:
-        status: Status of HTTP.
-        kind: Content-Type.
-        json_size: Bytes of JSON in the body, if others follow.
-        headers: Further ones.
-        events: Further parts of the body, as they come.
+        kind: The Content-Type.
+        json_size: Size of the body's JSON header, if binary tensors follow it.
+        headers: Additional headers.
+        events: For a streamed response, the chunks of the body.
     """
 
     body: bytes = b""
@@ -39,21 +38,20 @@ class Answer(msgspec.Struct):
 
 
 def cut_off(connection: asyncio.Transport) -> None:
-    """Close a connection without waiting for its client, and drop what it has not taken.
+    """Reset a connection and discard unsent data.
 
-    Without SO_LINGER the system would go on offering its part of that, for minutes.
+    Without SO_LINGER, the kernel would keep trying to deliver its buffer for minutes.
     """
     connection.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
     connection.abort()
 
 
 class AnswerSender:
-    """The client, who takes an answer piece by piece.
+    """Sends a response in chunks.
 
     Args:
-        scope: `scope` of ASGI, in which the server's protocol has put the connection.
-        send: `send` of ASGI.
-        limit: Seconds for each piece.
+        scope: The ASGI scope, in which the protocol class has stored the connection.
+        limit: Timeout in seconds for the client to read each chunk.
     """
 
     def __init__(self, scope: dict[str, Any], send: Send, limit: float) -> None:
@@ -63,10 +61,7 @@ class AnswerSender:
         self._limit = limit
 
     async def take(self, answer: Answer) -> None:
-        """Send an answer, and wait until it is taken.
-
-        A client that takes a piece too slowly is cut off; what it has not taken is dropped.
-        """
+        """Send a response and wait until it is flushed; reset the connection on a timeout."""
         try:
             async with asyncio.timeout(self._limit) as left:
                 if answer.events is None:
@@ -76,7 +71,7 @@ class AnswerSender:
         except TimeoutError:
             if self._connection is not None:
                 cut_off(self._connection)
-                await asyncio.sleep(0)  # the server's protocol learns of it first
+                await asyncio.sleep(0)  # let the protocol class see the disconnect first
 
     async def _take_body(self, answer: Answer, left: asyncio.Timeout) -> None:
         headers = [(b"content-type", answer.kind), (b"content-length", b"%d" % len(answer.body))]
@@ -84,7 +79,7 @@ class AnswerSender:
         if answer.json_size is not None:
             headers.append((HEADER_LENGTH, b"%d" % answer.json_size))
         if self._waits and answer.status >= 400:
-            headers.append((b"connection", b"close"))  # nobody knows whether the body will come
+            headers.append((b"connection", b"close"))  # the client may or may not send the body
         await self._start(answer, headers)
         body = memoryview(answer.body)
         for start in range(0, max(1, len(body)), PIECE):
@@ -100,7 +95,7 @@ class AnswerSender:
     ) -> None:
         await self._start(answer, [(b"content-type", answer.kind), (b"cache-control", b"no-cache")])
         async with aclosing(parts) as events:
-            left.reschedule(None)  # the next part may take its time
+            left.reschedule(None)  # no timeout while the next event is generated
             async for part in events:
                 self._extend(left)
                 await self._send({"type": "http.response.body", "body": part, "more_body": True})
@@ -116,7 +111,7 @@ class AnswerSender:
         left.reschedule(asyncio.get_running_loop().time() + self._limit)
 
     async def _taken(self) -> None:
-        """Wait until nothing of the answer lies in the memory of this process."""
+        """Wait until the connection's write buffer is empty."""
         while self._connection is not None and self._connection.get_write_buffer_size():
             if self._connection.is_closing():
                 return

@@ -1,4 +1,4 @@
-"""Requests and answers of REST: JSON, with tensors in it or as bytes behind it.
+"""REST inference requests and responses: JSON, optionally followed by binary tensors.
 
 Source: Open Inference Protocol 2 and Triton's "Binary Tensor Data Extension".
 """
@@ -29,9 +29,9 @@ from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse
 
 Parameters = dict[str, bool | int | float | str | None]
 Shape = Annotated[list[int], msgspec.Meta(max_length=MOST_AXES)]
-NUMBER_BYTES = 128  # of a number in JSON with its spaces, at most
-OTHER_BYTES = 1 << 16  # of names and parameters
-PIECE = 4096  # numbers that become text at once: other threads wait meanwhile
+NUMBER_BYTES = 128  # maximum JSON size of a number, including whitespace
+OTHER_BYTES = 1 << 16  # allowance for names and parameters
+PIECE = 4096  # numbers encoded per call; the encoder holds the GIL
 REFUSED = ("shared_memory_region", "classification", "sequence_id")
 
 
@@ -63,22 +63,21 @@ _BODY: msgspec.json.Decoder[_Body] = msgspec.json.Decoder(_Body)
 
 
 class AnswerForm(msgspec.Struct):
-    """How the client wants the answer.
+    """The response encoding that the client asked for.
 
     Attributes:
-        binary: Outputs that are wanted as bytes; True: all.
+        binary: Names of the outputs to send in binary form, or a bool for all outputs.
     """
 
     binary: bool | set[str] = False
 
     def wants_bytes(self, name: str) -> bool:
-        """Whether an output is wanted as bytes."""
         return self.binary if isinstance(self.binary, bool) else name in self.binary
 
 
 @cache
 def _decoder(datatype: str, depth: int) -> msgspec.json.Decoder[Any]:
-    """Decodes lists of numbers, one inside the other."""
+    """Return a JSON decoder for lists of a datatype, nested `depth` levels deep."""
     kind = check_datatype("", datatype).kind
     # null is a missing value in the datatypes that can represent one
     element: Any = {"b": bool, "O": str | None}.get(kind, int if kind in "iu" else float | None)
@@ -88,14 +87,10 @@ def _decoder(datatype: str, depth: int) -> msgspec.json.Decoder[Any]:
 
 
 def check_parameters(parameters: Mapping[str, Any]) -> None:
-    """Refuse what the server does not have.
-
-    Raises:
-        Unsupported: The client asks for it.
-    """
+    """Raise Unsupported if the parameters use a protocol extension that is not implemented."""
     for name in REFUSED:
         if parameters.get(name):
-            raise Unsupported(f"the server does not have the extension of {name!r}")
+            raise Unsupported(f"the server does not support the extension {name!r}")
 
 
 def check_input_count(count: int, limit: int) -> None:
@@ -105,22 +100,17 @@ def check_input_count(count: int, limit: int) -> None:
 
 
 def whole_number(parameters: Mapping[str, Any], name: str) -> int:
-    """A parameter of a request; 0 where it is not given.
-
-    Raises:
-        InvalidRequest: It is no whole number.
-    """
+    """Return an integer parameter, or 0 if it is absent. Raises InvalidRequest for other types."""
     value = parameters.get(name, 0)
     if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidRequest(f"the parameter {name!r} must be a whole number")
+        raise InvalidRequest(f"the parameter {name!r} must be an integer")
     return value
 
 
 def check_json(version: Version, size: int) -> None:
-    """Refuse JSON that is longer than any request for a model: reading it would hold up others.
+    """Reject `size` bytes of JSON if no valid request for the model could be that long.
 
-    Args:
-        size: Bytes of JSON.
+    Parsing it would block the event loop.
     """
     most = version.settings.max_batch_size
     numbers = most * sum(math.prod(spec.shape) for spec in version.about.inputs)
@@ -142,103 +132,102 @@ def parse_infer(
     version: str,
     max_inputs: int = MOST_INPUTS,
 ) -> tuple[InferRequest, AnswerForm]:
-    """The request in a body.
+    """Parse an inference request for the model and version named in the URL.
 
     Args:
-        body: JSON, and behind it the tensors that are given as bytes.
-        header: Bytes of JSON (Inference-Header-Content-Length); None: all.
-        model: Name, from the address.
-        version: From the address.
+        body: JSON, followed by any binary tensors.
+        header: Size of the JSON (Inference-Header-Content-Length); None if there is only JSON.
 
     Raises:
-        ServingError: It is malformed.
+        ServingError: The request is malformed.
     """
     view = memoryview(body)
     if header is not None and not 0 <= header <= len(view):
         raise InvalidRequest(f"Inference-Header-Content-Length is {header} of {len(view)} bytes")
     size = len(view) if header is None else header
     try:
-        found = _BODY.decode(view[:size])
+        parsed = _BODY.decode(view[:size])
     except UNDECODABLE as error:
         raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
-    check_input_count(len(found.inputs), max_inputs)
-    check_parameters(found.parameters)
+    check_input_count(len(parsed.inputs), max_inputs)
+    check_parameters(parsed.parameters)
     inputs, rest = [], view[size:]
-    for one in found.inputs:
-        array, rest = _read_input(one, rest)
-        inputs.append((one.name, array))
+    for tensor in parsed.inputs:
+        array, rest = _read_input(tensor, rest)
+        inputs.append((tensor.name, array))
     if len(rest):
-        raise InvalidRequest(f"{len(rest)} bytes behind the last tensor belong to no input")
-    outputs = found.outputs or []
+        raise InvalidRequest(f"{len(rest)} bytes after the last tensor belong to no input")
+    outputs = parsed.outputs or []
     for output in outputs:
         check_parameters(output.parameters)
     request = InferRequest(
         model,
         version,
-        found.id,
+        parsed.id,
         inputs,
         [output.name for output in outputs] or None,
-        whole_number(found.parameters, "priority"),
-        whole_number(found.parameters, "timeout"),
+        whole_number(parsed.parameters, "priority"),
+        whole_number(parsed.parameters, "timeout"),
     )
-    default = found.parameters.get("binary_data_output") is True
+    default = parsed.parameters.get("binary_data_output") is True
     binary = {o.name for o in outputs if o.parameters.get("binary_data", default) is True}
     return request, AnswerForm(binary if outputs else default)
 
 
-def _read_input(one: _Input, rest: memoryview) -> tuple[NDArray[Any], memoryview]:
-    """A tensor, and the bytes behind it."""
-    check_parameters(one.parameters)
-    size = one.parameters.get("binary_data_size")
+def _read_input(tensor: _Input, rest: memoryview) -> tuple[NDArray[Any], memoryview]:
+    """Decode one input; return the array and the binary data that remains."""
+    check_parameters(tensor.parameters)
+    size = tensor.parameters.get("binary_data_size")
     if size is None:
-        return _read_numbers(one), rest
-    size = whole_number(one.parameters, "binary_data_size")
-    if one.has_data:
+        return _read_numbers(tensor), rest
+    size = whole_number(tensor.parameters, "binary_data_size")
+    if tensor.has_data:
         raise InvalidRequest(
-            f"input {one.name[:80]!r} has both data and binary_data_size", column=one.name[:80]
+            f"input {tensor.name[:80]!r} has both data and binary_data_size",
+            column=tensor.name[:80],
         )
     if not 0 <= size <= len(rest):
         raise InvalidRequest(
-            f"input {one.name[:80]!r} has a binary_data_size of {size}, but {len(rest)} bytes "
+            f"input {tensor.name[:80]!r} has a binary_data_size of {size}, but {len(rest)} bytes "
             "are left",
-            column=one.name[:80],
+            column=tensor.name[:80],
         )
-    return decode_raw(one.name, one.datatype, one.shape, rest[:size]), rest[size:]
+    return decode_raw(tensor.name, tensor.datatype, tensor.shape, rest[:size]), rest[size:]
 
 
-def _read_numbers(one: _Input) -> NDArray[Any]:
-    """A tensor in JSON: a flat list, or lists in lists of the given shape."""
-    check_datatype(one.name, one.datatype)
-    if not one.has_data:
-        raise InvalidRequest(f"input {one.name[:80]!r} has no data", column=one.name[:80])
+def _read_numbers(tensor: _Input) -> NDArray[Any]:
+    """Decode a JSON tensor, given as a flat list or as nested lists that match its shape."""
+    check_datatype(tensor.name, tensor.datatype)
+    if not tensor.has_data:
+        raise InvalidRequest(f"input {tensor.name[:80]!r} has no data", column=tensor.name[:80])
     error: Exception | None = None
-    for depth in dict.fromkeys((1, max(1, len(one.shape)))):
+    for depth in dict.fromkeys((1, max(1, len(tensor.shape)))):
         try:
-            numbers = _decoder(one.datatype, depth).decode(one.data)
+            numbers = _decoder(tensor.datatype, depth).decode(tensor.data)
         except UNDECODABLE as caught:
             error = caught
             continue
-        numbers = _flatten(one, numbers, depth)
-        if one.datatype == BYTES:
+        numbers = _flatten(tensor, numbers, depth)
+        if tensor.datatype == BYTES:
             numbers = [(text or "").encode() for text in numbers]
-        return convert_numbers(one.name, one.datatype, one.shape, numbers)
-    what = f"input {one.name[:80]!r}: data are no numbers of {one.datatype}: {str(error)[:200]}"
-    raise InvalidRequest(what, column=one.name[:80])
+        return convert_numbers(tensor.name, tensor.datatype, tensor.shape, numbers)
+    what = f"input {tensor.name[:80]!r}: invalid {tensor.datatype} data: {str(error)[:200]}"
+    raise InvalidRequest(what, column=tensor.name[:80])
 
 
-def _flatten(one: _Input, numbers: list[Any], depth: int) -> list[Any]:
-    """The elements of lists in lists, each of which must be as long as the shape says."""
-    for size in one.shape[1:depth]:
+def _flatten(tensor: _Input, numbers: list[Any], depth: int) -> list[Any]:
+    """Flatten nested lists, checking each length against the tensor's shape."""
+    for size in tensor.shape[1:depth]:
         if any(len(inner) != size for inner in numbers):
             raise InvalidRequest(
-                f"input {one.name[:80]!r}: its lists have another shape", column=one.name[:80]
+                f"input {tensor.name[:80]!r}: its lists have another shape", column=tensor.name[:80]
             )
         numbers = [element for inner in numbers for element in inner]
     return numbers
 
 
 def _encode_numbers(array: NDArray[Any]) -> list[Any] | msgspec.Raw:
-    """The elements of an output as a flat list, that of a large one in JSON."""
+    """Return an output as a flat list or, if it is large, as JSON encoded in chunks."""
     flat = np.ravel(array)
     if flat.size <= PIECE:
         return flat.tolist()
@@ -249,28 +238,21 @@ def _encode_numbers(array: NDArray[Any]) -> list[Any] | msgspec.Raw:
 
 
 def format_response(response: InferResponse, form: AnswerForm) -> tuple[bytes, int | None]:
-    """The body of an answer.
-
-    Args:
-        form: As the client wants it.
-
-    Returns:
-        The body, and the bytes of JSON in it if others follow.
-    """
+    """Encode a response; return the body and, if binary tensors follow, the size of its JSON."""
     described: list[dict[str, Any]] = []
     tail: list[bytes] = []
     for spec, array in response.outputs:
-        one: dict[str, Any] = {
+        entry: dict[str, Any] = {
             "name": spec.name,
             "datatype": spec.datatype,
             "shape": list(array.shape),
         }
         if form.wants_bytes(spec.name):
             tail.append(encode_raw(array))
-            one["parameters"] = {"binary_data_size": len(tail[-1])}
+            entry["parameters"] = {"binary_data_size": len(tail[-1])}
         else:
-            one["data"] = _encode_numbers(array)
-        described.append(one)
+            entry["data"] = _encode_numbers(array)
+        described.append(entry)
     head: dict[str, Any] = {
         "model_name": response.model,
         "model_version": response.version,

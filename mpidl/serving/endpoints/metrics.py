@@ -1,4 +1,4 @@
-"""Metrics in the text format of Prometheus: Triton's names (nv_inference_*), and our own."""
+"""Prometheus metrics: Triton's nv_inference_* metrics, plus mpidl_* metrics."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REASONS = {"UNAVAILABLE": "REJECTED", "INTERNAL": "BACKEND"}
 
 
 def format_metrics(server: Server) -> str:
-    """All metrics of a server."""
+    """Return all metrics of a server in the Prometheus text format."""
     return "\n".join([*_models(server), *_latencies(server), *_server(server), ""])
 
 
@@ -27,7 +27,7 @@ def _metric(name: str, kind: str, text: str, values: list[tuple[dict[str, str], 
 
 
 def _models(server: Server) -> Iterator[str]:
-    found = [
+    versions = [
         ({"model": version.model, "version": version.number}, version)
         for version in server.repository.versions()
     ]
@@ -45,59 +45,59 @@ def _models(server: Server) -> Iterator[str]:
         ),
     }
     for name, (text, value) in counters.items():
-        values = [(labels, value(version.stats)) for labels, version in found]
+        values = [(labels, value(version.stats)) for labels, version in versions]
         yield _metric(f"nv_inference_{name}", "counter", text, values)
     for index, part in enumerate(PARTS):
-        values = [(labels, v.stats.parts[index].ns // 1000) for labels, v in found]
+        values = [(labels, v.stats.parts[index].ns // 1000) for labels, v in versions]
         text = f"Cumulative {part.replace('_', ' ')} duration in microseconds"
         yield _metric(f"nv_inference_{part}_duration_us", "counter", text, values)
     failures = [
         (labels | {"reason": REASONS.get(code, "OTHER")}, count)
-        for labels, version in found
+        for labels, version in versions
         for code, count in version.stats.reasons.items()
     ]
     text = "Number of failed inference requests"
     yield _metric("nv_inference_request_failure", "counter", text, failures)
-    waiting = [(labels, len(version.workload.batcher.queue)) for labels, version in found]
+    waiting = [(labels, len(version.workload.batcher.queue)) for labels, version in versions]
     text = "Instantaneous number of pending requests awaiting execution per-model"
     yield _metric("nv_inference_pending_request_count", "gauge", text, waiting)
-    measured = [(labels, f"{v.workload.row_time * 1e-9:.9f}") for labels, v in found]
-    text = "Seconds of computing one sample, lately"
+    measured = [(labels, f"{v.workload.row_time * 1e-9:.9f}") for labels, v in versions]
+    text = "Recent compute time per sample in seconds"
     yield _metric("mpidl_sample_seconds", "gauge", text, measured)
-    yield from _own(found)
+    yield from _extra_metrics(versions)
 
 
-def _own(found: list[tuple[dict[str, str], Version]]) -> Iterator[str]:
-    """What Triton does not have."""
-    cancelled = [(labels, version.stats.cancel) for labels, version in found]
-    text = "Number of requests whose client went away"
+def _extra_metrics(versions: list[tuple[dict[str, str], Version]]) -> Iterator[str]:
+    """Yield the per-model metrics that Triton does not have."""
+    cancelled = [(labels, version.stats.cancel) for labels, version in versions]
+    text = "Number of requests whose client disconnected"
     yield _metric("mpidl_requests_cancelled", "counter", text, cancelled)
-    tokens = [(labels, v.stats.tokens) for labels, v in found if v.generation]
-    yield _metric("mpidl_tokens_generated", "counter", "Tokens of texts", tokens)
-    if any(version.outliers for _, version in found):
-        yield from _outliers(found)
-    texts = [(labels, v.generation.count) for labels, v in found if v.generation]
-    yield _metric("mpidl_texts", "gauge", "Texts that are being written", texts)
+    tokens = [(labels, v.stats.tokens) for labels, v in versions if v.generation]
+    yield _metric("mpidl_tokens_generated", "counter", "Number of generated tokens", tokens)
+    if any(version.outliers for _, version in versions):
+        yield from _outliers(versions)
+    texts = [(labels, v.generation.count) for labels, v in versions if v.generation]
+    yield _metric("mpidl_texts", "gauge", "Active generation requests", texts)
 
 
-def _outliers(found: list[tuple[dict[str, str], Version]]) -> Iterator[str]:
-    """Outliers by client, for the models whose inputs are watched."""
+def _outliers(versions: list[tuple[dict[str, str], Version]]) -> Iterator[str]:
+    """Yield the outlier counts by client, for models with outlier detection."""
     counts = [
         (labels | {"subject": escape(client)}, samples, refused)
-        for labels, version in found
+        for labels, version in versions
         if version.outliers is not None
         for client, samples, refused in version.outliers.counts()
     ]
-    text = "Samples unlike the training data"
+    text = "Number of outlier samples"
     yield _metric("mpidl_outliers", "counter", text, [(labels, n) for labels, n, _ in counts])
-    text = "Requests refused for samples unlike the training data"
+    text = "Number of requests rejected because of outliers"
     yield _metric(
         "mpidl_outliers_refused", "counter", text, [(labels, n) for labels, _, n in counts]
     )
 
 
 def escape(label: str) -> str:
-    """A value of a label, in which names of clients may have any letter."""
+    """Escape a label value; client names may contain any character."""
     return label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
@@ -106,19 +106,19 @@ def _latencies(server: Server) -> Iterator[str]:
     labels = [f'model="{v.model}",version="{v.number}"' for v in versions]
     name, text = "mpidl_request_duration_seconds", "Time of answered inference requests"
     yield _metric(name, "histogram", text, [])
-    for version, own in zip(versions, labels, strict=True):
-        yield from version.stats.latency.lines(name, own)
-    name, text = "mpidl_first_token_seconds", "Time to the first token of a text"
+    for version, series in zip(versions, labels, strict=True):
+        yield from version.stats.latency.lines(name, series)
+    name, text = "mpidl_first_token_seconds", "Time to first token"
     yield _metric(name, "histogram", text, [])
-    for version, own in zip(versions, labels, strict=True):
+    for version, series in zip(versions, labels, strict=True):
         if version.generation:
-            yield from version.stats.first_token.lines(name, own)
+            yield from version.stats.first_token.lines(name, series)
 
 
 def _server(server: Server) -> Iterator[str]:
     workers = server.dispatcher.workers
     gauges = {
-        "mpidl_ranks": ("Ranks that compute", sum(worker.alive for worker in workers)),
+        "mpidl_ranks": ("Live worker ranks", sum(worker.alive for worker in workers)),
         "mpidl_ranks_lost": (
             "Ranks that were lost",
             sum(not worker.alive for worker in workers),
@@ -132,7 +132,7 @@ def _server(server: Server) -> Iterator[str]:
         "mpidl_uptime_seconds": ("Age of the server", f"{time.time() - server.started:.3f}"),
     }
     up = [({"rank": str(worker.rank)}, int(worker.alive)) for worker in workers]
-    yield _metric("mpidl_rank_up", "gauge", "Whether a rank is there", up)
+    yield _metric("mpidl_rank_up", "gauge", "Whether a rank is alive", up)
     unanswered = [({"rank": str(worker.rank)}, len(worker.unanswered)) for worker in workers]
     text = "Batches and calls that a rank has not answered"
     yield _metric("mpidl_rank_messages_in_flight", "gauge", text, unanswered)

@@ -1,4 +1,4 @@
-"""Clients that measure a server."""
+"""Load generators for benchmarking a server."""
 
 from mpidl.former import provide_submodule_names
 

@@ -1,4 +1,4 @@
-"""Clients for measuring a server, over any of its protocols."""
+"""The protocol-independent part of load generation: addresses and random requests."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from mpidl.serving.client.rest import Address
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec, check_datatype
 
-MOST_BYTES = 1 << 28  # of an input: sizes come from a server, which may be any program
+MOST_BYTES = 1 << 28  # per input; the shapes come from an untrusted server
 Specs = tuple[TensorSpec, ...]
 
 
 class LoadConnection(Protocol):
-    """One client; it connects when it sends."""
+    """One simulated client, which connects on its first request."""
 
     async def send(self) -> str:
-        """Send the request: `load.OK`, or what went wrong in one word."""
+        """Send the request; return `measure.OK` or a one-word error status."""
 
     async def close(self) -> None:
         """Hang up."""
 
 
 class Questions(Protocol):
-    """Asks about models."""
+    """A client that queries model metadata."""
 
     def models(self) -> list[str]:
         """See `Client.models`."""
@@ -47,18 +47,18 @@ class Questions(Protocol):
 
 
 class LoadProtocol(Protocol):
-    """How load is made over a protocol."""
+    """The load generation interface of a protocol (REST or gRPC). Timeouts are in seconds."""
 
     PORT: int
 
     def ask(self, address: Address, timeout: float) -> Questions:
-        """A client for questions; seconds for an answer."""
+        """Return a client for metadata queries."""
 
     def encode(self, address: Address, model: str, inputs: Mapping[str, NDArray[Any]]) -> bytes:
-        """An inference request."""
+        """Encode an inference request."""
 
     def connect(self, address: Address, message: bytes, timeout: float) -> LoadConnection:
-        """A client that sends `message`; seconds for each answer."""
+        """Return a client that sends `message` repeatedly."""
 
 
 PROTOCOLS: Registry[LoadProtocol] = Registry(
@@ -69,22 +69,19 @@ PROTOCOLS: Registry[LoadProtocol] = Registry(
 
 
 def read_address(text: str, protocol: str) -> Address:
-    """The address in `host:port` or `http://host:port`, or of what is served in a folder.
-
-    Args:
-        protocol: In `PROTOCOLS`.
+    """Parse `host:port` or `http://host:port`, or look up the server of a run folder.
 
     Raises:
-        ConfigError: It is none, or no server runs there.
+        ConfigError: The address is invalid, or no reachable server runs there.
     """
     if text and Path(text).exists():
-        found = endpoint.read_endpoint(endpoint.place_of(Path(text)))
-        if found.target is None:
-            what, remedy = f"the server can be reached on {found.host} only", found.tunnel
+        server = endpoint.read_endpoint(endpoint.place_of(Path(text)))
+        if server.target is None:
+            what, remedy = f"the server can be reached on {server.host} only", server.tunnel
             raise ConfigError(
                 what, where=text, remedy=f"{remedy}, then name 127.0.0.1 and the port"
             )
-        return Address(found.target, found.grpc_port if protocol == "grpc" else found.http_port)
+        return Address(server.target, server.grpc_port if protocol == "grpc" else server.http_port)
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         host, port = parts.hostname, parts.port
@@ -93,7 +90,7 @@ def read_address(text: str, protocol: str) -> Address:
     schemes = ("http", "grpc") if protocol == "grpc" else ("http",)
     if parts.scheme not in schemes or not host or parts.path not in ("", "/") or parts.query:
         raise ConfigError(
-            f"{text[:200]!r} is no address of a server",
+            f"{text[:200]!r} is not a server address",
             where="mpidl bench serve",
             remedy="name host and port, such as 127.0.0.1:8000, or the run folder that is served",
         )
@@ -103,17 +100,16 @@ def read_address(text: str, protocol: str) -> Address:
 def make_infer(
     protocol: str, address: Address, model: str, rows: int, seed: int, timeout: float
 ) -> bytes:
-    """An inference request with random samples of the shape that the server names.
+    """Return an encoded inference request with random samples that fit the model.
 
     Args:
-        protocol: In `PROTOCOLS`.
-        model: Its name; empty: the only one.
-        rows: Samples.
-        seed: Equal seeds give equal samples.
-        timeout: Seconds for each question to the server.
+        protocol: A key of `PROTOCOLS`.
+        model: The model's name; empty selects the server's only model.
+        rows: Number of samples in the request.
+        timeout: Timeout in seconds for each metadata query.
 
     Raises:
-        MpidlError: The server cannot be reached, or has no such model.
+        MpidlError: The server is unreachable or has no such model.
     """
     transport = PROTOCOLS[protocol]
     with closing(transport.ask(address, timeout)) as questions:
@@ -123,38 +119,34 @@ def make_infer(
 
 
 def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, NDArray[Any]]:
-    """Samples: real numbers in [0, 1), whole ones 0 or 1, which every vocabulary has.
+    """Return `rows` random samples: floats in [0, 1), or integers 0 and 1 (valid as tokens).
 
-    Args:
-        specs: What the model takes; sizes of -1 become 1.
-        rows: Samples.
-        seed: Equal seeds, equal samples.
-        where: For messages.
+    Axes of size -1 get size 1. `where` names the model in errors.
 
     Raises:
-        ConfigError: An input takes no numbers.
+        ConfigError: An input is not numeric, or is too large.
     """
     rng = np.random.default_rng(seed)
-    found: dict[str, NDArray[Any]] = {}
-    for one in specs:
-        dtype = check_datatype(one.name, one.datatype)
+    inputs: dict[str, NDArray[Any]] = {}
+    for spec in specs:
+        dtype = check_datatype(spec.name, spec.datatype)
         if dtype.kind not in "fiu":
             raise ConfigError(
-                f"input {one.name[:80]!r} is {one.datatype}",
+                f"input {spec.name[:80]!r} is {spec.datatype}",
                 where=where,
                 remedy="measure a model whose inputs are numbers",
-                column=one.name[:80],
+                column=spec.name[:80],
             )
-        shape = (rows, *(max(1, size) for size in one.shape))
+        shape = (rows, *(max(1, size) for size in spec.shape))
         if math.prod(shape) * dtype.itemsize > MOST_BYTES:
             raise ConfigError(
-                f"an input {one.name[:80]!r} of shape {list(shape)[:20]} has more than "
+                f"an input {spec.name[:80]!r} of shape {list(shape)[:20]} has more than "
                 f"{MOST_BYTES >> 20} MiB",
                 where=where,
                 remedy="lower --batch",
-                column=one.name[:80],
+                column=spec.name[:80],
                 option="--batch",
             )
         values = rng.random(shape) if dtype.kind == "f" else rng.integers(0, 2, shape)
-        found[one.name] = values.astype(dtype)
-    return found
+        inputs[spec.name] = values.astype(dtype)
+    return inputs

@@ -1,8 +1,9 @@
-"""Load for a running server: clients that wait for their answers, or arrivals that wait for nobody.
+"""Closed-loop and open-loop load generation, and latency statistics.
 
-Closed loop: N clients, each sends its next request when the last one is answered. A slow server is
-asked less, so its latencies flatter it. Open loop: requests arrive at a rate as a Poisson process,
-and latency counts from the intended arrival, not from when the request could be sent.
+Closed loop: each of N clients sends its next request when the previous one completes. A slow server
+then receives fewer requests, which understates latency. Open loop: requests arrive as a Poisson
+process, and latency is measured from the intended arrival time.
+
 Source: Tene, "How NOT to measure latency" (2015); Schroeder et al., NSDI 2006 (open and closed).
 """
 
@@ -24,14 +25,14 @@ Send = Callable[[], Awaitable[str]]
 
 @dataclass
 class LoadResult:
-    """What became of the requests.
+    """The outcome of a load test.
 
     Attributes:
-        latencies: Seconds of those that were answered with success, in the order of the answers.
-        statuses: Number of requests by status: OK, that of HTTP or gRPC, or `connection`,
-            `malformed`, `timeout`.
-        late: Seconds by which this process came too late to an arrival (open loop).
-        seconds: Until the last answer.
+        latencies: Latency in seconds of each successful request, in order of completion.
+        statuses: Request count by status: OK, an HTTP or gRPC status, "connection", "malformed" or
+            "timeout".
+        late: Seconds by which the load generator missed each arrival time (open loop only).
+        seconds: Total time until the last response.
     """
 
     latencies: list[float] = field(default_factory=list)
@@ -40,19 +41,15 @@ class LoadResult:
     seconds: float = 0.0
 
     def add(self, status: str, latency: float) -> None:
-        """A request is over."""
+        """Record a completed request."""
         self.statuses[status] += 1
         if status == OK:
             self.latencies.append(latency)
 
     def summary(self, rows: int = 1) -> dict[str, Any]:
-        """In numbers.
+        """Return throughput, latency percentiles and error counts for `rows` samples per request.
 
-        Args:
-            rows: Samples of a request.
-
-        Returns:
-            `p50_ms` to `p99_ms` and `max_ms` are None where no request was answered.
+        The latencies `p50_ms` to `p99_ms` and `max_ms` are None if no request succeeded.
         """
         answered = self.statuses[OK]
         return {
@@ -65,27 +62,16 @@ class LoadResult:
 
 
 def percentiles(seconds: Sequence[float]) -> dict[str, float | None]:
-    """Latencies in milliseconds: each is one that was measured, the smallest that is not exceeded
-    by that share of all (nearest rank).
-
-    Args:
-        seconds: Latency of each request.
-    """
+    """Return the nearest-rank percentiles and the maximum of latencies, in milliseconds."""
     names = [f"p{share}_ms" for share in PERCENTILES] + ["max_ms"]
     if not len(seconds):
         return dict.fromkeys(names)
-    found = np.percentile(np.asarray(seconds), (*PERCENTILES, 100), method="inverted_cdf")
-    return {name: round(float(t) * 1e3, 4) for name, t in zip(names, found, strict=True)}
+    values = np.percentile(np.asarray(seconds), (*PERCENTILES, 100), method="inverted_cdf")
+    return {name: round(float(t) * 1e3, 4) for name, t in zip(names, values, strict=True)}
 
 
 def arrivals(rate: float, seconds: float, seed: int) -> NDArray[np.float64]:
-    """Times of a Poisson process, in seconds from its start.
-
-    Args:
-        rate: Arrivals per second.
-        seconds: Its length.
-        seed: Equal seeds, equal times.
-    """
+    """Return the arrival times of a Poisson process of `rate` per second, up to `seconds`."""
     rng = np.random.default_rng(seed)
     times = np.empty(0)
     end = 0.0
@@ -97,12 +83,7 @@ def arrivals(rate: float, seconds: float, seed: int) -> NDArray[np.float64]:
 
 
 async def closed_loop(sends: Sequence[Send], seconds: float) -> LoadResult:
-    """Clients that wait for their answers.
-
-    Args:
-        sends: One for each client.
-        seconds: After which no request is sent.
-    """
+    """Run one closed-loop client for each function in `sends`, for `seconds` seconds."""
     loop, outcome = asyncio.get_running_loop(), LoadResult()
     begin = loop.time()
 
@@ -111,7 +92,7 @@ async def closed_loop(sends: Sequence[Send], seconds: float) -> LoadResult:
             status = await send()
             outcome.add(status, loop.time() - start)
             if status != OK:
-                await asyncio.sleep(0.001)  # a server that is down must not be asked in a busy loop
+                await asyncio.sleep(0.001)  # avoid a busy loop if the server is down
 
     await asyncio.gather(*(client(send) for send in sends))
     outcome.seconds = loop.time() - begin
@@ -121,12 +102,11 @@ async def closed_loop(sends: Sequence[Send], seconds: float) -> LoadResult:
 async def open_loop(
     sends: Sequence[Send], times: Sequence[float] | NDArray[np.float64]
 ) -> LoadResult:
-    """Requests that arrive at given times, whether or not earlier ones are answered.
+    """Send requests at fixed times, regardless of whether earlier requests have completed.
 
     Args:
-        sends: Requests that can be under way at once; an arrival beyond them waits for one, and
-            that counts as latency.
-        times: Times of arrival in seconds from now, ascending.
+        sends: One function per connection. Waiting for a free connection counts as latency.
+        times: Ascending arrival times in seconds from now.
     """
     loop, outcome = asyncio.get_running_loop(), LoadResult()
     free: asyncio.LifoQueue[Send] = asyncio.LifoQueue()  # as few connections as are needed
@@ -134,7 +114,7 @@ async def open_loop(
         free.put_nowait(send)
     begin = loop.time()
 
-    async def one(intended: float) -> None:
+    async def arrive(intended: float) -> None:
         outcome.late.append(loop.time() - intended)
         send = await free.get()
         try:
@@ -146,6 +126,6 @@ async def open_loop(
     async with asyncio.TaskGroup() as group:
         for at in times:
             await asyncio.sleep(max(0.0, begin + float(at) - loop.time()))
-            group.create_task(one(begin + float(at)))
+            group.create_task(arrive(begin + float(at)))
     outcome.seconds = loop.time() - begin
     return outcome

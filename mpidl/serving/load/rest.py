@@ -1,4 +1,4 @@
-"""Load over REST: a small client for measuring, one connection, binary tensors."""
+"""Load generation over REST, with a minimal HTTP client and binary tensors."""
 
 from __future__ import annotations
 
@@ -19,15 +19,13 @@ _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*\r", re.IGNORECASE)
 
 
 class MalformedAnswer(Exception):
-    """The answer is no HTTP with a Content-Length."""
+    """The response is not HTTP with a Content-Length."""
 
 
 class RestConnection:
-    """Sends one request after the other; connects again where the server has closed the connection.
+    """Sends the encoded request `message` repeatedly, reconnecting if the server disconnects.
 
-    Args:
-        message: The request, of `encode`.
-        timeout: Seconds for each.
+    `timeout` is in seconds per request.
     """
 
     def __init__(self, address: Address, message: bytes, timeout: float) -> None:
@@ -38,21 +36,21 @@ class RestConnection:
         self._writer: asyncio.StreamWriter | None = None
 
     async def request(self) -> tuple[int, bytes]:
-        """Status and body of the answer.
+        """Send the request and return the response's status and body.
 
         Raises:
-            OSError: There is no connection (TimeoutError: no answer in time).
-            Malformed: The answer cannot be read.
+            OSError: The connection failed, or timed out (TimeoutError).
+            MalformedAnswer: The response cannot be parsed.
         """
         try:
             async with asyncio.timeout(self._timeout):
                 return await self._exchange()
         except BaseException:
-            self._hang_up()  # what comes later must not answer the next request
+            self._hang_up()  # a late response must not be taken for the next request's
             raise
 
     async def send(self) -> str:
-        """What has become of a request: OK, the status, `connection`, `malformed` or `timeout`."""
+        """Send the request; return OK, the HTTP status, "connection", "malformed" or "timeout"."""
         try:
             status, _ = await self.request()
         except TimeoutError:
@@ -64,7 +62,6 @@ class RestConnection:
         return OK if status == 200 else str(status)
 
     async def close(self) -> None:
-        """Hang up."""
         self._hang_up()
 
     def _hang_up(self) -> None:
@@ -81,8 +78,8 @@ class RestConnection:
         self._writer.write(self._message)
         try:
             head = await self._reader.readuntil(b"\r\n\r\n")
-            found, length = _STATUS.match(head), _LENGTH.search(head)
-            if found is None or length is None or int(length[1]) > MOST_BODY:
+            status, length = _STATUS.match(head), _LENGTH.search(head)
+            if status is None or length is None or int(length[1]) > MOST_BODY:
                 raise MalformedAnswer
             body = await self._reader.readexactly(int(length[1]))
         except asyncio.IncompleteReadError as error:
@@ -91,22 +88,21 @@ class RestConnection:
             raise MalformedAnswer from error
         if _CLOSE.search(head):
             self._hang_up()
-        return int(found[1]), body
+        return int(status[1]), body
 
 
 class Rest:
-    """How load is made over REST."""
+    """The `LoadProtocol` for REST."""
 
     PORT = 8000
 
     @staticmethod
     def ask(address: Address, timeout: float) -> Client:
-        """A client for questions about models."""
         return Client(address.host, address.port, timeout)
 
     @staticmethod
     def encode(address: Address, model: str, inputs: Mapping[str, NDArray[Any]]) -> bytes:
-        """A whole inference request of HTTP."""
+        """Encode a complete HTTP inference request, including its headers."""
         body, head = encode_request(inputs)
         lines = [
             f"POST {model_path(model)}/infer HTTP/1.1",

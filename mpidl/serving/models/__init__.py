@@ -1,1 +1,1 @@
-"""The models of a server: settings, versions, loading."""
+"""The server's models: versions, loading, metadata and table inputs."""

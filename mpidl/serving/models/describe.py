@@ -1,4 +1,4 @@
-"""What a model is, in the fields of the protocol and of Triton's model configuration."""
+"""Model metadata in the formats of the Open Inference Protocol and of Triton's model config."""
 
 from __future__ import annotations
 
@@ -18,11 +18,7 @@ def _describe_tensor(spec: TensorSpec) -> dict[str, Any]:
 
 
 def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any]:
-    """Metadata of a model.
-
-    Args:
-        numbers: Numbers of all versions that are served.
-    """
+    """Return a model's metadata. `numbers` lists all its served versions."""
     return {
         "name": version.model,
         "versions": list(numbers),
@@ -66,7 +62,7 @@ def _config_parameters(version: Version) -> dict[str, dict[str, str]]:
 
 
 def describe_config(version: Version) -> dict[str, Any]:
-    """The configuration of a model."""
+    """Return a model's configuration in Triton's format."""
     settings, about = version.settings, version.about
     policies: dict[str, dict[str, Any]] = {
         "latest": {"latest": {"num_versions": settings.num_versions}},

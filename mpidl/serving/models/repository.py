@@ -1,4 +1,4 @@
-"""The models of a server: versions are loaded beside those that serve, and swapped when ready."""
+"""The model repository: loads new versions alongside the old ones, and swaps them when ready."""
 
 from __future__ import annotations
 
@@ -41,35 +41,34 @@ from mpidl.task import InputSpec
 
 
 def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
-    """The versions of a model that its policy chooses: number -> run folder or checkpoint.
+    """Return the versions that a model's policy selects: number -> run folder or checkpoint.
 
     Args:
-        settings: The model's section of models.toml.
-        folder: That paths are relative to.
+        folder: The base folder for relative paths.
 
     Raises:
-        MpidlError: There is none.
+        NotFound: The policy selects no existing version.
     """
     root = Path(folder)
     if settings.versions:
-        found = {number: root / path for number, path in settings.versions.items()}
+        paths = {number: root / path for number, path in settings.versions.items()}
     else:
         path = root / settings.path
         entries = list(path.iterdir()) if path.is_dir() else []
         entries = [p for p in entries if p.suffix == ("" if p.is_dir() else ".h5")]
-        found = {p.stem: p for p in entries if VERSION.fullmatch(p.stem)} or {"1": path}
-    order = sorted(found, key=int, reverse=True)
+        paths = {p.stem: p for p in entries if VERSION.fullmatch(p.stem)} or {"1": path}
+    order = sorted(paths, key=int, reverse=True)
     if settings.version_policy == "latest":
         order = order[: settings.num_versions]
     elif settings.version_policy == "specific":
         order = [number for number in order if int(number) in settings.specific]
     if not order:
-        raise NotFound("none of its versions is there that version_policy names")
-    return {number: found[number] for number in order}
+        raise NotFound("none of the versions that version_policy selects exists")
+    return {number: paths[number] for number in order}
 
 
 def identify(path: Path, settings: ModelSettings) -> tuple[Any, ...]:
-    """The checkpoint that a path means now, and what tells it from a later one."""
+    """Return the checkpoint that `path` resolves to, with the data that reveals a later change."""
     file = ckpt.find(path)
     stat = file.stat()
     return (str(file.absolute()), stat.st_ino, stat.st_size, stat.st_mtime_ns, settings)
@@ -81,17 +80,17 @@ UNLOADED = (UNAVAILABLE, "unloaded")
 
 @dataclass(eq=False)
 class Version:
-    """A version that serves.
+    """A loaded version of a model.
 
     Attributes:
-        number: Its number, as clients write it.
+        number: The version number as a string.
         settings: The model's section of models.toml.
-        identity: What tells the files that it was loaded from from later ones.
-        about: Its inputs and outputs.
-        generation: Its texts; None: it writes none.
-        coder: Between texts and tokens; None: the model has no texts, or its tokens are unknown.
-        users: Requests that wait or are computed.
-        outliers: Watches the inputs; None: nobody does.
+        identity: The result of `identify` at load time, used to detect changed files.
+        about: The model's inputs and outputs, as reported by a worker.
+        generation: The active generation requests; None unless this is a language model.
+        coder: The tokenizer; None if there is none or it is unknown.
+        users: Number of requests that are queued or running.
+        outliers: The outlier detector, if enabled.
         table: Encodes raw columns. None unless the model was trained on table rows.
         classes: Class names, or class numbers, in the order of the outputs.
     """
@@ -122,11 +121,11 @@ def _locate_tokenizer(setting: str, folder: Path) -> Path | None:
 
 
 class Repository:
-    """The models, by name and version.
+    """The served models, by name and version.
 
     Args:
-        settings: Read anew whenever a model is loaded.
-        audit: Told what is loaded, refused and answered.
+        settings: A function that reads models.toml; it is called again for every load.
+        audit: Receives records of loaded and rejected models, and request counts.
 
     Attributes:
         writes_files: Whether responses are written to files, which are not encrypted.
@@ -142,7 +141,7 @@ class Repository:
         audit: AuditedCommand | None = None,
     ) -> None:
         self._audit = audit or AuditedCommand()
-        self._told: dict[Version, tuple[int, int]] = {}  # answered and failed, as was told last
+        self._logged: dict[Version, tuple[int, int]] = {}  # (succeeded, failed) at the last log
         self._read = settings
         self.settings = settings()
         self._dispatcher = dispatcher
@@ -156,11 +155,11 @@ class Repository:
 
     # --- finding ---
     def find(self, name: str, version: str = "") -> Version:
-        """A version that serves; the latest where none is named.
+        """Return a loaded version of a model, by default the latest.
 
         Raises:
-            NotFound: The server has no such model.
-            Unavailable: It is not loaded.
+            NotFound: The model or version is unknown.
+            Unavailable: The model is configured but not loaded.
         """
         versions = self._models.get(name)
         if not versions:
@@ -175,11 +174,7 @@ class Repository:
         return versions[version]
 
     def versions(self, name: str = "", version: str = "") -> list[Version]:
-        """All versions that serve, of one model or of all.
-
-        Raises:
-            ServingError: See `find`.
-        """
+        """Return the loaded versions of the model `name`, or of all models. Raises like `find`."""
         if version:
             return [self.find(name, version)]
         if name:
@@ -189,16 +184,12 @@ class Repository:
 
     @property
     def ready(self) -> bool:
-        """Whether every model of the settings serves, but for those that were unloaded."""
+        """Whether every configured model is loaded, except those that were explicitly unloaded."""
         wanted = [name for name in self.settings.models if self._reasons.get(name) != UNLOADED]
         return all(self._models.get(name) for name in wanted)
 
     def index(self, *, ready: bool = False) -> Iterator[dict[str, str]]:
-        """All models as the protocol lists them.
-
-        Args:
-            ready: Only those that serve.
-        """
+        """Yield the protocol's repository index; with `ready`, only the loaded versions."""
         for name in dict.fromkeys((*self.settings.models, *self._models)):
             versions = self._models.get(name, {})
             for number in versions:
@@ -209,10 +200,10 @@ class Repository:
 
     # --- loading ---
     async def load(self, name: str) -> None:
-        """Load what is new of a model, and drop what its policy does not choose any more.
+        """Load a model's new or changed versions, and unload those its policy no longer selects.
 
         Raises:
-            ServingError: It cannot be loaded; what served before goes on.
+            ServingError: Loading failed; the previously loaded versions keep serving.
         """
         async with self._lock:
             try:
@@ -244,7 +235,7 @@ class Repository:
         paths = find_versions(settings, self.settings.folder)
         before = self._models.get(name, {})
         now: dict[str, Version] = {}
-        with ExitStack() as undo:  # where one cannot be opened, the other new ones are dropped
+        with ExitStack() as undo:  # if one version fails to load, unload the other new ones
             for number, path in paths.items():
                 identity = identify(path, settings)
                 old = before.get(number)
@@ -262,7 +253,7 @@ class Repository:
     async def _open(
         self, name: str, number: str, settings: ModelSettings, identity: tuple[Any, ...]
     ) -> Version:
-        """Open a version on its ranks, one after the other: the others go on meanwhile."""
+        """Load a version on its ranks one at a time, so that the other ranks keep serving."""
         handle = next(self._handles)
         outputs, size = settings.outputs, settings.max_batch_size
         cache = settings.cache_tokens, settings.cache
@@ -314,7 +305,7 @@ class Repository:
                 version.generation.add(worker)
 
     async def _open_on(self, worker: Worker, handle: int, load: Load) -> Loaded:
-        """Let a rank open a version."""
+        """Load a version on one rank."""
         body = await self._dispatcher.call(
             worker, lambda number: pack_object(Head(Kind.LOAD, handle, number), load)
         )
@@ -326,14 +317,14 @@ class Repository:
         if not about.context:
             if settings.tokenizer:
                 raise Unavailable(
-                    f"{name!r} has a tokenizer, but writes no texts",
+                    f"{name!r} has a tokenizer, but does not generate text",
                     where="",
                     setting=f"models.{name}.tokenizer",
                 )
             return None
         tokenizer = _locate_tokenizer(settings.tokenizer, Path(self.settings.folder))
         if tokenizer is None and about.vocabulary != BYTES:
-            return None  # tokens go in and out, texts cannot
+            return None  # without a tokenizer the model can only be used with token ids
         known = spec.features[0].reference if spec else None
         setting = f"models.{name}.tokenizer"
         return Coder(
@@ -341,17 +332,17 @@ class Repository:
         )
 
     def tell_counts(self) -> None:
-        """Tell the audit log how much was answered since it was told last."""
+        """Write the request counts since the previous call to the audit log."""
         for version in self.versions():
-            self._tell(version)
+            self._log_counts(version)
         self._audit.journal.sign_head()
 
-    def _tell(self, version: Version) -> None:
+    def _log_counts(self, version: Version) -> None:
         if version.outliers is not None:
             version.outliers.tell(self._audit, version.model, version.number)
         stats = version.stats
         now = stats.success.count, stats.fail.count
-        before = self._told.get(version, (0, 0))
+        before = self._logged.get(version, (0, 0))
         if now != before:
             self._audit.add(
                 "serve.answered",
@@ -360,28 +351,28 @@ class Repository:
                 answers=now[0] - before[0],
                 refused=now[1] - before[1],
             )
-            self._told[version] = now  # not before: what cannot be written is told the next time
+            self._logged[version] = now  # only now, so that a failed write is retried next time
 
     def _choose(self, instances: int) -> list[Worker]:
-        """The ranks for a new version: those with fewest models."""
+        """Choose the ranks for a new version, preferring ranks with fewer models."""
         alive = self._by_load()
         if not alive:
             raise Unavailable("all ranks are lost", remedy="start the server again")
         return alive[: instances or None]
 
     def _by_load(self) -> list[Worker]:
-        """The ranks that are there, those with fewest models first."""
+        """Return the live ranks, sorted by their number of models."""
         alive = [worker for worker in self._dispatcher.workers if worker.alive]
         workloads = self._dispatcher.scheduler.workloads
-        held = {
+        counts = {
             worker.rank: sum(worker in workload.workers for workload in workloads)
             for worker in alive
         }
-        return sorted(alive, key=lambda worker: held[worker.rank])
+        return sorted(alive, key=lambda worker: counts[worker.rank])
 
     # --- lost ranks ---
     def _on_lost(self) -> None:
-        """A rank is lost: open its models on ranks that do not have them."""
+        """Reload a lost rank's models on ranks that do not have them yet."""
         self._background(self._refill())
 
     async def _refill(self) -> None:
@@ -400,17 +391,17 @@ class Repository:
                 return
             if await self._open_on(others[0], workload.handle, version.load) != version.about:
                 await self._close_on(others[:1], workload.handle)
-                raise Unavailable("its files have changed", remedy="load it again")
+                raise Unavailable("the model's files have changed", remedy="load it again")
             workload.workers.append(others[0])
             if version.generation is not None:
                 version.generation.add(others[0])
 
     # --- unloading ---
     async def unload(self, name: str) -> None:
-        """Let a model take no new requests, and drop it when those that it has are answered.
+        """Stop accepting requests for a model, and unload it after its pending requests finish.
 
         Raises:
-            NotFound: The server has no such model.
+            NotFound: The model is unknown.
         """
         async with self._lock:
             if name not in self.settings.models and name not in self._models:
@@ -434,12 +425,12 @@ class Repository:
         if version.generation is not None:
             version.generation.close()
         await self._close_on(workload.workers, workload.handle)
-        self._tell(version)
-        self._told.pop(version, None)
+        self._log_counts(version)
+        self._logged.pop(version, None)
         self._audit.add("model.unloaded", object=version.model, version=version.number)
 
     async def _close_on(self, workers: list[Worker], handle: int) -> None:
-        """Let ranks drop a version, if they have it."""
+        """Unload a version from these ranks."""
         for worker in workers:
             if worker.alive:
                 try:
@@ -450,7 +441,7 @@ class Repository:
                     continue  # the rank is lost, and the model with it
 
     async def wait_idle(self, versions: list[Version]) -> None:
-        """Wait until some versions have no requests any more."""
+        """Wait until these versions have no queued or running requests."""
         idle = asyncio.Event()
 
         def look() -> None:

@@ -1,4 +1,4 @@
-"""The page at /ui: files of this folder, which ask the server for what they show."""
+"""The web page at /ui: static files whose scripts fetch their data from the server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FILES = {
     "style.css": ("style.css", b"text/css; charset=utf-8"),
     "icon.svg": ("icon.svg", b"image/svg+xml"),
 }
-# Nothing but this server's files runs, no other site may show the page in a frame
+# Allow scripts only from this server, and forbid embedding the page in a frame
 HEADERS = (
     (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     (b"x-content-type-options", b"nosniff"),
@@ -26,11 +26,7 @@ HEADERS = (
 
 
 def read_page_file(name: str) -> tuple[bytes, bytes] | None:
-    """Content and Content-Type of a file of the page; None where there is no such file.
-
-    Args:
-        name: Behind /ui/; only names of `FILES` are ever opened.
-    """
+    """Return the content and Content-Type of /ui/`name`, or None unless it is in `FILES`."""
     if name not in FILES:
         return None
     file, kind = FILES[name]

@@ -1,4 +1,4 @@
-// The page of the server: asks its statistics every second, and sends the samples of the form.
+// The server's web page: polls the statistics every second and submits the inference form.
 // Text from the server is only ever put into text nodes.
 import {
   added, areProbabilities, bytes, parseMetrics, percentile, short, single, sum,
@@ -67,7 +67,7 @@ function chart(id, series) {
   svg.replaceChildren(...parts);
 }
 
-// --- asking ---
+// --- requests ---
 async function ask(path, options = {}) {
   const token = sessionStorage.getItem("token");
   const headers = { ...options.headers, ...(token ? { authorization: `Bearer ${token}` } : {}) };
@@ -84,7 +84,7 @@ async function ask(path, options = {}) {
 const modelPath = (name, version) =>
   `v2/models/${encodeURIComponent(name)}/versions/${encodeURIComponent(version)}`;
 
-/** Statistics and metrics; nothing for somebody who may only use models. */
+/** Fetch statistics and metrics; they are unavailable without the right "metrics". */
 async function askFigures() {
   if (withoutFigures) return [{ model_stats: [] }, ""];
   try {
@@ -97,7 +97,7 @@ async function askFigures() {
   }
 }
 
-/** The models and the counters of all versions now. */
+/** Fetch a snapshot of the models and their counters. */
 async function take() {
   const [index, [stats, text]] = await Promise.all([
     ask("v2/repository/index", { method: "POST" }).then((answer) => answer.json()), askFigures()]);
@@ -117,7 +117,7 @@ async function take() {
   return { time: performance.now(), index, metrics, models };
 }
 
-/** What a version did between two snapshots. */
+/** Return a version's activity between two snapshots. */
 function compare(now, before, key) {
   const own = now.models.get(key), old = before?.models.get(key);
   const counts = ({ stats }) => stats.batch_stats.reduce(
@@ -134,7 +134,7 @@ const times = (limits, totals) =>
   SHARES.map((share) => percentile(limits, totals, share))
     .map((seconds) => (seconds === null ? null : 1000 * seconds));
 
-// --- showing ---
+// --- rendering ---
 function showState(text, kind) {
   const pill = byId("state");
   pill.textContent = text;
@@ -148,7 +148,7 @@ function showHead(now) {
   showState(draining ? "stopping" : all ? "ready" : "not all models ready",
     draining || !all ? "wait" : "good");
   if (withoutFigures) {
-    byId("about").textContent = "figures are for those who have the right 'metrics'";
+    byId("about").textContent = "statistics require the right 'metrics'";
     return;
   }
   const age = single(now.metrics, "mpidl_uptime_seconds");
@@ -156,7 +156,7 @@ function showHead(now) {
     : `${(age / 3600).toFixed(1)} h`;
   const held = single(now.metrics, "mpidl_pending_bytes");
   byId("about").textContent =
-    `${up} rank${up === 1 ? "" : "s"}, up for ${since}, ${bytes(held)} of requests held`;
+    `${up} rank${up === 1 ? "" : "s"}, up for ${since}, ${bytes(held)} of pending requests`;
 }
 
 function showModels(now, before) {
@@ -238,7 +238,7 @@ function showChoice(now) {
 }
 
 async function poll() {
-  if (byId("login").hidden && (!document.hidden || !latest)) { // nobody to ask for before a token
+  if (byId("login").hidden && (!document.hidden || !latest)) { // do not poll while waiting for a token
     try {
       const now = await take(), before = snapshots.at(-1), long = snapshots[0];
       latest = now;
@@ -279,7 +279,7 @@ async function showForm() {
     byId("inputs").replaceChildren(...(texts ? [promptFields(make)] : metadata.inputs.map(field)));
   } catch (error) {
     byId("took").textContent = error.message;
-    shownFor = ""; // asks again
+    shownFor = ""; // fetch it again
   }
 }
 
@@ -290,7 +290,7 @@ function field(input) {
   Object.assign(area.dataset, { name: input.name, datatype: input.datatype,
     shape: JSON.stringify(input.shape) });
   const below = make("input", { type: "number", min: 0, step: "any", value: whole ? 2 : 1,
-    title: "random numbers lie below this" });
+    title: "upper bound of the random numbers" });
   const fill = (value) => {
     if (length > MOST_NUMBERS) byId("took").textContent = `${length} numbers are too many here`;
     else area.value = JSON.stringify(Array.from({ length }, value));
@@ -313,7 +313,7 @@ function readField(area) {
   try {
     data = JSON.parse(text.startsWith("[") ? text : `[${text}]`).flat(Infinity);
   } catch {
-    throw new Error(`${name}: these are no numbers in JSON, such as [0, 1.5, 2]`);
+    throw new Error(`${name}: expected numbers in JSON, such as [0, 1.5, 2]`);
   }
   const length = count(JSON.parse(shape)), rows = data.length / length;
   if (!Number.isInteger(rows) || !rows) {
@@ -356,7 +356,7 @@ async function sendSample(path) {
   byId("outputs").replaceChildren(...found.outputs.map(showOutput));
 }
 
-/** Shows a text as it is written; the button stops it. */
+/** Stream a completion into the page; the button cancels it. */
 async function sendPrompt(path) {
   const request = readPrompt(byId("inputs")), shown = make("span", { className: "written" });
   byId("outputs").replaceChildren(make("pre", {}, request.text_input, shown));
@@ -408,7 +408,7 @@ byId("login").addEventListener("submit", (event) => {
   event.preventDefault();
   sessionStorage.setItem("token", byId("token").value.trim());
   byId("login").hidden = true;
-  withoutFigures = false; // somebody else may see them
+  withoutFigures = false; // the new token may have the right "metrics"
 });
 byId("try").addEventListener("submit", send);
 byId("chosen").addEventListener("change", () => { showForm(); if (latest) showBatches(latest); });

@@ -1,6 +1,6 @@
-// Figures from the server's counters. Nothing here touches the page.
+// Computes statistics from the server's counters, without touching the DOM.
 
-/** Samples of Prometheus' text format: name -> [{labels, value}]. */
+/** Parse the Prometheus text format: name -> [{labels, value}]. */
 export function parseMetrics(text) {
   const found = new Map();
   for (const line of text.split("\n")) {
@@ -17,12 +17,12 @@ export function parseMetrics(text) {
   return found;
 }
 
-/** A metric without labels. */
+/** Return the value of a metric without labels. */
 export function single(metrics, name) {
   return metrics.get(name)?.[0]?.value ?? 0;
 }
 
-/** What was added to counters; all of it where they began anew (the model was loaded again). */
+/** Return the increase of counters, or their full values after a reset (a model reload). */
 export function added(now, before) {
   if (!before || now.some((value, k) => value < before[k])) return now;
   return now.map((value, k) => value - before[k]);
@@ -49,7 +49,7 @@ export function sum(lists) {
   return lists.reduce((total, list) => list.map((value, k) => value + (total[k] ?? 0)), []);
 }
 
-/** A number in few characters. */
+/** Format a number compactly. */
 export function short(value, digits = 3) {
   if (value === null || value === undefined || Number.isNaN(value)) return "-";
   if (Math.abs(value) >= 1000) return Math.round(value).toLocaleString("en-US");

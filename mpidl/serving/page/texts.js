@@ -1,4 +1,4 @@
-// The form for prompts: parts of a text are shown as they are written.
+// The prompt form for text generation; the completion is streamed.
 const OPTIONS = [
   ["max_tokens", "tokens", { min: 1, step: 1, value: 100 }],
   ["temperature", "temperature", { min: 0, step: "any", value: 0.8 }],
@@ -6,7 +6,7 @@ const OPTIONS = [
   ["seed", "seed", { min: 0, step: 1, placeholder: "any" }],
 ];
 
-/** The fields of the form; `make` creates elements. */
+/** Create the form's fields; `make` creates elements. */
 export function promptFields(make) {
   const area = make("textarea", { required: true, id: "prompt", placeholder: "a prompt" });
   const numbers = OPTIONS.map(([name, text, properties]) => {
@@ -16,7 +16,7 @@ export function promptFields(make) {
   return make("div", {}, area, make("div", { className: "row" }, ...numbers));
 }
 
-/** What the form says, as a request. */
+/** Build a generation request from the form. */
 export function readPrompt(fields) {
   const parameters = {};
   for (const input of fields.querySelectorAll("input")) {
@@ -25,7 +25,7 @@ export function readPrompt(fields) {
   return { text_input: fields.querySelector("textarea").value, parameters };
 }
 
-/** The events of an answer, as they come. */
+/** Yield the server-sent events of a response as they arrive. */
 export async function* readEvents(answer) {
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

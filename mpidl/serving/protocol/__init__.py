@@ -1,1 +1,1 @@
-"""What clients and ranks say to each other: tensors, errors, messages."""
+"""Wire formats of the server: tensors, errors, worker messages and endpoint.json."""

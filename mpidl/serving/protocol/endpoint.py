@@ -1,6 +1,6 @@
-"""endpoint.json: where a running server can be reached, for its owner alone.
+"""endpoint.json, the owner-only file that records where a running server listens.
 
-A SLURM job starts on any node and on any free port; this file tells `mpidl query` which.
+A SLURM job may start on any node and port; `mpidl query` reads this file to find the server.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ FILE = "endpoint.json"
 MOST_BYTES = 1 << 16
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 EVERYWHERE = ("0.0.0.0", "::")
-# What is printed as a part of commands must not hold anything that a shell obeys
+# These values are printed in shell commands, so they must not contain shell metacharacters
 Host = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*\Z", max_length=255)]
 Address = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9.:%_-]+\Z", max_length=255)]
 Port = Annotated[int, msgspec.Meta(ge=1, lt=1 << 16)]
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """A running server.
+    """The location of a running server.
 
     Attributes:
-        host: Name of the node where rank 0 runs.
-        job: Number of the SLURM job, or "".
-        pid: Process of rank 0.
-        started: UTC, as in ISO 8601.
-        fingerprint: SHA-256 of the server's certificate; "": it has none, and TLS is not spoken.
-        token_file: File with a token that clients may show; "": they know of one, or have a
-            certificate.
+        host: Name of the node that runs rank 0.
+        address: The address that the server listens on.
+        job: The SLURM job id, or "".
+        pid: Process id of rank 0.
+        started: Start time in UTC, in ISO 8601 format.
+        fingerprint: SHA-256 of the server's certificate; "" if it does not use TLS.
+        token_file: A token file that clients may use, or "".
     """
 
     host: Host
@@ -55,12 +55,12 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @property
     def is_here(self) -> bool:
-        """Whether this machine is the server's."""
+        """Return whether the server runs on this machine."""
         return self.host == socket.gethostname()
 
     @property
     def target(self) -> str | None:
-        """The address to connect to from this machine; None where none can be reached."""
+        """The address to connect to from this machine, or None if the server is unreachable."""
         if self.address in LOOPBACK:
             return self.address if self.is_here else None
         if self.address in EVERYWHERE:
@@ -69,12 +69,12 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @property
     def address_of_loopback(self) -> str:
-        """The address by which the server's own machine reaches it."""
+        """Return the address at which the server's own machine reaches it."""
         return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.address, self.address)
 
     @property
     def tunnel(self) -> str:
-        """The command that makes both ports reachable from a machine that can log in there."""
+        """Return the ssh command that forwards both ports to another machine."""
         address = self.address_of_loopback
         address = f"[{address}]" if ":" in address else address
         ports = (self.http_port, self.grpc_port)
@@ -90,12 +90,7 @@ def describe_endpoint(
     fingerprint: str = "",
     token_file: str = "",
 ) -> Endpoint:
-    """The endpoint of this process.
-
-    Args:
-        fingerprint: SHA-256 of the server's certificate; "": it has none.
-        token_file: For clients, or "".
-    """
+    """Return the `Endpoint` of this process."""
     return Endpoint(
         socket.gethostname(),
         address,
@@ -111,20 +106,17 @@ def describe_endpoint(
 
 
 def place_of(path: Path) -> Path:
-    """Where the endpoint of what is served is written.
-
-    Args:
-        path: models.toml, a run folder or a checkpoint; or an endpoint.json itself.
+    """Return the endpoint file for a models.toml, run folder, checkpoint or endpoint.json.
 
     Raises:
-        ConfigError: There is no such file or folder.
+        ConfigError: The path does not exist.
     """
     if path.suffix == ".json":
         return path
     if path.is_dir():
         return path / FILE
     if not path.exists():
-        raise ConfigError("there is no such file or folder", file=path, remedy="check it")
+        raise ConfigError("there is no such file or folder", file=path, remedy="check the path")
     return path.absolute().parent / FILE
 
 
@@ -132,16 +124,16 @@ def place_of(path: Path) -> Path:
 def announced(
     endpoint: Endpoint, served: Path, file: Path | None = None
 ) -> Iterator[Callable[[str], None]]:
-    """Have the file there for the time of a block, and say how to reach the server.
+    """Publish the endpoint file for the duration of a block, and print the tunnel command.
 
-    The block gets a function that takes the fingerprint of a renewed certificate.
+    Yields a function that updates the file with the fingerprint of a renewed certificate.
 
     Args:
-        served: What is served, see `place_of`.
-        file: Where to write it instead.
+        served: The served path; see `place_of`.
+        file: An explicit path for the endpoint file.
 
     Raises:
-        DataError: `file` cannot be written. A folder of somebody else's is no error.
+        DataError: `file` cannot be written. If the default path cannot, only a note is printed.
     """
     path = file or place_of(served)
     logger.notice(f"from a login node: {endpoint.tunnel}")
@@ -172,11 +164,7 @@ def announced(
 
 
 def write_endpoint(endpoint: Endpoint, path: Path) -> None:
-    """Write it as a whole, for the owner alone from its first byte on.
-
-    Raises:
-        OSError: The file system refuses.
-    """
+    """Write an endpoint file atomically. It is never readable by other users."""
     partial = partial_path(path)
     partial.unlink(missing_ok=True)  # of a server that was killed
     handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -191,18 +179,18 @@ def write_endpoint(endpoint: Endpoint, path: Path) -> None:
 
 
 def _is_there(endpoint: Endpoint, path: Path) -> bool:
-    """Whether the file is still this one: another server may have taken its place."""
+    """Return whether the file still describes this endpoint; another server may replace it."""
     with suppress(OSError, DataError, ConfigError):
         return read_endpoint(path) == endpoint
     return False
 
 
 def read_endpoint(path: Path) -> Endpoint:
-    """Read one.
+    """Read an endpoint file.
 
     Raises:
-        ConfigError: There is none: no server runs.
-        DataError: It cannot be read, or is none.
+        ConfigError: The file does not exist, so no server is running.
+        DataError: The file is unreadable or malformed.
     """
     remedy = "start the server again"
     try:
@@ -222,5 +210,5 @@ def read_endpoint(path: Path) -> Endpoint:
             raise ValueError(f"it has more than {MOST_BYTES} bytes")
         return msgspec.json.decode(content, type=Endpoint)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        what = f"is no {FILE}: {wrap(error, 'reading').what}"
+        what = f"is not a valid {FILE}: {wrap(error, 'reading').what}"
         raise DataError(what, file=path, remedy=remedy) from error

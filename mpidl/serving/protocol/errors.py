@@ -1,4 +1,4 @@
-"""What a client is told: one class for each status of the protocol, over gRPC and REST."""
+"""Errors that are returned to clients, each with an HTTP status and a gRPC status code."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from mpidl.errors import MpidlError
 
 
 class ServingError(MpidlError):
-    """A request cannot be answered. Its text goes to the client.
+    """A request failed. The message is sent to the client.
 
     Attributes:
-        status: Status of HTTP.
-        code: Name of the status of gRPC.
+        status: The HTTP status code.
+        code: The name of the gRPC status code.
     """
 
     status: ClassVar[int] = 500
@@ -20,7 +20,7 @@ class ServingError(MpidlError):
 
     @property
     def text(self) -> str:
-        """The message in one line."""
+        """Return the message in one line."""
         head = f"{self.where}: {self.what}" if self.where else str(self.what)
         return f"{head}; {self.remedy}" if self.remedy else head
 
@@ -38,36 +38,36 @@ class NotFound(ServingError):
 
 
 class TooLarge(ServingError):
-    """The request has more bytes than the server takes."""
+    """The request exceeds a size limit."""
 
     status, code = 413, "RESOURCE_EXHAUSTED"
 
 
 class Unsupported(ServingError):
-    """A part of the protocol that the server does not have."""
+    """The request uses a part of the protocol that is not implemented."""
 
     status, code = 501, "UNIMPLEMENTED"
 
 
 class Unavailable(ServingError):
-    """Not now: the queue is full, the deadline has passed, the model or its rank is gone."""
+    """A temporary failure: a full queue, a timeout, or a model or rank that is unavailable."""
 
     status, code = 503, "UNAVAILABLE"
 
 
 class Unauthenticated(ServingError):
-    """The client does not say who it is, or not in a way that the server believes."""
+    """The client's credentials are missing or invalid."""
 
     status, code = 401, "UNAUTHENTICATED"
 
 
 class Forbidden(ServingError):
-    """The client may not do that."""
+    """The client lacks the required right."""
 
     status, code = 403, "PERMISSION_DENIED"
 
 
 class TooMany(ServingError):
-    """The client asks too often."""
+    """The client exceeded a rate limit or is locked out."""
 
     status, code = 429, "RESOURCE_EXHAUSTED"

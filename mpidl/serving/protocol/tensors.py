@@ -1,4 +1,4 @@
-"""Tensors of the protocol: names of dtypes, bytes and numbers from outside, checked.
+"""Validates and converts the protocol's tensors, from raw bytes or from lists of numbers.
 
 Source: Open Inference Protocol 2, "Tensor Data" and the binary tensor data extension of Triton.
 """
@@ -36,18 +36,18 @@ DTYPES: dict[str, np.dtype[Any]] = {
 }
 NAMES = {dtype: name for name, dtype in DTYPES.items()}
 MOST_AXES = 16
-MOST_ELEMENTS = 1 << 40  # a product of sizes beyond is a lie
+MOST_ELEMENTS = 1 << 40  # no real tensor is larger
 _LENGTH = struct.Struct("<I")
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
-    """A tensor that a model takes or gives.
+    """An input or output tensor of a model.
 
     Attributes:
         datatype: The protocol's name of the dtype, such as "FP32".
         shape: Shape of one sample.
-        missing: What the model takes for NaN, a number for all or for each channel; none: NaN is
-            refused.
+        missing: The values that replace NaN, one overall or one per channel. If empty, NaN is
+            rejected.
     """
 
     name: str
@@ -57,24 +57,19 @@ class TensorSpec(msgspec.Struct, frozen=True):
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """As NumPy has it."""
         return DTYPES[self.datatype]
 
     @property
     def row_bytes(self) -> int:
-        """Bytes of one sample."""
+        """Return the size of one sample in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
 
 
 def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
-    """The dtype of a tensor.
-
-    Raises:
-        InvalidRequest: The protocol has no such datatype.
-    """
+    """Return the NumPy dtype for a protocol datatype. Raises InvalidRequest if it is unknown."""
     if datatype not in DTYPES:
         raise InvalidRequest(
-            f"input {name[:80]!r} has the datatype {datatype[:20]!r}, which is none of the "
+            f"input {name[:80]!r} has the datatype {datatype[:20]!r}, which is not in the "
             f"protocol: {', '.join(DTYPES)}",
             column=name[:80],
         )
@@ -82,16 +77,12 @@ def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
 
 
 def count_elements(name: str, shape: Sequence[int]) -> int:
-    """The number of elements of a shape.
-
-    Raises:
-        InvalidRequest: The shape is impossible.
-    """
+    """Return the number of elements in a shape. Raises InvalidRequest for an invalid shape."""
     if len(shape) > MOST_AXES or any(size < 0 for size in shape):
         raise InvalidRequest(
             f"input {name[:80]!r} has an impossible shape {list(shape)[:20]}", column=name[:80]
         )
-    # Sizes beside a 0 count too: NumPy refuses an empty array of astronomic other axes.
+    # Treat 0 as 1: NumPy rejects even an empty array if its other axes are huge.
     if math.prod(max(size, 1) for size in shape) > MOST_ELEMENTS:
         raise InvalidRequest(
             f"input {name[:80]!r} has too many elements, {list(shape)}", column=name[:80]
@@ -102,16 +93,10 @@ def count_elements(name: str, shape: Sequence[int]) -> int:
 def decode_raw(
     name: str, datatype: str, shape: Sequence[int], data: bytes | memoryview
 ) -> NDArray[Any]:
-    """A tensor from its bytes (little endian, row-major).
-
-    Args:
-        name: For messages.
-        datatype: The protocol's name of the dtype, such as "FP32".
-        shape: As the client says.
-        data: The bytes; numbers are not copied.
+    """Decode the input `name` from little-endian, row-major bytes, without copying numeric data.
 
     Raises:
-        InvalidRequest: Shape, datatype and number of bytes do not fit together.
+        InvalidRequest: The shape, the datatype and the number of bytes are inconsistent.
     """
     dtype, count = check_datatype(name, datatype), count_elements(name, shape)
     if datatype == BYTES:
@@ -125,47 +110,41 @@ def decode_raw(
         )
     if datatype == "BOOL":
         return np.not_equal(np.frombuffer(data, np.uint8), 0).reshape(shape)
-    found: NDArray[Any] = np.frombuffer(data, dtype).reshape(shape)
-    return found
+    array: NDArray[Any] = np.frombuffer(data, dtype).reshape(shape)
+    return array
 
 
 def _decode_bytes(name: str, count: int, data: bytes | memoryview) -> NDArray[Any]:
-    """Elements that follow their lengths, 4 bytes each."""
-    found: list[bytes] = []
+    """Decode BYTES elements, each prefixed with its 4-byte length."""
+    elements: list[bytes] = []
     place = 0
-    while place + _LENGTH.size <= len(data) and len(found) < count:
+    while place + _LENGTH.size <= len(data) and len(elements) < count:
         (length,) = _LENGTH.unpack_from(data, place)
         place += _LENGTH.size
         if length > len(data) - place:
             raise InvalidRequest(
                 f"input {name[:80]!r}: an element of BYTES is cut off", column=name[:80]
             )
-        found.append(bytes(data[place : place + length]))
+        elements.append(bytes(data[place : place + length]))
         place += length
-    if place != len(data) or len(found) != count:
+    if place != len(data) or len(elements) != count:
         raise InvalidRequest(
-            f"input {name[:80]!r} has {len(found)} elements of BYTES in {len(data)} bytes, but "
+            f"input {name[:80]!r} has {len(elements)} elements of BYTES in {len(data)} bytes, but "
             f"its shape takes {count}",
             column=name[:80],
         )
     array = np.empty(count, np.object_)
-    array[:] = found
+    array[:] = elements
     return array
 
 
 def convert_numbers(
     name: str, datatype: str, shape: Sequence[int], numbers: Sequence[Any]
 ) -> NDArray[Any]:
-    """A tensor from numbers in row-major order, of JSON or of the typed contents of gRPC.
-
-    Args:
-        name: For messages.
-        datatype: The protocol's name of the dtype, such as "FP32".
-        shape: As the client says.
-        numbers: All elements, of the right Python type.
+    """Build the input `name` from a flat row-major list, from JSON or gRPC typed contents.
 
     Raises:
-        InvalidRequest: There are more or fewer, or one is out of range.
+        InvalidRequest: The count does not match the shape, or a value is out of range.
     """
     dtype, count = check_datatype(name, datatype), count_elements(name, shape)
     if len(numbers) != count:
@@ -181,17 +160,17 @@ def convert_numbers(
     try:
         if dtype.kind in "iu":
             wide = np.array(numbers, np.uint64 if datatype == "UINT64" else np.int64)
-            found = wide.astype(dtype)
-            if not np.array_equal(found, wide):
+            converted = wide.astype(dtype)
+            if not np.array_equal(converted, wide):
                 raise OverflowError
         else:
-            found = np.asarray(np.array(numbers, np.float64), dtype)
+            converted = np.asarray(np.array(numbers, np.float64), dtype)
     except (OverflowError, ValueError, TypeError) as error:
-        what = f"input {name[:80]!r} has elements that are no {datatype}"
+        what = f"input {name[:80]!r} has elements that are not valid {datatype}"
         raise InvalidRequest(what, column=name[:80]) from error
-    return found.reshape(shape)
+    return converted.reshape(shape)
 
 
 def encode_raw(array: NDArray[Any]) -> bytes:
-    """The bytes of an output."""
+    """Return an array's bytes in row-major order."""
     return np.ascontiguousarray(array).tobytes()

@@ -1,1 +1,1 @@
-"""Which requests wait, and which are a batch; how long it takes."""
+"""Request queues, dynamic batching, outlier detection and statistics."""

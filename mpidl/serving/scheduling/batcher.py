@@ -1,6 +1,6 @@
-"""Dynamic batching: when the waiting requests of a model are a batch, and which batch goes first.
+"""Request queues, dynamic batching, and weighted fair scheduling of batches across models.
 
-Plain objects: the time is a number of nanoseconds that the caller gives.
+These classes do no I/O and read no clock: the caller passes the time in nanoseconds.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from mpidl.serving.settings import ModelSettings
 
 @dataclass(eq=False)
 class Pending:
-    """A request that waits or is computed.
+    """A request that is queued or running.
 
     Attributes:
-        inputs: One array (rows, ...) for each input of the model.
-        rows: Samples.
-        finish: Called once, with the outputs or an error.
-        priority: 1 is the most urgent; 0: as the model's settings say.
-        timeout: Nanoseconds from its arrival; 0: as the model's settings say.
-        queued: When it arrived, in nanoseconds.
-        started: When its batch was sent.
-        waiting: Whether it is in the queue.
-        late: Whether it is past its deadline, and comes after all others.
-        lost: How many ranks were lost while they computed it.
+        inputs: One array of shape (rows, ...) for each input of the model.
+        rows: Number of samples.
+        finish: Callback that is called once, with the outputs or an error.
+        priority: Priority level, 1 being the highest; 0 uses the model's default.
+        timeout: Timeout in nanoseconds from arrival; 0 uses the model's default.
+        queued: Arrival time in nanoseconds.
+        started: Time at which the request's batch was sent to a worker.
+        waiting: Whether the request is in the queue.
+        late: Whether the request missed its deadline and was moved after all others.
+        lost: Number of ranks that failed while running the request.
     """
 
     inputs: Sequence[NDArray[Any]]
@@ -48,10 +48,10 @@ class Pending:
 
 
 class RequestQueue:
-    """The waiting requests of a model.
+    """A model's bounded request queue, with priorities and deadlines.
 
     Attributes:
-        rows: Samples that wait.
+        rows: Total number of queued samples.
     """
 
     def __init__(self, settings: ModelSettings) -> None:
@@ -68,11 +68,7 @@ class RequestQueue:
         return self._count
 
     def push(self, request: Pending, now: int) -> None:
-        """Add a request.
-
-        Raises:
-            Unavailable: The queue is full.
-        """
+        """Add a request. Raises Unavailable if the queue is full."""
         if self._count >= self.settings.max_queue_size:
             raise Unavailable(
                 f"exceeds maximum queue size, {self.settings.max_queue_size}",
@@ -90,19 +86,19 @@ class RequestQueue:
         return min(wanted, levels) - 1
 
     def _watch(self, request: Pending) -> None:
-        """Remember when a request expires."""
+        """Add a request's deadline to the heap."""
         if timeout := self._timeout(request):
             entry = (request.queued + timeout, next(self._order), request)
             heapq.heappush(self._deadlines, entry)
 
     def _timeout(self, request: Pending) -> int:
-        """Nanoseconds; 0: none."""
+        """Return a request's effective timeout in nanoseconds, or 0 for none."""
         default = self.settings.default_timeout_microseconds * 1000
-        own = request.timeout if self.settings.allow_timeout_override else 0
-        return min(own, default) if own and default else own or default
+        requested = request.timeout if self.settings.allow_timeout_override else 0
+        return min(requested, default) if requested and default else requested or default
 
     def remove(self, request: Pending) -> None:
-        """Forget a waiting request, as its client is gone."""
+        """Remove a queued request. It is only marked here, and purged later by `_tidy`."""
         if request.waiting:
             request.waiting, request.inputs = False, ()
             self._count -= 1
@@ -110,7 +106,7 @@ class RequestQueue:
             self._tidy()
 
     def _tidy(self) -> None:
-        """Drop what does not wait any more, where it is more than what does."""
+        """Purge removed requests once they outnumber the queued requests."""
         for index, level in enumerate(self._levels):
             if len(level) > 2 * self._count + 64:
                 self._levels[index] = deque(r for r in level if r.waiting)
@@ -119,15 +115,11 @@ class RequestQueue:
             heapq.heapify(self._deadlines)
 
     def expire(self, now: int) -> list[Pending]:
-        """Take out the requests past their deadline, or put them behind all others (DELAY).
-
-        Returns:
-            Those that are refused.
-        """
+        """Remove and return the expired requests; with DELAY, move them to the back instead."""
         refused = []
         while self._deadlines and self._deadlines[0][0] <= now:
             request = heapq.heappop(self._deadlines)[2]
-            if not request.waiting or request.late:  # one that was given back may be here twice
+            if not request.waiting or request.late:  # a requeued request may be here twice
                 continue
             if self.settings.timeout_action == "DELAY":
                 request.late = True
@@ -139,13 +131,13 @@ class RequestQueue:
         return refused
 
     def next_deadline(self) -> int | None:
-        """When the next request may expire."""
+        """Return the earliest deadline of any queued request."""
         while self._deadlines and not self._deadlines[0][2].waiting:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
     def oldest(self) -> int | None:
-        """When the request that waits longest has arrived."""
+        """Return the arrival time of the oldest queued request."""
         heads = []
         for level in (*self._levels, self._late):
             while level and not level[0].waiting:
@@ -155,7 +147,7 @@ class RequestQueue:
         return min(heads) if heads else None
 
     def take(self, limit: int) -> list[Pending]:
-        """Take out the most urgent requests, in order, of at most `limit` samples together."""
+        """Dequeue requests in priority order, up to a total of `limit` samples."""
         taken: list[Pending] = []
         for level in (*self._levels, self._late):
             while level:
@@ -174,7 +166,7 @@ class RequestQueue:
         return taken
 
     def give_back(self, requests: Sequence[Pending], now: int) -> None:
-        """Put requests back in front, as the rank that had them is lost; the limit is not asked."""
+        """Requeue the requests of a failed rank at the front, ignoring the size limit."""
         for request in reversed(requests):
             request.waiting = True
             level = self._late if request.late else self._levels[self._level(request)]
@@ -185,20 +177,16 @@ class RequestQueue:
                 self._watch(request)
 
     def clear(self, error: ServingError) -> None:
-        """Refuse all."""
+        """Fail all queued requests with `error`."""
         for request in self.take(1 << 60):
             request.finish(error)
 
 
-GUESS = 100_000  # nanoseconds of computing a sample, until one was measured
+GUESS = 100_000  # initial estimate of the compute time per sample, in nanoseconds
 
 
 class Batcher:
-    """Makes batches of the waiting requests of a model.
-
-    Args:
-        settings: The model's section of models.toml.
-    """
+    """Forms batches from a model's queued requests."""
 
     def __init__(self, settings: ModelSettings) -> None:
         self.settings = settings
@@ -207,7 +195,7 @@ class Batcher:
         self._preferred = sorted(settings.preferred_batch_size, reverse=True)
 
     def size(self, now: int) -> int:
-        """Samples that the next batch may have now; 0: it waits for more."""
+        """Return the maximum size of a batch that may start now, or 0 to wait for more requests."""
         rows, most = self.queue.rows, self.settings.max_batch_size
         if not len(self.queue):
             return 0
@@ -220,7 +208,7 @@ class Batcher:
         return most if oldest is not None and now >= oldest + self._delay else 0
 
     def take(self, now: int) -> list[Pending]:
-        """The next batch; empty where there is none yet."""
+        """Dequeue the next batch, which is empty if none is due."""
         size = self.size(now)
         taken = self.queue.take(size) if size else []
         if size and not taken:  # the most urgent request is larger than a preferred size
@@ -228,7 +216,7 @@ class Batcher:
         return taken
 
     def next_time(self, now: int) -> int | None:
-        """When the answer of `size` changes without a new request, or a request expires."""
+        """Return the next time at which the queue delay or a request's deadline expires."""
         oldest, deadline = self.queue.oldest(), self.queue.next_deadline()
         ends = None if oldest is None else oldest + self._delay
         return min((time for time in (deadline, ends) if time and time > now), default=None)
@@ -236,12 +224,11 @@ class Batcher:
 
 @dataclass(eq=False)
 class Worker:
-    """A rank that computes.
+    """The state of a worker rank, as tracked by rank 0.
 
     Attributes:
-        unanswered: Numbers of the messages that it has been sent and has not answered.
-        alive: Whether it can be sent more.
-        since: When it was last heard of, or sent a message while it had none.
+        unanswered: Ids of the messages that await a reply.
+        since: Time of the last reply, or of the first message sent while the worker was idle.
     """
 
     rank: int
@@ -252,13 +239,13 @@ class Worker:
 
 @dataclass(eq=False)
 class ModelWorkload:
-    """What the ranks compute of one model.
+    """The scheduling state of one model.
 
     Attributes:
-        handle: By which the ranks know the model.
-        clock: Nanoseconds that it has been given, divided by its weight.
-        row_time: Nanoseconds of computing a sample, measured.
-        running: Number of its batches that are being computed.
+        handle: Id of the model on the workers.
+        clock: Virtual time: the compute nanoseconds charged to the model, divided by its weight.
+        row_time: Moving average of the compute time per sample, in nanoseconds.
+        running: Number of batches in flight.
     """
 
     handle: int
@@ -275,10 +262,10 @@ class ModelWorkload:
 
 
 class BatchScheduler:
-    """Shares the ranks among models by weight: the batch of the model that has had least is next.
+    """Weighted fair scheduling: the model with the lowest virtual time runs next.
 
     Args:
-        in_flight: Batches that a rank has been given at most.
+        in_flight: Maximum number of outstanding batches per rank.
     """
 
     def __init__(self, in_flight: int) -> None:
@@ -286,33 +273,32 @@ class BatchScheduler:
         self.workloads: list[ModelWorkload] = []
 
     def add(self, workload: ModelWorkload) -> None:
-        """A model begins where the one with least stands."""
+        """Add a model, starting at the lowest virtual time of the existing models."""
         workload.clock = min((other.clock for other in self.workloads), default=0.0)
         self.workloads.append(workload)
 
     def remove(self, workload: ModelWorkload) -> None:
-        """A model ends."""
         self.workloads.remove(workload)
 
     def wake(self, workload: ModelWorkload) -> None:
-        """A model that had nothing to do must not make up for it."""
+        """Advance an idle model's virtual time, so that it gets no credit for having been idle."""
         if not len(workload.batcher.queue) and not workload.running:
             busy = [o.clock for o in self.workloads if o.running or len(o.batcher.queue)]
             workload.clock = max(workload.clock, min(busy, default=workload.clock))
 
     def dispatch(self, now: int) -> Iterator[tuple[ModelWorkload, Worker, list[Pending]]]:
-        """The batches that can go now, and where to; the caller sends each."""
+        """Yield each batch that can start now, with its worker. The caller sends the batches."""
         for workload in sorted(self._waiting(), key=lambda workload: workload.clock):
             yield from self._dispatch_one(workload, now)
 
     def _waiting(self) -> list[ModelWorkload]:
-        """The models for which requests wait."""
+        """Return the models that have queued requests."""
         return [workload for workload in self.workloads if len(workload.batcher.queue)]
 
     def _dispatch_one(
         self, first: ModelWorkload, now: int
     ) -> Iterator[tuple[ModelWorkload, Worker, list[Pending]]]:
-        """Batches of a model, as long as it is its turn or no other has one."""
+        """Yield batches of `first`, giving way to ready models with a lower virtual time."""
         while True:
             others = [o for o in self._waiting() if o is not first and o.batcher.size(now)]
             if any(other.clock < first.clock and self._free(other) for other in others):
@@ -327,15 +313,15 @@ class BatchScheduler:
             yield workload, worker, batch
 
     def _free(self, workload: ModelWorkload) -> Worker | None:
-        """The rank with least to do that can take a batch of a model."""
+        """Return the least busy rank that can accept a batch of this model, or None."""
         free = [w for w in workload.workers if w.alive and len(w.unanswered) < self.in_flight]
         return min(free, key=lambda worker: len(worker.unanswered), default=None)
 
     def learn(self, workload: ModelWorkload, rows: int, nanoseconds: int) -> None:
-        """A batch took so long."""
+        """Update a model's time per sample from a completed batch."""
         workload.row_time += 0.2 * (nanoseconds / max(1, rows) - workload.row_time)
 
     def next_time(self, now: int) -> int | None:
-        """When `dispatch` or `expire` may have something to do without anything happening."""
+        """Return when `dispatch` or `expire` may next have work without a new event."""
         times = [workload.batcher.next_time(now) for workload in self._waiting()]
         return min((time for time in times if time is not None), default=None)

@@ -1,7 +1,7 @@
-"""Inputs that are unlike the training data: counted for each client, and refused where too many.
+"""Detects out-of-distribution inputs, counts them per client, and rejects frequent offenders.
 
-The distance of a sample is the root mean square of its normalized values: 1 is usual, since the
-normalization is that of the training data.
+A sample's distance is the root mean square of its normalized values. The normalization comes from
+the training data, so typical samples have a distance near 1.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from mpidl.serving.access.rules import RecentEntries
 from mpidl.serving.protocol.errors import InvalidRequest
 from mpidl.storage.journal import AuditedCommand
 
-# Who asks, in the task that answers: the name of a subject; "" where nobody is asked
+# The subject of the request that the current task handles; "" without authentication
 CLIENT: ContextVar[str] = ContextVar("mpidl.client", default="")
-FEWEST = 20  # samples that tell something of a client
-REMEMBERED = 1000  # latest samples of a client, about
+FEWEST = 20  # minimum number of samples before a client can be rejected
+REMEMBERED = 1000  # approximate window of recent samples per client
 MOST_SHOWN = 100  # clients in the metrics
 Normalization = tuple[tuple[float, ...], tuple[float, ...]]  # mean and std, of each channel or all
 
 
 @dataclass
 class _Client:
-    """Samples of a client: lately, and all.
+    """The outlier statistics of one client.
 
     Attributes:
-        samples: Lately.
-        outliers: How many of them were outliers.
-        total: Outliers since it was first seen.
-        told: Outliers that the audit log knows of.
-        refused: Requests that were refused.
+        samples: Decaying count of recent samples.
+        outliers: Decaying count of recent outliers.
+        total: Number of outliers since the client was first seen.
+        told: Number of outliers already written to the audit log.
+        refused: Number of rejected requests.
     """
 
     samples: float = 0.0
@@ -45,12 +45,12 @@ class _Client:
 
 
 class OutlierLimit:
-    """Watches the inputs of one version of a model.
+    """Outlier detection for one version of a model.
 
     Args:
         normalizations: Mean and standard deviation of each input, in the order of the inputs.
-        distance: From which on a sample is an outlier.
-        share: Share of a client's latest samples that may be outliers; 1: all.
+        distance: Samples at or beyond this distance are outliers.
+        share: Maximum fraction of outliers among a client's recent samples; 1 never rejects.
     """
 
     def __init__(
@@ -65,57 +65,58 @@ class OutlierLimit:
         self._clients: RecentEntries[_Client] = RecentEntries()
 
     def check(self, client: str, columns: Sequence[NDArray[np.float32]]) -> None:
-        """Count the samples of a request.
-
-        Args:
-            columns: (rows, ...) for each input.
+        """Count the outliers in a request, given as one (rows, ...) array per input.
 
         Raises:
-            InvalidRequest: There are outliers among them, and were too many before.
+            InvalidRequest: The request has outliers, and the client's outlier fraction is too high.
         """
-        found = int((~(self._distances(columns) < self._distance)).sum())  # NaN is one too
+        outliers = int((~(self._distances(columns) < self._distance)).sum())  # NaN counts too
         seen = self._clients.get(client) or _Client()
         seen.samples += len(columns[0])
-        seen.outliers += found
-        seen.total += found
+        seen.outliers += outliers
+        seen.total += outliers
         share = seen.outliers / seen.samples
-        refused = bool(found) and share > self._share and seen.samples >= FEWEST
+        refused = bool(outliers) and share > self._share and seen.samples >= FEWEST
         seen.refused += refused
         if seen.samples > REMEMBERED:
             seen.samples, seen.outliers = seen.samples / 2, seen.outliers / 2
         self._clients.set(client, seen)
         if refused:
             raise InvalidRequest(
-                f"{found} of {len(columns[0])} samples are unlike the data that the model was "
-                f"trained on, as were {share:.0%} of your latest ones",
+                f"{outliers} of {len(columns[0])} samples are outliers relative to the training "
+                f"data, as were {share:.0%} of your recent samples",
                 remedy="check units, scale and order of the inputs",
             )
 
     def _distances(self, columns: Sequence[NDArray[np.float32]]) -> NDArray[np.float64]:
-        """(rows,): the largest of the inputs of each sample."""
-        found = []
+        """Return each sample's largest distance over all inputs, with shape (rows,)."""
+        distances = []
         with np.errstate(over="ignore", invalid="ignore"):
             for values, (mean, scale) in zip(columns, self._scales, strict=True):
                 rows = ((values - mean) * scale).reshape(len(values), -1)
                 squares = np.einsum("ij,ij->i", rows, rows, dtype=np.float64)
-                found.append(np.sqrt(squares / max(rows.shape[1], 1)))
-        return np.asarray(np.max(found, axis=0))
+                distances.append(np.sqrt(squares / max(rows.shape[1], 1)))
+        return np.asarray(np.max(distances, axis=0))
 
     def counts(self) -> Iterator[tuple[str, int, int]]:
-        """Clients with outliers, most first: name, outliers, refused requests."""
-        seen = [(name, one.total, one.refused) for name, one in self._clients.items() if one.total]
-        yield from sorted(seen, key=lambda one: -one[1])[:MOST_SHOWN]
+        """Yield (name, outliers, rejected requests) for the clients with the most outliers."""
+        seen = [
+            (name, client.total, client.refused)
+            for name, client in self._clients.items()
+            if client.total
+        ]
+        yield from sorted(seen, key=lambda client: -client[1])[:MOST_SHOWN]
 
     def tell(self, audit: AuditedCommand, model: str, version: str) -> None:
-        """Tell the audit log of each client with new outliers."""
-        for name, one in self._clients.items():
-            if one.total > one.told:
-                new, one.told = one.total - one.told, one.total
+        """Write an audit record for each client that has new outliers."""
+        for name, client in self._clients.items():
+            if client.total > client.told:
+                new, client.told = client.total - client.told, client.total
                 audit.add(
                     "serve.outliers",
                     object=model,
                     version=version,
                     subject=name,
                     samples=new,
-                    refused=one.refused,
+                    refused=client.refused,
                 )

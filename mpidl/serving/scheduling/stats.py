@@ -1,4 +1,4 @@
-"""What a model has done, in Triton's fields, and how long it took."""
+"""Per-model request statistics in Triton's format, and latency histograms."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-# Nanoseconds: 100 us to 52 s. Neighbors differ by 41 %, a percentile between two of them by less
+# Bucket bounds in nanoseconds, 100 us to 52 s. They grow by 41 %, which bounds percentile errors.
 LIMITS = tuple(round(1e5 * 2 ** (k / 2)) for k in range(39))
 
 
 class Histogram:
-    """Counts of latencies, by the smallest of `LIMITS` that they do not exceed.
+    """A latency histogram whose buckets have the upper bounds `LIMITS`.
 
     Attributes:
-        ns: Their nanoseconds together.
+        ns: Sum of all latencies in nanoseconds.
     """
 
     def __init__(self) -> None:
@@ -26,16 +26,14 @@ class Histogram:
         self._counts = [0] * (len(LIMITS) + 1)
 
     def add(self, nanoseconds: int) -> None:
-        """One latency."""
         self.count += 1
         self.ns += nanoseconds
         self._counts[bisect_left(LIMITS, nanoseconds)] += 1
 
     def lines(self, name: str, labels: str) -> Iterator[str]:
-        """As Prometheus has it: how many did not exceed each limit, in seconds.
+        """Yield the histogram in Prometheus format: cumulative buckets, in seconds.
 
         Args:
-            name: The metric's name.
             labels: Labels of the series, such as `model="a",version="1"`.
         """
         total = 0
@@ -49,18 +47,16 @@ class Histogram:
 
 @dataclass
 class Duration:
-    """A number of events, and their nanoseconds together."""
+    """A count of events and their total time in nanoseconds."""
 
     count: int = 0
     ns: int = 0
 
     def add(self, nanoseconds: int, count: int = 1) -> None:
-        """Add events."""
         self.count += count
         self.ns += nanoseconds
 
     def to_dict(self) -> dict[str, int]:
-        """As the protocol has it."""
         return {"count": self.count, "ns": self.ns}
 
 
@@ -69,7 +65,7 @@ PARTS = ("compute_input", "compute_infer", "compute_output")
 
 @dataclass
 class BatchTimes:
-    """Nanoseconds of each of `PARTS`, for the batches of one size."""
+    """The time spent in each of `PARTS`, for batches of one size."""
 
     parts: tuple[Duration, Duration, Duration] = field(
         default_factory=lambda: (Duration(), Duration(), Duration())
@@ -78,22 +74,22 @@ class BatchTimes:
 
 @dataclass
 class ModelStatistics:
-    """What one version of a model has done.
+    """The request statistics of one model version.
 
     Attributes:
-        success: Requests that were answered.
-        fail: Requests that were refused or have failed.
-        queue: Their time in the queue.
-        parts: Their time of each of `PARTS`.
-        cancel: Requests whose client went away.
-        inferences: Samples.
-        executions: Batches.
-        last: Milliseconds since 1970 of the last request.
-        batches: By size.
-        reasons: Failed requests by code of gRPC.
-        latency: Histogram of the times of answered requests.
-        tokens: That were written.
-        first_token: Time to the first token of a text.
+        success: Count and time of successful requests.
+        fail: Count and time of rejected or failed requests.
+        queue: Time that requests spent in the queue.
+        parts: Time that requests spent in each of `PARTS`.
+        cancel: Number of requests whose client disconnected.
+        inferences: Number of samples processed.
+        executions: Number of batches executed.
+        last: Time of the last request, in Unix milliseconds.
+        batches: Timings by batch size.
+        reasons: Number of failed requests by gRPC status code.
+        latency: Latency histogram of successful requests.
+        tokens: Number of generated tokens.
+        first_token: Histogram of the time to first token.
     """
 
     success: Duration = field(default_factory=Duration)
@@ -113,58 +109,46 @@ class ModelStatistics:
     first_token: Histogram = field(default_factory=Histogram)
 
     def add_batch(self, rows: int, waited: list[int], times: tuple[int, int, int]) -> None:
-        """A batch was computed.
+        """Record a completed batch of `rows` samples.
 
         Args:
-            rows: Its samples.
-            waited: Nanoseconds that each of its requests was in the queue.
-            times: Nanoseconds of each of `PARTS`.
+            waited: Queue time of each request in nanoseconds.
+            times: Nanoseconds spent in each of `PARTS`.
         """
         self.executions += 1
         self.inferences += rows
         self.last = time.time_ns() // 1_000_000
         self.queue.add(sum(waited), len(waited))
-        own = self.batches.setdefault(rows, BatchTimes())
-        for total, batch, spent in zip(self.parts, own.parts, times, strict=True):
+        by_size = self.batches.setdefault(rows, BatchTimes())
+        for total, batch, spent in zip(self.parts, by_size.parts, times, strict=True):
             total.add(spent * len(waited), len(waited))
             batch.add(spent)
 
     def add_step(self, passes: int, tokens: int, nanoseconds: int) -> None:
-        """Texts have gone on.
-
-        Args:
-            passes: Number of passes through the model.
-            tokens: That were written.
-            nanoseconds: Time of computing.
-        """
+        """Record a decoding step: its forward passes, generated tokens and compute time."""
         self.executions += passes
         self.tokens += tokens
         self.last = time.time_ns() // 1_000_000
         self.parts[1].add(nanoseconds, 0)
 
     def add_text(self, nanoseconds: int) -> None:
-        """A text was written."""
+        """Record a finished generation request."""
         self.inferences += 1
         self.parts[1].add(0)
         self.add_success(nanoseconds)
 
     def add_success(self, nanoseconds: int) -> None:
-        """A request was answered."""
+        """Record a successful request."""
         self.success.add(nanoseconds)
         self.latency.add(nanoseconds)
 
     def add_failure(self, code: str, nanoseconds: int) -> None:
-        """A request was refused or has failed."""
+        """Record a rejected or failed request."""
         self.fail.add(nanoseconds)
         self.reasons[code] += 1
 
     def to_dict(self, name: str, version: str, size: int) -> dict[str, Any]:
-        """As the protocol has it.
-
-        Args:
-            name: The model's name.
-            size: Bytes of its parameters, on each rank.
-        """
+        """Return the statistics in Triton's format. `size` is the parameter bytes on each rank."""
         none = Duration().to_dict()
         durations = {part: total.to_dict() for part, total in zip(PARTS, self.parts, strict=True)}
         return {
@@ -184,8 +168,8 @@ class ModelStatistics:
             "response_stats": {},
             "batch_stats": [
                 {"batch_size": rows}
-                | {part: spent.to_dict() for part, spent in zip(PARTS, own.parts, strict=True)}
-                for rows, own in sorted(self.batches.items())
+                | {part: spent.to_dict() for part, spent in zip(PARTS, times.parts, strict=True)}
+                for rows, times in sorted(self.batches.items())
             ],
             "memory_usage": [{"type": "CPU", "id": 0, "byte_size": size}],
         }

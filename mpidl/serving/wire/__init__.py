@@ -1,6 +1,6 @@
-"""The messages of the protocol, made at run time from the descriptors beside this file.
+"""The protocol's protobuf classes, built at run time from the descriptors in this package.
 
-They live in a pool of their own: a client of the same protocol in this process has its own ones.
+They use a private descriptor pool, to avoid clashes with a Triton client in the same process.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SERVICE = "inference.GRPCInferenceService"
 
 @cache
 def load_messages() -> Any:
-    """All message classes by name (`.ModelInferRequest`), and `.service`, the descriptor.
+    """Return a namespace of all message classes, with the service descriptor as `.service`.
 
     Raises:
         PlatformError: protobuf is not installed.
@@ -27,12 +27,12 @@ def load_messages() -> Any:
     descriptor_pool = load_extra("google.protobuf.descriptor_pool", "serving")
     message_factory = load_extra("google.protobuf.message_factory", "serving")
     pool = descriptor_pool.DescriptorPool()
-    found = SimpleNamespace()
+    messages = SimpleNamespace()
     files = descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file
     for file in files:
         pool.Add(file)
         for message in file.message_type:
             descriptor = pool.FindMessageTypeByName(f"{file.package}.{message.name}")
-            setattr(found, message.name, message_factory.GetMessageClass(descriptor))
-    found.service = pool.FindServiceByName(SERVICE)
-    return found
+            setattr(messages, message.name, message_factory.GetMessageClass(descriptor))
+    messages.service = pool.FindServiceByName(SERVICE)
+    return messages

@@ -1,1 +1,1 @@
-"""The ranks that compute, and the way to them."""
+"""The worker ranks that run the models, and rank 0's communication with them."""

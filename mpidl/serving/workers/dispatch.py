@@ -1,4 +1,4 @@
-"""The ranks that compute, as the event loop of rank 0 sees them."""
+"""Sends batches from rank 0's event loop to the worker ranks, and handles replies and failures."""
 
 from __future__ import annotations
 
@@ -29,36 +29,28 @@ from mpidl.serving.scheduling.stats import ModelStatistics
 from mpidl.serving.settings import ServerSettings
 from mpidl.serving.workers.transport import Transport
 
-TRIES = 2  # ranks that may be lost while they compute a request: it may be the reason
-CHECK = 1.0  # seconds between looks at ranks that do not answer
+TRIES = 2  # a request fails after this many ranks died running it, since it may be the cause
+CHECK = 1.0  # seconds between checks for unresponsive ranks
 
 
 @dataclass(eq=False)
 class BatchWorkload(ModelWorkload):
-    """A workload with what its answers look like.
+    """A `ModelWorkload` that can encode its batches and decode their replies.
 
     Attributes:
-        stats: Counts and times of this version of the model.
+        stats: The statistics of this model version.
     """
 
     outputs: Sequence[TensorSpec] = ()
     stats: ModelStatistics | None = None
 
     def pack(self, number: int, batch: Sequence[Pending]) -> Buffer:
-        """The message with a batch.
-
-        Args:
-            number: Number of the message.
-        """
+        """Return the message with id `number` for a batch."""
         columns = list(zip(*(request.inputs for request in batch), strict=True))
         return pack_batch(self.handle, number, columns)
 
     def unpack(self, head: Head, body: Buffer, batch: Sequence[Pending]) -> list[Any]:
-        """What each request of a batch gets.
-
-        Raises:
-            MpidlError: The answer is not what a rank sends.
-        """
+        """Split a reply into each request's outputs. Raises MpidlError if it is malformed."""
         rows = sum(request.rows for request in batch)
         outputs: list[NDArray[Any]] = split(body, self.outputs, rows)
         if self.stats is not None:
@@ -73,7 +65,7 @@ class BatchWorkload(ModelWorkload):
 
 @dataclass(eq=False)
 class _SentMessage:
-    """A message that was sent: a batch, or a call."""
+    """A message that awaits its reply: either a batch or a control call."""
 
     worker: Worker
     workload: BatchWorkload | None = None
@@ -82,11 +74,7 @@ class _SentMessage:
 
 
 class Dispatcher:
-    """Sends batches to ranks. For the event loop, in which it is made.
-
-    Args:
-        settings: The section [server] of models.toml.
-    """
+    """Sends batches to workers. It must be created and used in the event loop's thread."""
 
     def __init__(self, settings: ServerSettings, transport: Transport) -> None:
         self.settings = settings
@@ -116,11 +104,7 @@ class Dispatcher:
 
     # --- requests ---
     def submit(self, workload: BatchWorkload, request: Pending) -> None:
-        """Let a request wait for its batch.
-
-        Raises:
-            Unavailable: The queue is full, or no rank has the model.
-        """
+        """Queue a request. Raises Unavailable if the queue is full or no rank has the model."""
         if not any(worker.alive for worker in workload.workers):
             raise Unavailable("all ranks that held the model are lost", remedy="try again later")
         self.scheduler.wake(workload)
@@ -128,14 +112,14 @@ class Dispatcher:
         self.pump_soon()
 
     def cancel(self, workload: BatchWorkload, request: Pending) -> None:
-        """Forget a request whose client is gone."""
+        """Remove a request whose client has disconnected."""
         workload.batcher.queue.remove(request)
         if workload.stats is not None:
             workload.stats.cancel += 1
         self.tell_idle()
 
     def pump_soon(self) -> None:
-        """Look for batches at the end of this turn of the loop: what has come is in them."""
+        """Schedule batching for the end of this loop iteration, to include all new requests."""
         if not self._pumping:
             self._pumping = True
             self._loop.call_soon(self._pump)
@@ -182,16 +166,13 @@ class Dispatcher:
 
     # --- calls ---
     async def call(self, worker: Worker, make: Callable[[int], Buffer]) -> Buffer:
-        """Send a message other than a batch.
+        """Send a control message to a worker and return the body of its reply.
 
         Args:
-            make: Makes the message from its number.
-
-        Returns:
-            The body of the answer.
+            make: Builds the message from its id.
 
         Raises:
-            ServingError: The rank could not do it, or is lost.
+            ServingError: The worker reported an error or was lost.
         """
         if not worker.alive:
             raise Unavailable(f"rank {worker.rank} is lost")
@@ -254,13 +235,13 @@ class Dispatcher:
             self._send_batch(workload, sent.worker, half, now)
 
     def tell_idle(self) -> None:
-        """Some requests are there no more."""
+        """Notify the `on_idle` callbacks that requests have finished."""
         for function in list(self.on_idle):
             function()
 
     # --- ranks that are lost ---
     def lose(self, rank: int) -> None:
-        """A rank is gone: what it computed goes to another one."""
+        """Mark a rank as lost and requeue the requests that it was running."""
         worker = self._by_rank[rank]
         if not worker.alive:
             return
@@ -279,7 +260,7 @@ class Dispatcher:
         self.pump_soon()
 
     def _return(self, sent: _SentMessage) -> None:
-        error = Unavailable(f"rank {sent.worker.rank} was lost while it computed this")
+        error = Unavailable(f"rank {sent.worker.rank} was lost while it computed this request")
         if sent.reply is not None and not sent.reply.done():
             sent.reply.set_exception(error)
         if sent.workload is None:
@@ -295,17 +276,17 @@ class Dispatcher:
         sent.workload.batcher.queue.give_back(again, time.monotonic_ns())
 
     def _check(self) -> None:
-        """Count ranks as lost that have not answered for too long."""
+        """Mark ranks as lost if they have not replied to a batch within `worker_timeout`."""
         limit = time.monotonic_ns() - int(self.settings.worker_timeout * 1e9)
         for worker in self.workers:
             late = worker.alive and worker.unanswered and worker.since < limit
-            # ranks answer in order; a call, as to open a model, may take any time
+            # Ranks reply in order. A control call, such as loading a model, has no time limit.
             if late and self._sent[min(worker.unanswered)].reply is None:
                 self.lose(worker.rank)
         self._checker = self._loop.call_later(CHECK, self._check)
 
     def close(self) -> None:
-        """Let the ranks end."""
+        """Stop the timers and shut down the workers."""
         self._checker.cancel()
         if self._timer is not None:
             self._timer.cancel()

@@ -1,9 +1,9 @@
-"""Texts that ranks write for clients, as rank 0 sees them.
+"""Rank 0's side of text generation: assigns sequences to workers and streams their tokens.
 
-The texts of a model are shared among its ranks. A rank that has some is sent one step after the
-other, through the scheduler, so that it shares its time with batches by weight; who joins and who
-leaves travels with the next step. The texts of a rank that is lost go on where they were on another
-one: a token depends on the tokens before it and on (seed, place) alone.
+A worker with active sequences receives one decoding step after another. Steps go through the
+scheduler, so they share time with batches by weight, and each carries the sequences to add or
+cancel. If a rank fails, its sequences resume on another rank with the same result, because a token
+depends only on the preceding tokens, the seed and its position.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from mpidl.serving.workers.dispatch import TRIES, BatchWorkload, Dispatcher
 
 @dataclass(eq=False)
 class _Text:
-    """A text that is being written.
+    """A sequence being generated.
 
     Attributes:
-        events: New tokens and, at the end, why it ends; or an error.
-        workload: Steps of the rank that writes it.
-        lost: How many ranks were lost while they wrote it.
+        events: Queue of (new tokens, finish reason) pairs, or an error.
+        workload: The workload of the rank that generates the sequence.
+        lost: Number of ranks that failed while generating the sequence.
     """
 
     start: TextStart
@@ -49,7 +49,7 @@ class _Text:
     lost: int = 0
 
     def add(self, tokens: Sequence[int], reason: str = "") -> None:
-        """Tokens have come."""
+        """Append newly generated tokens and pass them to the client."""
         written = (*self.start.written, *tokens)
         self.start = msgspec.structs.replace(self.start, written=written)
         self.events.put_nowait((tokens, reason))
@@ -57,13 +57,13 @@ class _Text:
 
 @dataclass(eq=False)
 class _TextWorkload(BatchWorkload):
-    """The way of steps to one rank.
+    """The decoding steps of one rank.
 
     Attributes:
-        texts: Those that it writes, by number.
-        fresh: Those that it does not know yet.
-        cancelled: Numbers of those that it need not write any more.
-        pending: Whether a step waits or is computed.
+        texts: The sequences that the rank is generating, by id.
+        fresh: Sequences to add with the next step.
+        cancelled: Ids of the sequences to cancel with the next step.
+        pending: Whether a step is queued or running.
     """
 
     texts: dict[int, _Text] = field(default_factory=dict)
@@ -72,23 +72,20 @@ class _TextWorkload(BatchWorkload):
     pending: bool = False
 
     def pack(self, number: int, batch: Sequence[Pending]) -> Buffer:
-        """See `BatchWorkload`."""
         step = TextStep(tuple(text.start for text in self.fresh.values()), tuple(self.cancelled))
         self.texts |= self.fresh
         self.fresh, self.cancelled = {}, []
         return pack_object(Head(Kind.STEP, self.handle, number, rows=1), step)
 
     def unpack(self, head: Head, body: Buffer, batch: Sequence[Pending]) -> list[Any]:
-        """See `BatchWorkload`."""
         return [(unpack_object(body, TextProgress), head.infer)]
 
 
 class Generation:
-    """The texts of one version of a model.
+    """The active generation requests of one model version.
 
     Args:
-        handle: Number by which ranks know the version.
-        settings: The model's section of models.toml.
+        handle: Id of the model version on the workers.
     """
 
     def __init__(
@@ -103,32 +100,32 @@ class Generation:
         self._numbers = itertools.count()
 
     def add(self, worker: Worker) -> None:
-        """A rank has opened the model."""
+        """Add a worker that has loaded the model."""
         workload = _TextWorkload(self._handle, Batcher(self._settings), [worker])
         self._workloads.append(workload)
         self._dispatcher.scheduler.add(workload)
 
     def close(self) -> None:
-        """The model is dropped: there are no texts any more."""
+        """Remove the workloads from the scheduler when the model is unloaded."""
         for workload in self._workloads:
             self._dispatcher.scheduler.remove(workload)
 
     @property
     def count(self) -> int:
-        """Texts that are being written."""
+        """Return the number of active sequences."""
         return sum(len(workload.texts) + len(workload.fresh) for workload in self._workloads)
 
     async def write(
         self, start: TextStart, timeout: float | None = None
     ) -> AsyncGenerator[tuple[Sequence[int], str], None]:
-        """The tokens of a text as they come, and at the end why it ends ("" before).
+        """Yield (new tokens, finish reason) as a sequence is generated; the reason is "" at first.
 
         Args:
-            start: What is wanted; its number is set here.
-            timeout: Seconds to the first token; None: any.
+            start: The sequence to generate; its id is assigned here.
+            timeout: Timeout for the first token in seconds, or None.
 
         Raises:
-            ServingError: It cannot be written.
+            ServingError: Generation failed or timed out, or there are too many requests.
         """
         if self.count >= self._most:
             raise Unavailable(
@@ -155,26 +152,26 @@ class Generation:
             self._leave(text)
 
     def _place(self, text: _Text) -> None:
-        """Give a text to the rank with fewest."""
+        """Assign a sequence to the live rank with the fewest sequences."""
         alive = [workload for workload in self._workloads if workload.workers[0].alive]
         if not alive:
             raise Unavailable("all ranks that held the model are lost", remedy="try again later")
         text.workload = min(alive, key=lambda workload: len(workload.texts) + len(workload.fresh))
         text.workload.fresh[text.start.text] = text
-        self._go_on(text.workload)
+        self._queue_step(text.workload)
 
     def _leave(self, text: _Text) -> None:
-        """A text has ended, or its client is gone."""
+        """Remove a sequence that has finished or whose client has disconnected."""
         workload, number = text.workload, text.start.text
         if workload is None:
             return
         workload.fresh.pop(number, None)
         if workload.texts.pop(number, None) is not None:
             workload.cancelled.append(number)
-            self._go_on(workload)
+            self._queue_step(workload)
 
-    def _go_on(self, workload: _TextWorkload) -> None:
-        """Let a rank take its next step, if there is a reason."""
+    def _queue_step(self, workload: _TextWorkload) -> None:
+        """Queue a rank's next decoding step if it has work and no step is pending."""
         wanted = workload.texts or workload.fresh or workload.cancelled
         if workload.pending or not wanted or not workload.workers[0].alive:
             return
@@ -185,7 +182,7 @@ class Generation:
     def _take(
         self, workload: _TextWorkload, result: tuple[TextProgress, int] | ServingError
     ) -> None:
-        """A step has ended."""
+        """Distribute the result of a decoding step to its sequences."""
         workload.pending = False
         if isinstance(result, ServingError):
             self._fail(workload, result)
@@ -205,10 +202,10 @@ class Generation:
                 text.events.put_nowait(ServingError(message))
         tokens = sum(len(tokens) for _, tokens in stepped.written)
         self._stats.add_step(stepped.passes, tokens, nanoseconds)
-        self._go_on(workload)
+        self._queue_step(workload)
 
     def _fail(self, workload: _TextWorkload, error: ServingError) -> None:
-        """A step has failed, or its rank is lost: its texts go on elsewhere."""
+        """Handle a failed step: move the sequences of a lost rank elsewhere, or else fail them."""
         known, fresh = workload.texts, workload.fresh
         workload.texts, workload.fresh, workload.cancelled = {}, {}, []
         lost = not workload.workers[0].alive

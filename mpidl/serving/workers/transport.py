@@ -1,10 +1,9 @@
-"""Messages between rank 0 and the ranks that compute: over MPI, or to a thread of rank 0.
+"""Carries messages between rank 0 and the workers, over MPI or to a thread of rank 0.
 
-MPI has nothing that a process could sleep on until a message comes, and asking again and again
-takes processor time from those who compute. So who sends a message to a rank of its own node also
-writes a byte to a socket on which that rank sleeps. The byte only says "look": ranks of other nodes
-look at intervals. The event loop of rank 0 sends and takes messages by itself: a thread between it
-and MPI would cost two more hand-overs of Python's interpreter lock for each message.
+MPI offers no way to sleep until a message arrives, and polling takes CPU time from the workers. A
+sender therefore also writes a wake-up byte to a Unix socket on which a receiver on the same node
+sleeps; ranks on other nodes poll at intervals. Rank 0's event loop calls MPI directly, because a
+helper thread would cost two more GIL handovers per message.
 """
 
 from __future__ import annotations
@@ -33,22 +32,22 @@ if TYPE_CHECKING:
 
 TAG = 77
 TICK = 1e-3  # seconds: the event loop has no finer timers
-# Seconds between looks at a rank that wakes nobody: a part of the time waited, within limits
+# Polling interval in seconds for a remote rank: a fraction of the time waited so far, within bounds
 SHORTEST, LONGEST, PART = 100e-6, 2e-3, 0.01
-IDLE = 0.1  # seconds between looks at a rank that does, at most
+IDLE = 0.1  # maximum polling interval in seconds for a rank on the same node
 Received = Callable[[int, Buffer], None]
 Lost = Callable[[int], None]
 
 
 class RankConnection:
-    """Messages to and from one other rank.
+    """A two-way message connection to one other rank.
 
     Attributes:
-        socket_name: Name of this end in Linux' abstract namespace: there is no file to remove, and
-            nobody can guess it; "" on other systems.
-        wakes: Whether the other rank is on this node, so that each wakes the other.
-        unanswered: Messages that were sent and have no answer yet; rank 0 counts them.
-        timer: When the event loop of rank 0 looks for an answer.
+        socket_name: Random name of this end's socket in Linux's abstract namespace, which leaves no
+            file to remove; "" on other systems.
+        wakes: Whether the peer is on the same node, so that the sockets are connected.
+        unanswered: On rank 0, the number of messages that await a reply.
+        timer: On rank 0, the timer for the next poll.
     """
 
     def __init__(self, comm: MPITypes.Comm, rank: int) -> None:
@@ -69,32 +68,32 @@ class RankConnection:
             self.socket_name = name
 
     def connect(self, name: str) -> None:
-        """Find the socket of the other rank by its name, if that is on this node."""
+        """Connect to the peer's wake-up socket, which succeeds only on the same node."""
         if self.socket_name and name:
             with suppress(OSError):
-                self._socket.connect(name)  # from now on nobody else is heard
+                self._socket.connect(name)  # datagrams from other senders are now rejected
                 self._poll.register(self._socket, select.POLLIN)
                 self.wakes = True
 
     def fileno(self) -> int:
-        """The socket, for an event loop."""
+        """Return the wake-up socket's file descriptor, for an event loop."""
         return self._socket.fileno()
 
     def send(self, message: Buffer) -> None:
-        """Begin to send a message, and wake the other rank."""
+        """Start sending a message, and wake the peer."""
         request = self._comm.Isend([message, mpi.load().BYTE], self.rank, TAG)
         if not request.Test():
             self._sending.append((request, message))
         if self.wakes:
-            with suppress(OSError):  # it has not looked since it was woken last, or is lost
+            with suppress(OSError):  # its socket buffer is full, or it is lost
                 self._socket.send(b"!")
         self._since = time.perf_counter()
 
     def receive(self) -> Buffer | None:
-        """The next message, if there is one."""
+        """Return the next message, or None if none has arrived."""
         MPI = mpi.load()
         status = MPI.Status()
-        # Open MPI looks among what it has taken from the network before it takes what has come
+        # Probe twice: Open MPI checks its matched queue before it makes network progress
         if not any(self._comm.Iprobe(self.rank, TAG, status) for _ in range(2)):
             return None
         message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
@@ -103,19 +102,19 @@ class RankConnection:
         return message
 
     def woken(self) -> None:
-        """A message is there, or on its way where MPI is slower than the socket."""
+        """Consume a wake-up byte. The message may still be in transit if MPI is slower."""
         with suppress(OSError):
             self._socket.recv(1)
         self._since = time.perf_counter()
 
     def is_sending(self) -> bool:
-        """Whether messages are not sent yet; this also lets MPI go on with them."""
+        """Make progress on pending sends, and return whether any remain."""
         self._sending = [sent for sent in self._sending if not sent[0].Test()]
         return bool(self._sending)
 
     @property
     def patience(self) -> float:
-        """Seconds after which to look for a message though nobody has woken this rank."""
+        """Return the number of seconds to sleep before polling again without a wake-up."""
         waited = time.perf_counter() - self._since
         if self.wakes and not self._sending:
             return min(IDLE, waited)
@@ -138,57 +137,51 @@ def connect_ranks(context: Context) -> list[RankConnection]:
     """
     others = range(1, context.size) if context.is_root else (0,)
     connections = [RankConnection(context.comm, rank) for rank in others]
-    own = {one.rank: one.socket_name for one in connections}
-    names = objects.allgather(context.comm, own, dict[int, str])
-    for one in connections:
-        one.connect(names[one.rank][context.rank])
+    local = {link.rank: link.socket_name for link in connections}
+    names = objects.allgather(context.comm, local, dict[int, str])
+    for link in connections:
+        link.connect(names[link.rank][context.rank])
     return connections
 
 
 class Transport(Protocol):
-    """Carries messages to the ranks that compute, and their answers back.
-
-    Attributes:
-        ranks: Numbers of the ranks that compute.
-    """
+    """Carries messages to the worker ranks, listed in `ranks`, and their replies back."""
 
     ranks: list[int]
 
     @property
     def whole(self) -> bool:
-        """Whether no rank is lost."""
+        """Return whether all ranks are still alive."""
 
     def start(self, received: Received, lost: Lost) -> None:
-        """Begin, in the event loop; the functions may be called in any thread."""
+        """Start the transport from the event loop. The callbacks may be called in any thread."""
 
     def send(self, rank: int, message: Buffer) -> None:
-        """Send a message, which must not be changed any more; one answer comes back."""
+        """Send a message, which must not be modified afterward. Each message gets one reply."""
 
     def forget(self, rank: int) -> None:
-        """Expect nothing more from a rank that is lost."""
+        """Stop expecting replies from a lost rank."""
 
     def close(self) -> None:
-        """Tell the ranks to end, and wait until they know."""
+        """Send the stop message to all workers and wait until it is delivered."""
 
 
 class MpiTransport:
-    """To the other ranks; one whose messages cannot be sent or received is lost."""
+    """A `Transport` to other ranks. A rank is considered lost after an MPI error."""
 
     def __init__(self, connections: list[RankConnection]) -> None:
-        self.ranks = [one.rank for one in connections]
-        self._connections = {one.rank: one for one in connections}
+        self.ranks = [link.rank for link in connections]
+        self._connections = {link.rank: link for link in connections}
         self._closing = False
 
     def start(self, received: Received, lost: Lost) -> None:
-        """See `Transport`."""
         self._received, self._lost = received, lost
         self._loop = asyncio.get_running_loop()
-        for one in self._connections.values():
-            if one.wakes:
-                self._loop.add_reader(one, self._on_wake, one)
+        for link in self._connections.values():
+            if link.wakes:
+                self._loop.add_reader(link, self._on_wake, link)
 
     def send(self, rank: int, message: Buffer) -> None:
-        """See `Transport`."""
         connection = self._connections.get(rank)
         if connection is None or self._closing:
             return
@@ -209,7 +202,7 @@ class MpiTransport:
             self._look_later(connection)
 
     def _look_later(self, connection: RankConnection) -> None:
-        """Find what wakes nobody: answers of other nodes, and that a rank is lost."""
+        """Schedule a poll, for events without a wake-up: remote replies and lost ranks."""
         self._stop_timer(connection)
         delay = max(TICK, connection.patience)
         connection.timer = self._loop.call_later(delay, self._look, connection)
@@ -219,7 +212,7 @@ class MpiTransport:
             connection.timer.cancel()
 
     def _receive(self, connection: RankConnection) -> bool:
-        """Take the answers that have come; returns whether there is more to wait for."""
+        """Deliver the replies that have arrived; return whether more work is outstanding."""
         try:
             while connection.unanswered and (message := connection.receive()) is not None:
                 connection.unanswered -= 1
@@ -235,7 +228,6 @@ class MpiTransport:
         self._lost(rank)
 
     def forget(self, rank: int) -> None:
-        """See `Transport`."""
         connection = self._connections.pop(rank, None)
         if connection is not None:
             self._stop_timer(connection)
@@ -243,25 +235,24 @@ class MpiTransport:
 
     @property
     def whole(self) -> bool:
-        """See `Transport`."""
         return len(self._connections) == len(self.ranks)
 
     def close(self) -> None:
-        """See `Transport`. What the ranks still compute is received, and given to nobody."""
+        """Stop the workers. Replies to outstanding batches are received and discarded."""
         self._closing = True
         waiting = list(self._connections.values())
         stop = pack(Head(Kind.STOP, 0, 0, rows=len(self.ranks) - len(waiting)))
-        for one in waiting:
-            self._stop_timer(one)
-            self._loop.remove_reader(one)
+        for link in waiting:
+            self._stop_timer(link)
+            self._loop.remove_reader(link)
             with suppress(mpi.load().Exception):  # `_receive` finds out
-                one.send(stop)
-        while waiting := [one for one in waiting if self._receive(one)]:
+                link.send(stop)
+        while waiting := [link for link in waiting if self._receive(link)]:
             time.sleep(TICK)
 
 
 class ThreadTransport:
-    """To a thread of this process, where there is one rank."""
+    """A `Transport` to a worker thread, for a server with a single rank."""
 
     def __init__(self, context: Context) -> None:
         self.ranks = [0]
@@ -271,20 +262,17 @@ class ThreadTransport:
         self._thread = threading.Thread(target=self._run, name="worker", daemon=True)
 
     def start(self, received: Received, lost: Lost) -> None:
-        """See `Transport`."""
         self._received = received
         self._thread.start()
 
     def send(self, rank: int, message: Buffer) -> None:
-        """See `Transport`."""
         self._messages.put(message)
 
     def forget(self, rank: int) -> None:
-        """Nothing comes from a thread that hangs."""
+        """Mark the worker thread as hung, so that `close` does not wait for it."""
         self.whole = False
 
     def close(self) -> None:
-        """See `Transport`."""
         self._messages.put(pack(Head(Kind.STOP, 0, 0)))
         if self.whole:
             self._thread.join()
@@ -297,14 +285,11 @@ class ThreadTransport:
 def answer_messages(
     context: Context, connection: RankConnection, group: ModelGroup | None = None
 ) -> bool:
-    """Answer the messages of rank 0 until it says to stop; on the other ranks.
+    """Run a worker's loop until rank 0 sends STOP; return whether all ranks are still alive.
 
     Args:
-        connection: The one to rank 0.
+        connection: The connection to rank 0.
         group: See `WorkerRank`.
-
-    Returns:
-        Whether all ranks are still there, as rank 0 says.
     """
     worker = WorkerRank(context, group)
     while True:

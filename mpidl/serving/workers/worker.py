@@ -1,4 +1,4 @@
-"""A rank that computes: answers one message after the other."""
+"""A worker rank: loads models, runs batches and generates text on request from rank 0."""
 
 from __future__ import annotations
 
@@ -47,28 +47,31 @@ from mpidl.task import FieldSpec
 
 
 def settle() -> None:
-    """Collect what is garbage now, and look no more at what is left until this is called again."""
+    """Collect garbage, then freeze the surviving objects until the next call.
+
+    A full collection otherwise scans every object, which stalls a loaded server for 40 ms each
+    time.
+    """
     gc.unfreeze()
     gc.collect()
     gc.freeze()
 
 
-SECONDS = 5e-3  # of a step, at least one pass: other models of the rank wait as long
+SECONDS = 5e-3  # length of a step (at least one pass); the rank's other models wait meanwhile
 
 
 class TextWriter:
-    """What a rank writes with one model.
+    """Generates sequences with one language model, using continuous batching.
 
     Args:
-        predictor: A language model.
         cache_tokens: See `ModelSettings`.
         cache: See `ModelSettings`.
 
     Attributes:
-        context: Tokens of the longest text.
+        context: The context length in tokens.
 
     Raises:
-        ConfigError: The model writes no texts, or the cache cannot hold one.
+        ConfigError: The model cannot generate text, or the KV cache is too small for one sequence.
     """
 
     def __init__(
@@ -81,7 +84,7 @@ class TextWriter:
         self.context = self._engine.length
 
     def reset(self) -> None:
-        """Forget all texts."""
+        """Drop all sequences and create a new engine."""
         self._engine = Engine(
             self._predictor.model,
             blocks=self._blocks,
@@ -90,7 +93,7 @@ class TextWriter:
             on_error=self._fail,
         )
         self._failed: list[tuple[int, str]] = []
-        self._texts: dict[int, int] = {}  # number in the engine -> of the text
+        self._texts: dict[int, int] = {}  # id in the engine -> id of the sequence
         self._numbers: dict[int, int] = {}  # and back
 
     def _start(self, start: TextStart) -> None:
@@ -119,10 +122,7 @@ class TextWriter:
         return number
 
     def step(self, step: TextStep) -> TextProgress:
-        """Go on with all texts for `SECONDS`.
-
-        Args:
-            step: Who joins and leaves before.
+        """Add and cancel the sequences in `step`, then decode for about `SECONDS`.
 
         Raises:
             MpidlError: The engine itself failed and dropped all sequences. The failure of a single
@@ -162,10 +162,10 @@ class TextWriter:
 
 
 def open_texts(predictor: Predictor, cache_tokens: int, cache: CacheKind) -> TextWriter | None:
-    """The texts of a model; None: it writes none.
+    """Return a `TextWriter`, or None if the model cannot generate text.
 
     Raises:
-        ConfigError: The cache is too small.
+        ConfigError: The KV cache is too small.
     """
     if not predictor.task.gives_tokens:
         return None
@@ -174,13 +174,13 @@ def open_texts(predictor: Predictor, cache_tokens: int, cache: CacheKind) -> Tex
     except ConfigError as error:
         if error.where == "blocks":
             raise
-        return None  # a model of tokens that computes nothing one after another
+        return None  # a token model that does not support autoregressive decoding
 
 
 def alone(context: Context) -> Context:
-    """A context of this rank only, for what is collective otherwise: ranks open models one by one.
+    """Return a single-rank context, so that each rank can load models independently.
 
-    Cores and threads stay those of the job.
+    The job's core and thread settings are kept.
     """
     return replace(context, comm=mpi.load().COMM_SELF, rank=0, size=1, node=0, nodes=1)
 
@@ -191,14 +191,14 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
 
 
 class ServedModel:
-    """An opened model.
+    """A model loaded on a worker.
 
     Attributes:
-        about: Its inputs and outputs.
-        texts: What it writes, if it is a model of texts.
+        about: The description that is sent to rank 0.
+        texts: The text generator, or None unless this is a language model.
 
     Raises:
-        MpidlError: The run cannot be opened, or has no such outputs.
+        MpidlError: The model cannot be served, or lacks a requested output.
     """
 
     def __init__(self, load: Load, predictor: Predictor) -> None:
@@ -238,7 +238,7 @@ class ServedModel:
             msgspec.json.encode(predictor.spec).decode(),
             model_eos_tokens(predictor.config.model),
         )
-        self._columns(  # memory of the largest batch is there before the first request
+        self._columns(  # allocate the largest batch's memory before the first request
             {n: np.zeros((load.max_batch_size, *a.shape[1:]), a.dtype) for n, a in zeros.items()}
         )
 
@@ -246,10 +246,7 @@ class ServedModel:
         return compute(self.outputs, Passed(self.predictor, arrays))
 
     def run(self, inputs: Sequence[NDArray[Any]]) -> tuple[list[NDArray[Any]], int]:
-        """The outputs of a batch, and the nanoseconds of computing.
-
-        Args:
-            inputs: (rows, ...) for each of `about.inputs`.
+        """Run a batch of one (rows, ...) array per input; return the outputs and the nanoseconds.
 
         Raises:
             DataError: An output is not finite, or does not have the shape in `about`.
@@ -288,10 +285,10 @@ def _check_finite(name: str, array: NDArray[Any]) -> None:
 
 
 class WorkerRank:
-    """The models of a rank.
+    """Holds a worker's models and handles its messages.
 
     Args:
-        group: The ranks that help this one, where models are too large for one; None: it is alone.
+        group: The model-parallel group that this rank leads, or None.
     """
 
     def __init__(self, context: Context, group: ModelGroup | None = None) -> None:
@@ -300,10 +297,7 @@ class WorkerRank:
         self._models: dict[int, ServedModel] = {}
 
     def answer(self, message: Buffer) -> Buffer | None:
-        """The answer to a message; None: the rank is to end.
-
-        An error becomes an answer: the rank goes on.
-        """
+        """Return the reply to a message, or None for STOP. Errors become FAILED replies."""
         head, body = unpack(message)
         if head.kind == Kind.STOP:
             if self._group is not None:
@@ -342,7 +336,7 @@ class WorkerRank:
         start = time.perf_counter_ns()
         texts = self._models[done.handle].texts
         if texts is None:
-            raise DataError("the model writes no texts")
+            raise DataError("the model does not generate text")
         stepped = texts.step(step)
         return pack_object(done._replace(infer=time.perf_counter_ns() - start), stepped)
 

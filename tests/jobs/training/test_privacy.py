@@ -75,4 +75,4 @@ def test_a_run_keeps_to_its_epsilon_over_a_resume(
     spent = [record["epsilon"] for record in records if record["kind"] == "step"]
     assert len(spent) == 3 * STEPS and spent == sorted(spent) and spent[-1] <= 8
     assert not np.array_equal(first, newest(run_folder).buffers["parameters"])  # secret noise
-    assert "another way" in run("privacy.noise=0.1", flag="--resume", status=1)[1]
+    assert "different settings" in run("privacy.noise=0.1", flag="--resume", status=1)[1]

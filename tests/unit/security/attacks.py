@@ -145,7 +145,7 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
     "a submitter ranks": (
         lambda site: list(site.submit_issuer().chain),
         "job-rank",
-        "issuer's own",
+        "only be used to issue",
     ),
     "an issuer's constraints": (
         lambda site: by_root(site, more=[(CA, True)]),
@@ -183,12 +183,12 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
         "login",
         "unknown extension",
     ),
-    "no name": (
+    "valid mpidl name": (
         lambda site: by_root(site, drop=[x509.SubjectAlternativeName]),
         "login",
-        "no name",
+        "valid mpidl name",
     ),
-    "two names": (lambda site: by_root(site, more=[(BOTH, False)]), "login", "no name"),
+    "two names": (lambda site: by_root(site, more=[(BOTH, False)]), "login", "valid mpidl name"),
     "names that differ": (
         lambda site: by_root(site, subject=Name(SITE, "person", "ada").distinguished),
         "login",
@@ -203,7 +203,7 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
     "a name of the wrong form": (
         lambda site: by_root(site, Name(SITE, "person", "../ada")),
         "login",
-        "no name",
+        "valid mpidl name",
     ),
     "a person who ranks": (
         lambda site: by_root(site, purposes=["job-rank"]),

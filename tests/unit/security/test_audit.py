@@ -164,7 +164,7 @@ ATTACKS: dict[str, tuple[Any, int, str]] = {
     "repeated": (
         lambda lines: lines.insert(5, lines[4]),
         6,
-        "4 .*again",
+        "4 .*repeated",
     ),
     "truncated": (
         lambda lines: lines.__delitem__(slice(7, None)),
@@ -204,9 +204,9 @@ def test_forged_heads(folder: Path) -> None:
     good = path.read_bytes()
     lines = good.splitlines(keepends=True)
     for forged, line, term in [
-        ([lines[0], lines[2]], 0, "head 2 .*follow"),
-        ([lines[1], lines[0], lines[2]], 0, "head 1 .*follow"),
-        ((folder / "b.heads.jsonl").read_bytes().splitlines(True), 0, "head 1 .*follow"),
+        ([lines[0], lines[2]], 0, "head 2 .*chain"),
+        ([lines[1], lines[0], lines[2]], 0, "head 1 .*chain"),
+        ((folder / "b.heads.jsonl").read_bytes().splitlines(True), 0, "head 1 .*chain"),
         ([b"{}\n"], 0, "head 1 .*bundle"),
         ([], 0, "signed head"),
         (lines[:2], 9, "3 .*not signed"),

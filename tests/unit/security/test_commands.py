@@ -202,7 +202,7 @@ WRONG = [
     (("issue", "--person", "ada"), "keys already"),
     (("issue", "--person", "eve", "--no-passphrase"), "always encrypted"),
     (("issue", "--person", "eve", "--by", "ada"), "--by"),
-    (("issue", "--person", "eve", "--lifetime", "9999d"), "lifetime of"),
+    (("issue", "--person", "eve", "--lifetime", "9999d"), "valid lifetime"),
     (("issue", "--person", "../eve"), "'../eve'"),
     (("issue", "--job", "x"), "a submitter"),
     (("issue", "--job", "x", "--by", "bob"), "to submit"),
@@ -233,7 +233,7 @@ def test_nothing_is_made_before_its_arguments_are_checked(empty: Path, mpidl: Ru
     mpidl("keys", "init", "lab.example.org")
     mpidl("keys", "request", "--node", "n1", "--no-passphrase", "--out", empty / "asked")
     command = ["keys", "issue", "--request", empty / "asked", "--out"]
-    assert "no folder" in mpidl(*command, empty / "asked", status=1)["error"]
+    assert "not a folder" in mpidl(*command, empty / "asked", status=1)["error"]
     mpidl(*command, empty / "answer")
 
 

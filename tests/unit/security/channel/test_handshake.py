@@ -172,7 +172,7 @@ def test_a_hello_of_another_show_is_no_use() -> None:
 def test_a_rank_cannot_be_another_one_with_the_same_hello() -> None:
     ranks = greet()
     hellos = [ranks[0].hello, edited(ranks[0].hello, rank=1), ranks[2].hello]
-    with pytest.raises(SecurityError, match="fresh number"):
+    with pytest.raises(SecurityError, match="nonce"):
         ranks[0].sign(hellos)
 
 

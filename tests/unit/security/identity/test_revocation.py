@@ -231,7 +231,7 @@ def test_a_number_that_cannot_be_kept_is_an_error(
         raise OSError(errno.EROFS, "read-only")
 
     monkeypatch.setattr(revocation, "write_private", fail)
-    with raises(SecurityError, match="kept", file=tmp_path / "seen.json"):
+    with raises(SecurityError, match="rollback", file=tmp_path / "seen.json"):
         Seen(tmp_path / "seen.json", "root").check("revoked", 1, "file")
 
 

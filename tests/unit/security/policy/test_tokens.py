@@ -109,7 +109,7 @@ def test_it_is_short_lived(site: Site, lifetime: timedelta) -> None:
     ],
 )
 def test_impossible_tokens_are_not_made(site: Site, change: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match="such token"):
+    with pytest.raises(ConfigError, match="token claims"):
         token(site, **change)
 
 

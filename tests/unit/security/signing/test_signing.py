@@ -99,7 +99,7 @@ def test_what_differs_is_named(model: Path, signer: Signer, trusted: TrustedSign
         "sub-z",
     }
     (model / "sub" / "x").write_bytes(b"1")
-    with raises(SecurityError, match="not there", file=model / "sub" / "x"):
+    with raises(SecurityError, match="was added", file=model / "sub" / "x"):
         signing.verify(model, trusted)
     (model / "sub" / "x").rename(model / "sub" / "deep" / "empty2")
     (model / "sub" / "deep" / "empty2").unlink()
@@ -203,9 +203,9 @@ def test_payloads_are_checked_after_their_signature(tmp_path: Path, signer: Sign
     for change, words in [
         (lambda t: t["predicate"]["resources"].append(t["predicate"]["resources"][0]), "twice"),
         (lambda t: t["predicate"]["resources"][0].update(digest="0" * 64), "digests"),
-        (lambda t: t.update(predicateType="other"), "no statement"),
-        (lambda t: t["predicate"]["serialization"].update(hash_type="md5"), "no statement"),
-        (lambda t: t["predicate"]["serialization"].update(shard_size=0), "no statement"),
+        (lambda t: t.update(predicateType="other"), "v1.0 statement"),
+        (lambda t: t["predicate"]["serialization"].update(hash_type="md5"), "v1.0 statement"),
+        (lambda t: t["predicate"]["serialization"].update(shard_size=0), "v1.0 statement"),
     ]:
         changed = json.loads(json.dumps(tree))
         change(changed)
@@ -251,7 +251,7 @@ def test_commands(
     assert main(["verify", str(model)]) == 1
     assert "security.trusted is" in capsys.readouterr().err
     site.write_text("trusted = []\n")
-    with pytest.raises(MpidlError, match="one section"):
+    with pytest.raises(MpidlError, match="only the section"):
         from mpidl.storage.settings import site_security
 
         site_security()

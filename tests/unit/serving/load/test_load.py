@@ -166,7 +166,7 @@ def test_ports_of_protocols(tmp_path: Path) -> None:
     "text", ["", "https://a:1", "a:b", "a:99999", "http://a/path", ":80", "[", "ftp://a"]
 )
 def test_no_addresses(text: str) -> None:
-    with pytest.raises(MpidlError, match="no address"):
+    with pytest.raises(MpidlError, match="server address"):
         read_address(text, "rest")
 
 
@@ -381,7 +381,7 @@ def test_a_missing_or_unknown_host_is_rejected(
         raise socket.gaierror(socket.EAI_NONAME, "lookup failed")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
-    for arguments, term in ([], "no address"), (["nobody.invalid:80"], "lookup failed"):
+    for arguments, term in ([], "server address"), (["nobody.invalid:80"], "lookup failed"):
         assert main(["bench", "serve", *arguments]) == 1
         assert term in capsys.readouterr().err
 
