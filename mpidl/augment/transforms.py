@@ -1,4 +1,4 @@
-"""Augmentations of input values: color jitter, Gaussian noise and cutout."""
+"""Single-sample augmentations: patch, crop, roll, rotate, flip, color jitter, noise and cutout."""
 
 from __future__ import annotations
 

@@ -100,9 +100,9 @@ def _check_data(place: str) -> Manifest:
     for shard in manifest.shards:
         if not Path(place, shard.file).is_file():
             raise DataError(
-                "a file of the data set is missing",
+                "a file of the dataset is missing",
                 file=Path(place, shard.file),
-                remedy="copy it again from where the data set was made",
+                remedy="copy it again from the original dataset",
             )
     return manifest
 

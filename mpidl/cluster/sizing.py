@@ -1,4 +1,4 @@
-"""Chooses default resources (ranks, cores, GPUs, time) for a job."""
+"""Options of `mpidl submit`: hyperparameter sweeps, and default resources for a job."""
 
 from __future__ import annotations
 

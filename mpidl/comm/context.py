@@ -115,8 +115,8 @@ def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kin
     world = MPI.Group.Translate_ranks(comm.Get_group(), missing, MPI.COMM_WORLD.Get_group())
     part = size < MPI.COMM_WORLD.Get_size()
     names = [
-        f"{one} (rank {there} of the job)" if part else str(one)
-        for one, there in zip(missing[:NAMED], world[:NAMED], strict=True)
+        f"{rank} (rank {world_rank} of the job)" if part else str(rank)
+        for rank, world_rank in zip(missing[:NAMED], world[:NAMED], strict=True)
     ]
     more = f" and {len(missing) - NAMED} others" if len(missing) > NAMED else ""
     who = f"rank{'s' * (len(missing) > 1)} {', '.join(names)}{more} of {size}"
@@ -169,7 +169,7 @@ class Context:
     Attributes:
         comm: A private clone of the communicator mpidl was started with.
         rank: Rank of this process in `comm`.
-        local_rank: Rank of this process among those of its node.
+        local_rank: Index of this process among the ranks on its node.
         local_size: Number of ranks on this node.
         node: Index of this rank's node.
         threads: Number of BLAS and kernel threads of this rank.

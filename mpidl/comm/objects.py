@@ -142,28 +142,12 @@ def allgather(
     """
     packed = pack(value)
     lengths = np.empty(comm.Get_size(), np.int64)
-    local = np.frombuffer(packed, np.uint8)
     with recorded(comm, "allgather"):
         comm.Allgather(np.array([len(packed)], np.int64), lengths)
-        parts = _gather_bytes(comm, local, [_checked(length, limit) for length in lengths])
-    return [unpack(part, kind) for part in parts]
-
-
-def _gather_bytes(
-    comm: MPITypes.Intracomm, local: NDArray[np.uint8], counts: list[int]
-) -> list[NDArray[np.uint8]]:
-    """All-gather byte arrays of lengths `counts`, in messages of at most `STEP` bytes."""
-    if sum(counts) <= STEP:
-        raw = np.empty(sum(counts), np.uint8)
-        comm.Allgatherv(local, [raw, counts])
-        ends = np.cumsum(counts)
-        return [raw[end - count : end] for end, count in zip(ends, counts, strict=True)]
-    rank = comm.Get_rank()
-    parts = [local if r == rank else np.empty(n, np.uint8) for r, n in enumerate(counts)]
-    for root, part in enumerate(parts):
-        for start in range(0, part.size, STEP):
-            comm.Bcast(part[start : start + STEP], root=root)
-    return parts
+        counts = [_checked(length, limit) for length in lengths]
+        raw = _join(comm, np.frombuffer(packed, np.uint8), counts)
+    ends = np.cumsum(counts)
+    return [unpack(raw[end - count : end], kind) for end, count in zip(ends, counts, strict=True)]
 
 
 def join_arrays(comm: MPITypes.Intracomm, arrays: dict[str, NDArray[Any]]) -> None:

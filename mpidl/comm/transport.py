@@ -1,4 +1,4 @@
-"""Makes device buffers accessible to MPI, and orders communication on CUDA streams.
+"""Makes device buffers accessible to MPI, and overlaps communication using streams and a thread.
 
 Host memory is passed directly. Device memory is passed directly to a GPU-aware MPI, and is
 otherwise staged through pinned host memory. Each caller takes its own staging buffer from CuPy's

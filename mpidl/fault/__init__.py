@@ -1,4 +1,4 @@
-"""Fault tolerance, fault injection, and post-mortem diagnosis of failed jobs."""
+"""Fault tolerance and its `[fault]` settings, fault injection, and diagnosis of failed jobs."""
 
 from __future__ import annotations
 

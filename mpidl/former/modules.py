@@ -48,9 +48,7 @@ MOVED_IN_THIRD: Table = (
     ("mpidl.cli", "mpidl.cli", "renew_root>key_actions"),
     ("mpidl.data.formats", "mpidl.data.series", "series>windows"),
     ("mpidl.train", "mpidl.report", "runs"),
-    ("mpidl.comm", "mpidl.comm.device", "transport"),
-    ("mpidl.comm", "mpidl.comm.monitoring", "activity journal losses phases"),
-    ("mpidl.comm", "mpidl.comm.startup", "binding launcher own_environment"),
+    ("mpidl.comm", "mpidl.comm", "own_environment>context"),
     ("mpidl.data", "mpidl.data.order", "drawing loader members poisson sampler strata training"),
     (
         "mpidl.data",

@@ -59,7 +59,7 @@ mpidl.cluster.mpirun mpidl.cluster.script
 mpidl.cluster.probe.folders mpidl.cluster.probe.facts
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
 mpidl.cluster.probe.measure mpidl.cluster.probe.job
-mpidl.cluster.probe.node mpidl.cluster.probe.facts
+mpidl.cluster.probe.node mpidl.cluster.probe.job
 mpidl.cluster.probe.versions mpidl.cluster.probe.advice
 mpidl.cluster.sweep mpidl.cluster.sizing
 mpidl.collectives.algorithms.hierarchical mpidl.collectives.algorithms

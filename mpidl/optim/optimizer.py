@@ -1,4 +1,4 @@
-"""The optimizer base class, and reductions over sharded parameters."""
+"""The optimizer base class, reductions over sharded parameters, and resumable run state."""
 
 from __future__ import annotations
 

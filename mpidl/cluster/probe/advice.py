@@ -1,4 +1,4 @@
-"""Turns a compute node report into findings and advice. All functions are pure."""
+"""Turns a compute node report into findings and advice, including known library defects."""
 
 from __future__ import annotations
 

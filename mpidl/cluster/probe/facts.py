@@ -1,4 +1,4 @@
-"""Inspects file systems: type, free space, lock support and Lustre striping."""
+"""Schema of the probe job's report, and the file system inspection that it contains."""
 
 from __future__ import annotations
 
