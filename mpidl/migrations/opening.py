@@ -76,7 +76,7 @@ def open_tree(
         otherwise: Text to append to that exception's remedy.
 
     Raises:
-        MpidlError: Of class `error`, if the version is unknown or newer than this release.
+        MpidlError: The version is unknown or newer than this release. The class is `error`.
         msgspec.ValidationError: `tree` does not match the schema of its declared version.
     """
     version: Any = tree.get("version")

@@ -42,8 +42,8 @@ def test_a_fault_is_read(text: str, fault: tuple[object, ...]) -> None:
         ("kill:1x3", "factor"),
         ("slow:1", "factor"),
         ("slow:1x1", "factor"),
-        ("kill:1@step=x", "understood"),
-        ("kill:-1", "understood"),
+        ("kill:1@step=x", "invalid"),
+        ("kill:-1", "invalid"),
     ],
 )
 def test_what_cannot_be_said_is_refused(text: str, message: str) -> None:
