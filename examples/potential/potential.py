@@ -24,7 +24,8 @@ class Potential(nn.Module):
         position = position.detach().requires_grad_()
         target, source = edges.T
         distance = (position[target] - position[source]).norm(dim=1, keepdim=True)
-        basis = torch.exp(-50 * (distance - self.centers) ** 2)
+        exponent = -50 * (distance - self.centers) ** 2
+        basis = exponent.clamp(min=-20).exp()  # subnormal numbers are slow on CPUs
         envelope = (torch.cos(torch.pi * distance / CUTOFF) + 1) / 2
         features = self.embedding(element)
         for edge_filter, update in zip(self.filters, self.updates, strict=True):
