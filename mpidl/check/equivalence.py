@@ -187,6 +187,9 @@ class Equivalence:
         if not self._is_repeatable:
             cause = Cause.of("unseeded")
             return replace(finding, cause=cause.text, remedy=cause.remedy)
+        is_whole = self._facts.is_custom and compare == self._compare_with_pytorch
+        if is_whole and (term := self._split_dependence):  # no setting helps on several ranks
+            return replace(finding, cause=term.text, remedy=term.remedy)
         candidates = list(list_experiments(self._config, self._trials.context.size))
         for size in range(1, len(candidates) + 1):
             for chosen in combinations(candidates, size):

@@ -174,7 +174,7 @@ def _name_data(args: InitCommand) -> dict[str, Any]:
     for name in (*train, *map(str, held_out.values())):
         if not is_custom_dataset(name):
             load_manifest(name)
-    names = {split: str(folder) for split, folder in held_out.items()}
+    names = {str(split): str(folder) for split, folder in held_out.items()}
     return {"train": train if len(train) > 1 else train[0], **names}
 
 

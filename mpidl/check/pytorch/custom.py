@@ -52,7 +52,8 @@ class PlainSteps(PlainTraining):
             ]
             for batch in islice(read_batches(parts), steps)
         ]
-        source, self._whole = BatchSource(config, parts.data.train), []
+        source = BatchSource(config, parts.data.train)
+        self._whole: list[list[MicroBatch]] = []
         for number, micro_batches in enumerate(self._batches):
             samples = np.concatenate([samples for _, _, samples in micro_batches])
             batch = source.take(samples, seed=config.train.seed, epoch=self.position(number).epoch)

@@ -14,7 +14,6 @@ import msgspec
 import numpy as np
 import torch
 
-from mpidl import step
 from mpidl.check.pytorch.counterparts import OPTIMIZERS, make_optimizer
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host
 from mpidl.check.steps import StepInput, TakenStep, Tensors, add_phase, find_module_layer
@@ -23,10 +22,11 @@ from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.optimizers.bound import SEED_KEY
 from mpidl.nn.torch.optimizers.forms import read_optimizers
 from mpidl.optim import ParameterGroup
+from mpidl.step import StepContext, activate
 from mpidl.train.assemble import Parts
 from mpidl.train.step.custom.evaluation import describe_run
 
-Objective = Callable[[step.StepContext], Any]  # the loss of a global batch; None skips the phase
+Objective = Callable[[StepContext], Any]  # the loss of a global batch; None skips the phase
 
 
 class PlainTraining(ABC):
@@ -73,7 +73,7 @@ class PlainTraining(ABC):
         """Compute the gradients of a loss."""
         loss.backward()
 
-    def position(self, number: int) -> step.StepContext:
+    def position(self, number: int) -> StepContext:
         """Return the position of a step in the run."""
         epoch, batch = divmod(number, self._position.epoch_steps)
         return replace(self._position, step=number, epoch=epoch, batch=batch)
@@ -82,7 +82,7 @@ class PlainTraining(ABC):
         """Return fresh optimizers for a new module, given all parameters by name."""
         if not self._layer.has_optimizers:
             return _SettingsUpdates(self._config, self._groups, named, self._layer.name)
-        with step.activate(self._position), self._seeded(self._config.train.seed, 0, SEED_KEY, 0):
+        with activate(self._position), self._seeded(self._config.train.seed, 0, SEED_KEY, 0):
             return _ModuleUpdates(module.configure_optimizers())
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
@@ -143,9 +143,7 @@ class _Phase:
         self.loss: float | None = None
         self.first: Tensors = {}
 
-    def take(
-        self, position: step.StepContext, updates: _Updates, config: Config, seeded: Any
-    ) -> None:
+    def take(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
         loss, is_finite = self._evaluate(position, config.optim.clip_norm)
         if loss is None:
             return
@@ -163,7 +161,7 @@ class _Phase:
             with seeded(config.train.seed, position.step, SEED_KEY, position.phase):
                 updates.step(position.phase, closure)
 
-    def _evaluate(self, position: step.StepContext, clip_norm: float) -> tuple[Any, bool]:
+    def _evaluate(self, position: StepContext, clip_norm: float) -> tuple[Any, bool]:
         """Compute the loss and its clipped gradients, and return whether these are finite."""
         for parameter in self._named.values():
             parameter.grad = None
@@ -202,7 +200,7 @@ class _Updates(ABC):
     def step(self, phase: int, closure: Callable[[], Any]) -> None:
         """Update the parameters of a phase, whose gradients have been computed."""
 
-    def finish(self, position: step.StepContext, updated: set[int]) -> None:
+    def finish(self, position: StepContext, updated: set[int]) -> None:
         """End a step in which the phases `updated` were not skipped."""
 
 
@@ -261,7 +259,7 @@ class _ModuleUpdates(_Updates):
             **({"closure": closure} if "closure" in inspect.signature(method).parameters else {})
         )
 
-    def finish(self, position: step.StepContext, updated: set[int]) -> None:
+    def finish(self, position: StepContext, updated: set[int]) -> None:
         is_last = position.batch + 1 == position.epoch_steps
         for config in self._schedulers:
             if config.interval == "step":

@@ -15,6 +15,7 @@ import mpidl
 from mpidl.assembly.custom.batches import BatchSource
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
+from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.custom.data import evaluate_custom, open_batches
@@ -129,7 +130,7 @@ class CustomPredictionJob(PredictionJob):
         about: dict[str, Any] = {
             "backend": predictor.ops.name,
             "checkpoint": predictor.digest,
-            "data": source.reader.digest,
+            "data": readers_of(source.reader)[0].digest,
             "outputs": list(steps.forms),
             "samples": samples,
             "version": mpidl.__version__,
