@@ -41,13 +41,13 @@ def check_gradients(
         batch: Number of samples.
         ops: The backend; by default the CPU.
         inputs: Inputs (n, *shape); by default normal random numbers. Integers have no gradient.
-        step: Step of the differences; choose a smaller one for deep networks with ReLU, which have
-            many kinks.
+        step: Finite-difference step. Use a smaller step for deep ReLU networks, which have many
+            kinks.
         rtol: Relative tolerance of the derivatives.
         atol: Absolute tolerance of the derivatives.
 
     Raises:
-        GradientError: A gradient is wrong; names the tensor.
+        GradientError: A gradient is wrong. The message names the tensor.
     """
     from mpidl.backend.numpy_ops import NumpyOps
 
@@ -66,7 +66,7 @@ def check_gradients(
             if not abs(numeric - slope) <= atol + rtol * max(abs(numeric), abs(slope)):
                 raise GradientError(
                     f"the gradient of {name or 'the input'} is {slope:.10g} along a direction, "
-                    f"but the loss changes by {numeric:.10g}"
+                    f"but finite differences give {numeric:.10g}"
                 )
 
 
@@ -85,18 +85,18 @@ class _Check:
         self.weights = rng.standard_normal((len(x), *model.output_shape))
 
     def part(self, name: str) -> slice:
-        """Range of a parameter in the flat buffer."""
+        """Return the range of a parameter in the flat buffer."""
         slot = self.model.parameters.slots[name]
         return slice(slot.start, slot.stop)
 
     def directions(self, size: int) -> Iterator[Vector]:
-        """A random direction, and that of a random element."""
+        """Yield a random direction, and the unit vector of a random element."""
         single = np.zeros(size)
         single[self.rng.integers(size)] = 1
         yield from (self.rng.standard_normal(size), single)
 
     def gradients(self) -> tuple[Vector, Vector]:
-        """Gradients of the input and of the flat buffer, by the backward pass."""
+        """Return the input gradient and the flat parameter gradient from the backward pass."""
         ops, flat = self.ops, self.model.parameters
         flat.values[...] = ops.to_device(self.start)
         # a gradient that is not written shows as NaN
@@ -107,11 +107,11 @@ class _Check:
         return np.array(dx), ops.to_host(flat.gradients).copy()
 
     def difference(self, name: str | None, move: Vector) -> float:
-        """Half of the difference of the loss between both ends of a move.
+        """Return the central difference (loss(+move) - loss(-move)) / 2.
 
         Args:
-            name: The parameter that moves; None for the input.
-            move: Half of the move, (size,).
+            name: The parameter to perturb, or None for the input.
+            move: The perturbation, (size,).
         """
         losses = []
         for sign in (1, -1):

@@ -1,4 +1,4 @@
-"""Ready-made models and their registry."""
+"""The registry of built-in models, and the interface of model functions."""
 
 from __future__ import annotations
 
@@ -17,24 +17,25 @@ from mpidl.own.registry import OpenRegistry
 Shape = tuple[int, ...]
 # How samples (a, b) are read: as gray images (h, w), or as series (t, c); "any": unchanged
 Samples = Literal["image", "series", "any"]
-# How ranks divide the parameters of a layer, see mpidl.parallel.tensor: by outputs that stay apart
-# ("columns") for a layer that is divided by inputs ("rows"), or that each rank gets ("gathered");
-# "rows" of an embedding are tokens
+# Tensor-parallel sharding of a layer (see mpidl.parallel.tensor). "columns" shards the outputs and
+# feeds a layer that shards its inputs ("rows"); "gathered" shards the outputs and all-gathers them.
+# For an embedding, "rows" shards the vocabulary.
 Split = Literal["columns", "rows", "gathered", "heads", "whole"]
 
 
 class ModelFunction(Protocol):
-    """A model: takes the shape of a sample, the number of classes or channels, and options.
+    """A function that builds layers from the input shape, the number of outputs and options.
 
-    The options are its keyword-only arguments: their types have limits, and the docstring describes
-    them (`Args:`). `mpidl.registry.options_of` turns them into a section of settings.
+    The options are its keyword-only arguments. Their annotations define the valid range, and the
+    `Args:` section of the docstring describes them. `mpidl.registry.options_of` turns them into
+    settings.
 
     Attributes:
         samples: Kind of samples that the model takes.
-        sizes: Presets of options: "tiny", which a laptop trains in seconds, and "real", as in
-            papers.
-        split: How layers are divided among ranks whose names match a pattern ("*.dense1"), where
-            that is not to be found from the layers themselves.
+        sizes: Presets of options: "tiny" trains in seconds on a laptop, and "real" matches the
+            literature.
+        split: Tensor-parallel sharding rules by layer name pattern ("*.dense1"), for layers whose
+            sharding cannot be inferred.
     """
 
     samples: Samples
@@ -42,7 +43,7 @@ class ModelFunction(Protocol):
     split: Mapping[str, Split]
 
     def __call__(self, input_shape: Shape, outputs: int, /, **options: Any) -> list[Layer]:
-        """The layers."""
+        """Return the layers of the model."""
 
 
 def model(
@@ -57,8 +58,8 @@ def model(
     Args:
         samples: Kind of samples that the model takes.
         tiny: Options of the tiny preset.
-        real: Options of the real preset; by default the defaults.
-        split: See `ModelFunction`.
+        real: Options of the real preset. Defaults to the function's defaults.
+        split: Tensor-parallel sharding rules by layer name pattern; see `ModelFunction`.
     """
 
     def describe(function: Callable[..., list[Layer]]) -> ModelFunction:
@@ -105,14 +106,14 @@ def build_layers(
 
     Raises:
         ConfigError: The model, the preset or an option is unknown, or an option is out of range.
-        ShapeError: The model does not accept such samples.
+        ShapeError: The model does not accept samples of this shape.
     """
     MODELS.check(name)
     given = dict(options)
     size = given.pop("size", "")
     sizes = MODELS[name].sizes
     if size and size not in sizes:
-        what = f"model.size is {size!r}: there is no such size of {name!r}"
+        what = f"model.size is {size!r}, but {name!r} has no such size"
         raise ConfigError(what, where="", setting="model.size", remedy=nearest(str(size), sizes))
     tree = {**sizes[size], **given} if size else given
     read = asdict(MODELS.options(name).read(tree, Place(("model",))))

@@ -1,4 +1,4 @@
-"""A language model with experts."""
+"""The built-in architectures: MLP, CNN, ResNet, U-Net, FNO, LSTM and transformers."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def _body(inner: int, outer: int, stride: int, norm: Norm, *, bottleneck: bool) 
 def _stage(
     inner: int, blocks: int, stride: int, channels: int, norm: Norm, *, bottleneck: bool
 ) -> list[Layer]:
-    """Residual blocks of one resolution; at most the first has a projection shortcut.
+    """Build the residual blocks of one resolution. Only the first may have a projection shortcut.
 
     Args:
         inner: Channels of the 3x3 convolutions.
@@ -134,7 +134,7 @@ def resnet(
     """Residual network as in torchvision, with channels last.
 
     Args:
-        depth: Number of layers with weights; from 50 on the blocks are bottlenecks.
+        depth: Number of layers with weights. Depths of 50 and more use bottleneck blocks.
         width: Channels of the first stage.
         stem: "imagenet" (7x7 with stride 2 and pooling), "small" (3x3), or "auto" by image size.
         synchronized: Synchronize batch norm over the ranks.
@@ -176,8 +176,8 @@ def unet(
     For regression of fields, or for segmentation with a cross-entropy at every pixel.
 
     Args:
-        channels: Channels of the levels, each of half the resolution of the one before: height and
-            width must be divisible by 2^(levels - 1).
+        channels: Channels of each level. Each level halves the resolution, so height and width must
+            be divisible by 2^(levels - 1).
         groups: Groups of the group norms; must divide all channels.
 
     Raises:
@@ -221,15 +221,16 @@ def fno(
         width: Channels of the blocks.
         modes: Fourier modes kept per axis; at most half of its size.
         depth: Number of blocks.
-        coordinates: The net also gets the coordinates of each point, from 0 to 1 along each axis:
-            else it does not know where the edges of a field are. New runs begin with true.
+        coordinates: Append the coordinates of each point (0 to 1 along each axis) as input
+            channels, so that the model can locate boundaries. New runs default to true.
 
     Raises:
-        ShapeError: Samples are no such fields.
+        ShapeError: The samples are not 1-D or 2-D fields.
     """
     if len(input_shape) not in (2, 3):
         raise ShapeError(
-            f"takes fields (size, channels) or (height, width, channels), but samples have the "
+            "the model takes fields (size, channels) or (height, width, channels), but samples "
+            "have the "
             f"shape {input_shape}",
             where="model.name = 'fno'",
             setting="model.name",
@@ -265,7 +266,8 @@ def lstm(
         units: Size of the state.
         depth: Number of LSTM layers.
         embedding: Size of the token embeddings.
-        sequences: Return an output for every step; by default for tokens, but not for series.
+        sequences: Return an output for every step. Defaults to true for tokens and false for
+            series.
         dropout: Dropout rate of the output of each LSTM layer.
     """
     tokens = len(input_shape) == 1
@@ -280,7 +282,7 @@ def lstm(
 def _blocks(
     width: int, depth: int, heads: int, *, causal: bool, gelu: str, dropout: float, recompute: bool
 ) -> list[Layer]:
-    """Pre-norm blocks (Xiong et al., 2020): attention, then a feed-forward network, each residual.
+    """Build pre-norm transformer blocks (Xiong et al., 2020).
 
     The feed-forward network is four times wider.
     """
@@ -319,7 +321,7 @@ def gpt(  # noqa: PLR0913 (the keyword arguments are the settings of [model])
         heads: Number of attention heads; must divide the width.
         dropout: Dropout rate of attention and feed-forward outputs.
         recompute: Recompute activations in the backward pass to save memory.
-        tied: The output layer uses the token embeddings, as GPT-2 does, and has no weights itself.
+        tied: Weight tying: the output layer shares the token embedding matrix, as in GPT-2.
         context: Context length for generation, if it exceeds the window of the training data.
             Pretrained weights set it.
         eos_token_id: End-of-text tokens, at which generation stops. Pretrained weights set them.
@@ -391,15 +393,16 @@ def gpt_moe(
     chosen: Positive = 2,
     capacity: Annotated[float, Meta(ge=1, le=64)] = 1.25,
 ) -> list[Layer]:
-    """GPT-2 with experts: every second feed-forward network is a mixture (Lepikhin et al., 2021).
+    """GPT-2 with a mixture of experts in every second block (Lepikhin et al., 2021).
 
     Args:
         width: Size of the token embeddings.
         depth: Number of blocks.
         heads: Number of attention heads; must divide the width.
-        experts: Feed-forward networks of a mixture.
-        chosen: How many of them each token passes.
-        capacity: Tokens that an expert takes in training, as a multiple of its equal share.
+        experts: Number of experts in each mixture.
+        chosen: Number of experts per token (top-k routing).
+        capacity: Capacity factor: an expert's token limit in training, as a multiple of an even
+            share.
     """
     layers: list[Layer] = [Embedding(outputs, width, positions=True)]
     for block in range(depth):

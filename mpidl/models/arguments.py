@@ -1,4 +1,4 @@
-"""Models that take several fields of a data set apart, by the names of their arguments."""
+"""Matching of dataset fields to the arguments of a model with several inputs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from mpidl.errors import ConfigError
 
-FIELDS = "fields"  # the first argument of a function of layers that takes them
+FIELDS = "fields"  # name of the first argument of a model function that takes separate fields
 
 
 class FieldShapes(dict[str, tuple[int, ...]]):
@@ -27,11 +27,11 @@ class FieldShapes(dict[str, tuple[int, ...]]):
 
 @dataclass(frozen=True)
 class FieldArguments:
-    """What a model takes of a data set.
+    """The input arguments of a model that takes several fields.
 
     Attributes:
-        names: Names of its arguments; none: it takes a dictionary of fields.
-        optional: Names of arguments that have defaults.
+        names: Names of the arguments. Empty if the model takes a dictionary of fields.
+        optional: Names of the arguments that have defaults.
     """
 
     names: tuple[str, ...] = ()
@@ -39,33 +39,35 @@ class FieldArguments:
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> Self | None:
-        """What a class or function says; None: the model takes one array."""
+        """Inspect a module class or model function. Return None if it takes one array."""
         first = next(iter(inspect.signature(function).parameters), "")
         if not inspect.isclass(function) and first == FIELDS:
             return cls()
-        made = function if inspect.isclass(function) else _hints(function).get("return")
-        forward = getattr(made, "forward", None)
+        module_class = function if inspect.isclass(function) else _hints(function).get("return")
+        forward = getattr(module_class, "forward", None)
         if forward is None:
             return None
-        taken = [
-            one
-            for one in list(inspect.signature(forward).parameters.values())[1:]
-            if one.kind in (one.POSITIONAL_OR_KEYWORD, one.POSITIONAL_ONLY)
+        positional = [
+            parameter
+            for parameter in list(inspect.signature(forward).parameters.values())[1:]
+            if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.POSITIONAL_ONLY)
         ]
-        optional = frozenset(one.name for one in taken if one.default is not one.empty)
-        if len(taken) - len(optional) > 1:
-            return cls(tuple(one.name for one in taken), optional)
-        kind = _hints(forward).get(taken[0].name) if taken else None
+        optional = frozenset(
+            parameter.name for parameter in positional if parameter.default is not parameter.empty
+        )
+        if len(positional) - len(optional) > 1:
+            return cls(tuple(parameter.name for parameter in positional), optional)
+        kind = _hints(forward).get(positional[0].name) if positional else None
         return cls() if (typing.get_origin(kind) or kind) in (dict, Mapping) else None
 
     def choose(
         self, features: Sequence[str], wanted: str | tuple[str, ...] | None
     ) -> tuple[str, ...]:
-        """The fields that the model gets.
+        """Return the names of the fields that the model receives.
 
         Args:
-            features: Those of the data set that are inputs.
-            wanted: What the configuration names, if it does.
+            features: The input fields of the dataset.
+            wanted: The value of `data.feature`, if it is set.
         """
         if wanted:
             return (wanted,) if isinstance(wanted, str) else wanted
@@ -74,13 +76,13 @@ class FieldArguments:
         return tuple(name for name in self.names if name not in self.optional or name in features)
 
     def match(self, fields: Sequence[str], where: str) -> tuple[str, ...]:
-        """The argument for each field: that of its name; where none has one, in their order.
+        """Return the argument for each field: by name, or by position if no name matches.
 
         Args:
             fields: Names of the fields that the model gets.
 
         Raises:
-            ConfigError: Some field has no argument, or an argument no field.
+            ConfigError: A field has no argument, or a required argument has no field.
         """
         if not self.names:
             return ()
@@ -93,7 +95,8 @@ class FieldArguments:
             f"forward takes {', '.join(self.names)}, but the fields are {', '.join(fields)}",
             where=where,
             setting="data.feature",
-            remedy="name the arguments as the fields, or list the fields in data.feature in the "
+            remedy="rename the arguments to match the fields, or list the fields in data.feature "
+            "in the "
             "order of the arguments",
         )
 

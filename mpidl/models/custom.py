@@ -1,8 +1,8 @@
-"""Models of a user's own: `model.name = "net.py:Net"`.
+"""User-defined models, such as `model.name = "net.py:Net"`.
 
-`Net` is a PyTorch module, or a function that returns layers or such a module. Its arguments are
-options of the section `[model]`. What it does not get from there it is given where it asks for it:
-`input_shape` and `outputs`, as our models do.
+`Net` is a PyTorch module class, or a function that returns layers or a module. Its arguments become
+options of the `[model]` section. Arguments named `input_shape` and `outputs` are filled in from the
+dataset unless they are set.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
 
 
 class ModuleOptions(OwnOptions, frozen=True):
-    """Options of every PyTorch module.
+    """Options that apply to every PyTorch module.
 
     Attributes:
-        synchronized: Let its batch norms take their statistics over the batches of all ranks.
-        compile: Compile it by torch.compile, which needs a C++ compiler: a minute at the beginning
-            for faster steps.
-        kernels: What computes it: "pytorch" (the default), "mpidl" for layers of ours that do the
-            same, or "auto" for these where every operation has a counterpart.
+        synchronized: Use synchronized batch norm, with statistics over the batches of all ranks.
+        compile: Compile the module with torch.compile. This needs a C++ compiler and adds about a
+            minute at start-up in exchange for faster steps.
+        kernels: How the module runs: "pytorch" (the default), "mpidl" to convert it to equivalent
+            mpidl layers, or "auto" to convert it if every operation is supported.
     """
 
     synchronized: bool | msgspec.UnsetType = msgspec.UNSET
@@ -66,7 +66,7 @@ class ModuleOptions(OwnOptions, frozen=True):
 
 
 def _make_disposable(make: Callable[[], Any]) -> Any:
-    """Call a model function without using up random numbers, or the memory of a whole module."""
+    """Call a model function without consuming random numbers or a full module's memory."""
     if "torch" not in sys.modules:
         return make()
     from mpidl.nn.torch.device import PROCESSORS
@@ -89,7 +89,7 @@ def _call_for_layers(make: Callable[[], Any]) -> list[Layer] | None:
 
 
 class OwnModel:
-    """A model function as `mpidl.models.ModelFunction` describes them.
+    """Adapts a user's module class or function to the `ModelFunction` interface.
 
     Args:
         code: Source of the function or module.
@@ -97,9 +97,9 @@ class OwnModel:
     Attributes:
         samples: Kind of samples that the model takes.
         sizes: Presets of options.
-        split: How ranks divide layers.
-        Options: What can be set.
-        arguments: How it takes several fields; None: as one array.
+        split: Tensor-parallel sharding rules.
+        Options: The settings derived from the signature.
+        arguments: The arguments of a model with several inputs, or None if it takes one array.
     """
 
     def __init__(self, code: Code, function: Callable[..., Any]) -> None:
@@ -114,36 +114,41 @@ class OwnModel:
         self.Options = make_options(function, GIVEN, taken, code.name, ModuleOptions)
 
     def _positional(self) -> list[str]:
-        """Arguments of a function as ours: shape and outputs come first, options by keyword."""
-        found = inspect.signature(self.function).parameters.values()
-        if inspect.isclass(self.function) or not any(p.kind is p.KEYWORD_ONLY for p in found):
+        """Return the first two argument names if the signature is (shape, outputs, *, ...)."""
+        parameters = inspect.signature(self.function).parameters.values()
+        if inspect.isclass(self.function) or not any(p.kind is p.KEYWORD_ONLY for p in parameters):
             return []
-        first = [p.name for p in found if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+        first = [
+            p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
+        ]
         return first if len(first) == 2 else []
 
     def __call__(
         self, input_shape: Shape | Mapping[str, Shape], outputs: int, /, **options: Any
     ) -> list[Layer]:
-        """The layers.
+        """Build the layers of the model.
 
         Args:
-            input_shape: Shape of a sample, or shapes of the fields that the model takes apart.
+            input_shape: Shape of a sample, or the shape of each field for a model with several
+                inputs.
             outputs: Number of classes, or of channels of the output.
             options: Arguments of the class or function.
 
         Raises:
-            ConfigError: The code fails, or returns something else.
+            ConfigError: The user's code fails or does not return a model.
         """
         fields = input_shape if isinstance(input_shape, Mapping) else {}
         if self.arguments is not None and not fields:
             raise ConfigError(
-                "takes several fields, whose shapes only a data set has",
+                "the model takes several fields, so a dataset is needed to determine their shapes",
                 where=self.code.name,
                 setting="model.name",
-                remedy="give the TOML file of a run, as to 'mpidl plan'",
+                remedy="pass the TOML file of a run, as for 'mpidl plan'",
             )
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
-        own = {key: given.pop(key) for key in MODULE if key in given and key not in self._names}
+        settings = {
+            key: given.pop(key) for key in MODULE if key in given and key not in self._names
+        }
         shape = dict(fields) if fields else tuple(input_shape)
         data = {"input_shape": shape, "outputs": outputs}
         first = data.values() if self._positional() else ()
@@ -155,14 +160,14 @@ class OwnModel:
         if not inspect.isclass(self.function):
             layers = _call_for_layers(make)
             if layers is not None:
-                self._refuse_unused(own)
+                self._reject_module_options(settings)
                 return layers
-        return self._as_layers(make, shape, fields, own)
+        return self._as_layers(make, shape, fields, settings)
 
     def has_step(self, options: Mapping[str, Any], method: str = "training_step") -> bool:
-        """Return whether the model is a module with this method; a function is called for it.
+        """Return whether the model is a module that defines `method`.
 
-        A function that needs the shape of a sample cannot make such a module.
+        A model function is called to find out. If it needs the input shape, the result is False.
         """
         if inspect.isclass(self.function):
             return defines(self.function, method)
@@ -175,7 +180,7 @@ class OwnModel:
         """Return the layer of a module with `training_step`.
 
         Raises:
-            ConfigError: The code makes something else, or an option does not apply.
+            ConfigError: The code does not return such a module, or an option does not apply.
         """
         torch = load_extra("torch", f"the model {self.code.name!r}")
         from mpidl.nn.torch.step.layer import StepModule
@@ -200,7 +205,7 @@ class OwnModel:
         return layer
 
     def _without_data(self, options: Mapping[str, Any]) -> tuple[Callable[[], Any], dict[str, Any]]:
-        """Return the call of the function with its own options, and the options of modules."""
+        """Return a constructor bound to its options, and the `ModuleOptions` that are set."""
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         settings = {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
         return lambda: self._run(lambda: self.function(**given)), settings
@@ -214,10 +219,11 @@ class OwnModel:
     def _error(self, what: str, setting: str, remedy: str) -> ConfigError:
         return ConfigError(what, where=self.code.name, setting=setting, remedy=remedy)
 
-    def _refuse_unused(self, own: Mapping[str, Any]) -> None:
-        for name in own:
+    def _reject_module_options(self, settings: Mapping[str, Any]) -> None:
+        for name in settings:
             raise ConfigError(
-                f"model.{name} is an option of PyTorch modules, but the model is one of layers",
+                f"model.{name} applies only to PyTorch modules, but the model consists of mpidl "
+                "layers",
                 where=self.code.name,
                 setting=f"model.{name}",
                 remedy="remove it, or make it an argument of the function",
@@ -235,53 +241,64 @@ class OwnModel:
 
                 cause += "".join(describe_failure(error).partition("\nTraceback")[1:])
             raise ConfigError(
-                f"cannot be made: {cause}",
+                f"the model cannot be constructed: {cause}",
                 where=self.code.name,
                 setting="model.name",
                 remedy="check its options in [model], and its code",
             ) from error
 
     def _as_layers(
-        self, make: Callable[[], Any], shape: Any, fields: Mapping[str, Shape], own: dict[str, Any]
+        self,
+        make: Callable[[], Any],
+        shape: Any,
+        fields: Mapping[str, Shape],
+        settings: dict[str, Any],
     ) -> list[Layer]:
-        """A module as a layer, or our layers in its place: as `model.kernels` says."""
-        kernels = own.pop("kernels", "pytorch")
+        """Wrap the module in a layer or convert it to mpidl layers, per `model.kernels`."""
+        kernels = settings.pop("kernels", "pytorch")
         if "pytorch" in (kernels, _stored_kernels.get()):
-            return [self._as_layer(make, fields, own)]
+            return [self._as_layer(make, fields, settings)]
         load_extra("torch", f"the model {self.code.name!r}")
         try:
-            layers = self._counterpart(make, shape, fields, own)
+            layers = self._convert(make, shape, fields, settings)
             layers[0].remark = "the model computes with the kernels of mpidl"
             return layers
         except MpidlError as error:
             if kernels == "mpidl":
                 raise
-            layer = self._as_layer(make, fields, own)
+            layer = self._as_layer(make, fields, settings)
             layer.remark = f"the model computes in PyTorch: {error.where}: {error.what}"
             return [layer]
 
-    def _counterpart(
-        self, make: Callable[[], Any], shape: Any, fields: Mapping[str, Shape], own: dict[str, Any]
+    def _convert(
+        self,
+        make: Callable[[], Any],
+        shape: Any,
+        fields: Mapping[str, Shape],
+        settings: dict[str, Any],
     ) -> list[Layer]:
-        """Our layers in place of a module."""
+        """Convert the module to equivalent mpidl layers."""
         from mpidl.nn.torch.convert.factory import OwnCounterpart
 
-        if own.get("compile"):
+        if settings.get("compile"):
             remedy = 'set model.kernels = "pytorch"'
             raise ConfigError(
-                "model.compile is set", where=self.code.name, setting="model.compile", remedy=remedy
+                "model.compile cannot be used with mpidl's kernels",
+                where=self.code.name,
+                setting="model.compile",
+                remedy=remedy,
             )
         if fields:
             shape = (sum(map(math.prod, fields.values())),)
-        how = {
-            "synchronized": own.get("synchronized", True),
+        keywords = {
+            "synchronized": settings.get("synchronized", True),
             "arguments": self._arguments_for(fields),
             "check": not _stored_kernels.get(),
         }
-        return OwnCounterpart(make, shape, self.code.name, **how).make_layers()
+        return OwnCounterpart(make, shape, self.code.name, **keywords).make_layers()
 
     def _arguments_for(self, fields: Mapping[str, Shape]) -> Any:
-        """How the module takes a batch of these fields; None: as one tensor."""
+        """Return the mapping of fields to module arguments, or None for one tensor."""
         from mpidl.nn.torch.arguments import Arguments
 
         if self.arguments is None:
@@ -290,23 +307,23 @@ class OwnModel:
         return Arguments(dict(fields), names, getattr(fields, "dtypes", {}))
 
     def _as_layer(
-        self, make: Callable[[], Any], fields: Mapping[str, Shape], own: Mapping[str, Any]
+        self, make: Callable[[], Any], fields: Mapping[str, Shape], settings: Mapping[str, Any]
     ) -> Layer:
         torch = load_extra("torch", f"the model {self.code.name!r}")
 
         def make_module() -> Any:
-            found = make()
-            if not isinstance(found, torch.nn.Module):
-                kind = type(found).__name__
+            module = make()
+            if not isinstance(module, torch.nn.Module):
+                kind = type(module).__name__
                 raise ConfigError(
-                    f"is not a model: it returns {kind}",
+                    f"expected a module or a list of layers, but the code returns {kind}",
                     where=self.code.name,
                     setting="model.name",
                     remedy="name a torch.nn.Module, or a function that returns one or a list of "
                     "layers",
                 )
-            return found
+            return module
 
         from mpidl.nn.torch.module import TorchModule
 
-        return TorchModule(make_module, self.code.name, self._arguments_for(fields), **own)
+        return TorchModule(make_module, self.code.name, self._arguments_for(fields), **settings)

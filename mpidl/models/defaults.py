@@ -1,7 +1,7 @@
-"""Options of models that came with a later release than the model itself.
+"""Defaults of model options that were added in a later release than the model.
 
-Files of the releases before do not have them, and mean what the model was then. So a file that
-has a model of that kind leaves them out, and earlier releases read it.
+Files of earlier releases lack these options and imply the old behavior. New files omit an option
+that has its old value, so that earlier releases can still read them.
 """
 
 from __future__ import annotations
@@ -9,33 +9,29 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-# Model -> its options since 0.3.0, with the values that it had before
+# The options that each model gained in 0.3.0 or later, with the values that match the old behavior
 ADDED: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": False},
     "gpt": {"context": 0, "eos_token_id": ()},
 }
 
 
-# What runs begin with where their files do not say it; programs that build models keep the former
+# Defaults for new runs. Programs that call a model function directly keep the old defaults.
 BEGUN: Mapping[str, Mapping[str, Any]] = {"fno": {"coordinates": True}}
 
 
 def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
-    """The section [model] of a run, with what new runs begin with."""
+    """Return the [model] section with the defaults for new runs filled in."""
     return {**BEGUN.get(str(model.get("name")), {}), **model}
 
 
 def add_former_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
-    """The section [model] of a file, with all options that make the model what it was.
-
-    Args:
-        model: The section, of any release.
-    """
+    """Return a stored [model] section with absent options set to their old values."""
     return {**ADDED.get(str(model.get("name")), {}), **model}
 
 
 def shorten(model: Mapping[str, Any]) -> dict[str, Any]:
-    """The section [model] for a file: the opposite of `add_former_defaults`."""
+    """Return the [model] section for storing; the inverse of `add_former_defaults`."""
     added = ADDED.get(str(model.get("name")), {})
     return {
         key: value

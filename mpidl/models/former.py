@@ -1,4 +1,4 @@
-"""Models as earlier releases made them (see `mpidl.former`)."""
+"""Deprecated model functions of earlier releases."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ _OPTIONS = {"synchronised": "synchronized"}
 def layers_of(
     name: str, input_shape: tuple[int, ...], classes: int, options: Mapping[str, Any]
 ) -> list[Layer]:
-    """`build_layers`, with former names of options."""
+    """Call `build_layers`, accepting deprecated option names."""
     known = {_OPTIONS.get(key, key): value for key, value in options.items()}
     return build_layers(name, input_shape, classes, known)

@@ -17,7 +17,7 @@ class Row:
         name: Name of the layer.
         output: Shape of an output sample.
         flops: Floating-point operations of the forward pass per sample.
-        activation_bytes: Memory per sample until the backward pass.
+        activation_bytes: Activation memory per sample that is kept for the backward pass.
     """
 
     name: str
@@ -28,7 +28,7 @@ class Row:
 
 
 def summarize(model: Model) -> Iterator[Row]:
-    """One row per layer of the model; nested layers are counted with the layer around them."""
+    """Yield one row per top-level layer; nested layers count toward their container."""
     shape = model.input_shape
     for layer in model.layers:
         output = layer.output_shape(shape)
@@ -49,18 +49,18 @@ def _count_parameters(model: Model, layer: Layer) -> int:
 
 @dataclass(frozen=True)
 class Totals:
-    """Sums over the layers of a model; see Row."""
+    """The sums of all `Row`s of a model."""
 
     parameters: int
     flops: float
     activation_bytes: int
 
     def training_flops(self, batch: int) -> float:
-        """Of forward and backward passes: the gradient of a product takes two products."""
+        """Return the FLOPs of forward and backward; backward costs twice the forward."""
         return 3 * self.flops * batch
 
     def memory(self, batch: int, states: int, itemsize: int = 4) -> int:
-        """Bytes needed for training: parameters, gradients, optimizer state, activations.
+        """Return the bytes of parameters, gradients, optimizer state and activations.
 
         Args:
             batch: Number of samples.
@@ -71,7 +71,7 @@ class Totals:
 
 
 def sum_rows(rows: list[Row]) -> Totals:
-    """Sums over the layers."""
+    """Sum the rows of all layers."""
     return Totals(
         sum(row.parameters for row in rows),
         sum(row.flops for row in rows),
@@ -80,13 +80,10 @@ def sum_rows(rows: list[Row]) -> Totals:
 
 
 def say_remarks(model: Model) -> None:
-    """Say what users should know of the layers.
-
-    Parameters that no output depends on, which are not trained, are named.
-    """
+    """Log the notes of the layers, and the parameters that are unused and therefore not trained."""
     for layer in model.walk():
         if layer.remark:
-            logger.info(f"{layer.remark}")
+            logger.info(layer.remark)
         if layer.unused:
             names = ", ".join(layer.unused[:5]) + (", ..." if len(layer.unused) > 5 else "")
             logger.info(f"no output depends on these parameters, which are not trained: {names}")

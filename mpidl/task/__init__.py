@@ -1,4 +1,4 @@
-"""Tasks: what a model is trained for."""
+"""Training tasks, such as classification and regression, with their targets and metrics."""
 
 from mpidl.former import provide_former_names
 from mpidl.task.base import Scored, Task, TaskData, regrid

@@ -1,8 +1,8 @@
 """The task interface.
 
-A task says what targets look like, which losses compare them with the outputs of a model, how good
-a model is, and what its predictions are. Trainer, evaluation, prediction, checkpoints and plots ask
-the task, and know no losses or metrics themselves.
+A task defines the targets, the applicable losses, the metrics and the format of predictions.
+Training, evaluation, prediction, checkpoints and plots query the task instead of handling
+particular losses or metrics.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
 
 @dataclass(frozen=True)
 class TaskData:
-    """A data set that a task looks at.
+    """The input and label fields of a dataset, from which a task derives its targets.
 
     Attributes:
-        layout: What a field (a, b) is, see `DataConfig`.
+        layout: Whether a 2-D field is an "image" or a "series"; see `DataConfig`.
+        where: Path of the dataset, for error messages.
     """
 
     features: Mapping[str, Field]
@@ -47,31 +48,32 @@ class TaskData:
 
 
 class Task(ABC):
-    """Base of tasks.
+    """Base class of tasks.
 
     Args:
-        options: The task's own settings, an instance of the class `Options`.
-        spec: What the model takes of a data set.
+        options: The settings of the task, an instance of its `Options` class.
+        spec: The inputs and targets that the model expects from a dataset.
 
     Attributes:
-        losses: Names of the losses that it can be trained with; the first is the default.
-        best: The metric that the best checkpoint is chosen by, or "loss".
-        maximize: Whether the best is the largest.
-        counts_correct: Whether training steps count correct samples.
-        needs_label: Whether the data must have a label.
-        draws: Whether an epoch trains on parts of samples, see `draw`.
-        gives_tokens: Whether inputs are tokens, (t,), which a model embeds.
-        divisible: Whether the model may be divided among ranks: samples pass through it once.
-        has_rows: Whether targets have the rows of a field, and metrics are sums over them (with
-            `Metric.join`): ranks can compare parts of samples.
-        leaves_out: Whether metrics leave out targets that are missing.
-        declares_metrics: Whether `metric_names` is complete before anything is evaluated.
+        losses: Names of the supported losses. The first is the default.
+        best: The metric that selects the best checkpoint, or "loss".
+        maximize: Whether larger values of `best` are better.
+        counts_correct: Whether training steps count correct predictions.
+        needs_label: Whether the dataset must have a label.
+        draws: Whether training uses random windows of the samples; see `draw`.
+        gives_tokens: Whether the inputs are token ids of shape (t,).
+        divisible: Whether model parallelism is supported, which requires a single forward pass per
+            sample.
+        has_rows: Whether ranks can evaluate spatial shards of a sample, because the metrics are
+            sums over the rows of a field (see `Metric.join`).
+        leaves_out: Whether the metrics ignore missing targets.
+        declares_metrics: Whether `metric_names` is complete before the first evaluation.
         maximized: The setting `task.maximize`.
-        soft: How outputs are compared with those of a teacher; None: they cannot be.
+        soft: The distillation loss, or None if the task does not support distillation.
     """
 
     class Options(Section, frozen=True):
-        """A task without options."""
+        """Base class of the options of a task."""
 
     losses: ClassVar[tuple[str, ...]]
     best: str = "loss"
@@ -90,9 +92,9 @@ class Task(ABC):
     def __init__(self, options: Any, spec: InputSpec) -> None:
         self.options = options
         self.spec = spec
-        self.dtype: np.dtype[Any] = np.dtype(np.float32)  # of the model, once it has inputs
+        self.dtype: np.dtype[Any] = np.dtype(np.float32)  # set to the model's dtype later
         self.metrics = self.make_metrics()
-        self._has_weights = False  # the last of the sums is then the denominator of the loss
+        self._has_weights = False  # if set, the last sum is the denominator of the loss
 
     # --- the data ---
     @classmethod
@@ -105,25 +107,24 @@ class Task(ABC):
     @classmethod
     @abstractmethod
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
-        """What the label fields of a data set are to this task.
+        """Derive the target specification from the label fields of a dataset.
 
         Args:
-            options: The task's own settings, an instance of the class `Options`.
+            options: The settings of the task, an instance of its `Options` class.
 
         Raises:
-            DataError: The labels are of no use for the task.
-            ConfigError: A setting does not fit them.
+            DataError: The labels are not valid for the task.
+            ConfigError: A setting conflicts with the labels.
         """
 
     def check(self, manifest: Manifest, where: str, *, needs_label: bool = True) -> None:
-        """Refuse a data set that does not have what the model takes.
+        """Check that a dataset has the fields that the model expects.
 
         Args:
-            manifest: The manifest of the data set.
-            needs_label: Whether it must have targets too.
+            needs_label: Also check the targets.
 
         Raises:
-            DataError: A field is missing or different.
+            DataError: A field is missing or differs from the training data.
         """
         for field in self.spec.features:
             field.check(manifest, where)
@@ -138,14 +139,10 @@ class Task(ABC):
 
     @abstractmethod
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        """Refuse a data set whose labels are not those that the model was trained for.
-
-        Raises:
-            DataError: They are not.
-        """
+        """Raise `DataError` if the labels of a dataset differ from the training labels."""
 
     def note_absent_classes(self, labels: Mapping[str, Field], note: Callable[[str], None]) -> None:
-        """Say which classes the training data have no sample of: a model cannot learn them.
+        """Report classes without any training sample, which the model cannot learn.
 
         Args:
             labels: The label fields of the training data.
@@ -166,49 +163,50 @@ class Task(ABC):
                 )
 
     def missing_in(self, fields: Mapping[str, Field]) -> dict[str, tuple[float, ...]]:
-        """What is put for missing values: targets may lack some that the training data have.
+        """Return the fill values for missing data, by field name.
 
-        Args:
-            fields: Name of each field of the data set -> the field.
+        The targets of this dataset may have missing values even if the training targets have none.
         """
-        found = dict(self.spec.missing)
-        names = [own.name for own in self.spec.target.fields if own.name in fields]
+        fill_values = dict(self.spec.missing)
+        names = [target.name for target in self.spec.target.fields if target.name in fields]
         if self.leaves_out:
-            found |= {name: fields[name].instead for name in names if fields[name].present < 1}
-        return found
+            fill_values |= {
+                name: fields[name].instead for name in names if fields[name].present < 1
+            }
+        return fill_values
 
     @property
     def extra_fields(self) -> list[str]:
-        """Fields that metrics read where the data set has them."""
+        """Additional fields that the metrics read if the dataset has them."""
         return []
 
     # --- the model ---
     @property
     def input_shape(self) -> Shape:
-        """Shape of a sample for the model."""
+        """The shape of one input sample of the model."""
         return self.spec.shape
 
     @property
     @abstractmethod
     def output_sizes(self) -> Sequence[int]:
-        """Numbers of outputs to build the model with, until one fits."""
+        """Candidate values of the model's `outputs` argument, tried in order until one fits."""
 
     @abstractmethod
     def fits(self, output_shape: Shape) -> bool:
-        """Whether the outputs of a model can be compared with the targets."""
+        """Return whether a model's output shape is compatible with the targets."""
 
     def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
-        """The error for a model that does not fit.
+        """Return the error for a model whose output shape is incompatible with the targets.
 
         Args:
-            output_shape: Shape of the outputs for a sample, of the last variant that was built.
+            output_shape: Output shape of one sample, for the last candidate that was built.
         """
         wanted = " or ".join(str((size,)) for size in self.output_sizes)
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but the task "
-            f"{self.spec.task!r} takes {wanted}",
+            f"{self.spec.task!r} expects {wanted}",
             setting="model",
-            remedy="choose another model or other options, or another task.name",
+            remedy="change the model or its options, or choose another task.name",
         )
 
     @property
@@ -217,19 +215,19 @@ class Task(ABC):
         return False
 
     def through_steps(self, model: Model) -> Forward:
-        """What samples pass through in training."""
+        """Return the model as training calls it; a task may wrap it."""
         return model
 
     def through_samples(self, model: Model) -> Forward:
-        """What samples pass through in evaluation and prediction."""
+        """Return the model as evaluation and prediction call it; a task may wrap it."""
         return model
 
     def loss_of_sample(self, loss: Loss) -> Loss:
-        """The loss of a sample, made of the chosen one."""
+        """Adapt the configured loss to the targets of this task."""
         return loss
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
-        """The loss for data that may have other gaps than those of training, see `evaluation`."""
+        """Adapt a loss to evaluation data, in which other targets may be missing."""
         self._has_weights = loss.has_weights
         return loss
 
@@ -237,43 +235,44 @@ class Task(ABC):
     def draw(
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
-        """What of some samples a step trains on: the same on any number of ranks.
+        """Select the part of each sample that a step trains on, independent of the number of ranks.
 
         Args:
-            samples: (n,) their numbers in the data set.
-            place: Numbers of the epoch and of the step in it: an epoch may have a sample twice.
+            samples: (n,) indices of the samples in the dataset.
+            place: (epoch, step within the epoch). The step distinguishes samples that occur twice
+                in an epoch.
         """
         return arrays
 
     @property
     def input_fields(self) -> Sequence[FieldSpec]:
-        """Normalizations of what `features` returns."""
+        """The specs, including normalization, of the arrays that `features` returns."""
         return self.spec.features
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
-        """The input fields of a batch, as they were stored."""
+        """Return the input fields of a batch as stored."""
         return [arrays[field.name] for field in self.spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
-        """Return the shape of the array that is made of `features`, for `through_steps`."""
+        """Return the shape of the training input that is assembled from `features`."""
         return (len(features[0]), *self.input_shape)
 
     @abstractmethod
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        """What the loss compares with: (n, ...) int64 classes or normalized values in `dtype`."""
+        """Return the targets (n, ...): int64 class indices, or normalized values in `dtype`."""
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
-        """The metrics of an evaluation."""
+        """Create the metrics for evaluation."""
         return []
 
     @property
     def metric_names(self) -> list[str]:
-        """Names of the metrics, besides the loss."""
+        """The names of the metrics, excluding the loss."""
         return list(self.evaluation(np.ones(self.sums)).metrics)
 
     def choose_best(self, metric: str) -> None:
-        """Let another metric, or "loss", say which checkpoint is the best."""
+        """Set the metric, or "loss", that selects the best checkpoint."""
         self.best, self.maximize = metric, self.is_larger_better(metric)
 
     def is_larger_better(self, metric: str) -> bool:
@@ -283,21 +282,20 @@ class Task(ABC):
         return metric in self.maximized
 
     def scored(self, outputs: NDArray[Any], result: LossResult, arrays: Arrays) -> Scored:
-        """A batch for the metrics.
+        """Combine the outputs of a batch with its targets, as input to the metrics.
 
         Args:
-            outputs: (n, ...) of the model, on the host.
-            result: Losses.
+            outputs: (n, ...) model outputs on the host.
         """
         return Scored(outputs.astype(np.float64), self.targets(arrays), result, arrays)
 
     @property
     def sums(self) -> int:
-        """Number of sums of all metrics, and of loss and samples."""
+        """The length of the accumulator: the loss, the sample count and the sums of all metrics."""
         return 2 + sum(metric.size for metric in self.metrics) + self._has_weights
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        """Add a batch.
+        """Accumulate the loss and the metrics of a batch.
 
         Args:
             sums: (self.sums,) float64, changed in place.
@@ -305,53 +303,55 @@ class Task(ABC):
         sums[:2] += scored.result.total, scored.count
         if self._has_weights:
             sums[-1] += scored.result.present
-        for metric, own in self._shared_out(sums):
-            metric.add(own, scored)
+        for metric, metric_sums in self._split_sums(sums):
+            metric.add(metric_sums, scored)
 
-    def _shared_out(self, sums: Sums) -> Iterator[tuple[Metric, Sums]]:
-        """The metrics, and a view of the sums of each."""
+    def _split_sums(self, sums: Sums) -> Iterator[tuple[Metric, Sums]]:
+        """Yield each metric with its view of the accumulator."""
         start = 2
         for metric in self.metrics:
             yield metric, sums[start : start + metric.size]
             start += metric.size
 
     def evaluation(self, sums: Sums) -> Evaluation:
-        """The result, from the sums over all ranks."""
+        """Compute the final loss and metrics from the sums over all ranks."""
         samples = int(sums[1])
-        share = math.prod(metric.present(own) for metric, own in self._shared_out(sums))
-        loss = float(sums[0] / share / sums[1]) if share else math.nan
+        valid_fraction = math.prod(
+            metric.present(metric_sums) for metric, metric_sums in self._split_sums(sums)
+        )
+        loss = float(sums[0] / valid_fraction / sums[1]) if valid_fraction else math.nan
         if self._has_weights:
             loss = float(sums[0] / sums[-1]) if sums[-1] else math.nan
         values: dict[str, float] = {}
         details: dict[str, Any] = {}
-        for metric, own in self._shared_out(sums):
-            values |= metric.values(own)
-            details |= metric.details(own)
+        for metric, metric_sums in self._split_sums(sums):
+            values |= metric.values(metric_sums)
+            details |= metric.details(metric_sums)
         return Evaluation(loss, samples, values, self.score(loss, values), details)
 
     def score(self, loss: float, metrics: Mapping[str, float]) -> float:
-        """What the best checkpoint has most of."""
+        """Return the score that selects the best checkpoint; larger is better."""
         value = metrics.get(self.best, loss)
         return value if self.maximize and self.best in metrics else -value
 
     @abstractmethod
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        """What is written for outputs: arrays (n, ...) by name.
+        """Convert model outputs to the predictions that are written: arrays (n, ...) by name.
 
         Args:
-            outputs: (n, ...) of the model, on the host.
+            outputs: (n, ...) model outputs on the host.
         """
 
 
 def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
-    """The task for samples whose fields have other heights, widths or lengths.
+    """Return the task for data whose fields have a different height, width or length.
 
     Args:
-        task: For the fields of the training data.
-        shapes: Name of each field of other data -> its shape.
+        task: The task of the training data.
+        shapes: Shape of each field of the new data, by name.
 
     Returns:
-        The same task where nothing differs, or more than the size.
+        A new task, or `task` itself if the shapes are equal or differ in more than the grid size.
     """
     spec = task.spec
     first = spec.features[0]
@@ -365,7 +365,9 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
             return field
         return replace(field, shape=(*new[:axes], *field.shape[axes:]))
 
-    features, labels = (tuple(map(resize, own)) for own in (spec.features, spec.target.fields))
+    features, labels = (
+        tuple(map(resize, fields)) for fields in (spec.features, spec.target.fields)
+    )
     if any(shapes.get(field.name) != field.shape for field in features):
         return task
     target = replace(spec.target, fields=labels)

@@ -1,4 +1,4 @@
-"""The section [task], and the choice of a task by the data."""
+"""The [task] settings, and the automatic selection of a task from the labels."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from mpidl.task.spec import InputSpec
 
 AUTO = "auto"
 
-# What a model is trained for: one line each.
 TASKS: Registry[type[Task]] = Registry(
     "task",
     "task.name",
@@ -36,19 +35,20 @@ TASKS: Registry[type[Task]] = Registry(
 
 
 class TaskConfig(Choice, frozen=True):
-    """What the model is trained for, with the task's own options in the same section.
+    """The training task. The options of the selected task go in the same section.
 
     Attributes:
-        name: "auto": the label decides. One class a sample: classification; real numbers:
-            regression; a class for each pixel of a field: segmentation; tokens without a label:
-            language_model; a module with `training_step`: custom.
-        distill: A trained model to learn from besides the targets, see docs/reference/models.md.
-        best: Validation metric that chooses `best.h5` and that `train.patience` goes by, or
-            "loss". "auto": that of the task (docs/reference/models.md), but the macro F1 in place
-            of the accuracy if the validation set has three times as many samples of one class as of
-            another. With a custom step: any term that the validation step returns.
-        maximize: The metrics of a custom step or a callback for which larger is better, in
-            `task.best` and `optim.plateau.metric`. By default "accuracy", "r2" and the like.
+        name: The task. "auto" infers it: classification for one class per sample, regression for
+            floating-point labels, segmentation for one class per pixel, language_model for tokens
+            without a label, and custom for a module with `training_step`.
+        distill: Knowledge distillation from a trained teacher model; see docs/reference/models.md.
+        best: Validation metric, or "loss", that selects `best.h5` and drives early stopping
+            (`train.patience`). "auto" uses the task's default (docs/reference/models.md), but
+            replaces accuracy with macro F1 if one class has three times as many validation samples
+            as another. With a custom step, any term that the validation step returns is allowed.
+        maximize: Metrics of a custom step or callback for which larger is better, when used in
+            `task.best` or `optim.plateau.metric`. By default, standard names such as "accuracy" and
+            "r2" are maximized.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS
@@ -60,7 +60,7 @@ class TaskConfig(Choice, frozen=True):
     maximize: tuple[str, ...] | None = None
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Choice.to_tree`, without `maximize` if it is not set."""
+        """Return the settings as a dictionary, omitting `maximize` if it is not set."""
         tree = super().to_tree()
         if self.maximize is None:
             tree.pop("maximize", None)
@@ -69,7 +69,7 @@ class TaskConfig(Choice, frozen=True):
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]
     ) -> tuple[str, Any]:
-        """Name and options of the task for a data set.
+        """Return the name and options of the task for a dataset.
 
         Args:
             loss: Name of the loss, or "auto".
@@ -80,7 +80,7 @@ class TaskConfig(Choice, frozen=True):
         return name, TASKS[name].Options()
 
     def create(self, spec: InputSpec) -> Task:
-        """The task of a run whose data have been looked at."""
+        """Create the task for the inspected training data."""
         options = self.options if self.name != AUTO else TASKS[spec.task].Options()
         task = TASKS[spec.task](options, spec)
         task.maximized = self.maximize
@@ -103,12 +103,12 @@ def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field
 
 
 def check_loss(task: str, loss: str) -> None:
-    """Refuse a loss that the task cannot be trained with."""
+    """Raise `ConfigError` if the task does not support the loss."""
     if loss != AUTO and not is_code(loss) and loss not in (TASKS[task].losses or [loss]):
         fitting = ", ".join(TASKS[task].losses)
         kind = "classes" if LOSSES[loss].targets == "classes" else "real values"
         raise ConfigError(
-            f"the loss {loss!r} compares {kind}: the task {task!r} takes {fitting}",
+            f"the loss {loss!r} compares {kind}, but the task {task!r} supports only {fitting}",
             setting="loss.name",
             remedy=f"choose one of {fitting}, or another task.name",
         )

@@ -1,4 +1,4 @@
-"""Segmentation: a class for each pixel of an image, or for each point of a field or series."""
+"""Tasks that predict classes: classification, multi-label classification and segmentation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mpidl.task.distill import SoftClasses, SoftLabels
 from mpidl.task.metrics import Accuracy, ConfusionMatrix, Metric, MultilabelF1, TopKAccuracy
 from mpidl.task.spec import OTHER_DATA, FieldSpec, Shape, TargetSpec
 
-COUNTED = 1000  # classes of a confusion matrix; more would be megabytes for each evaluation
+COUNTED = 1000  # maximum classes for a confusion matrix; more would take megabytes per evaluation
 
 
 class ClassTask(Task):
@@ -36,7 +36,6 @@ class ClassTask(Task):
 
     @property
     def classes(self) -> int:
-        """Number of classes."""
         return self.spec.target.classes or 0
 
     @property
@@ -49,7 +48,7 @@ class ClassTask(Task):
 
 
 class Classification(ClassTask):
-    """One class for each sample.
+    """Single-label classification: one class per sample.
 
     Outputs are logits (n, classes); predictions are probabilities and the most probable class.
     """
@@ -58,7 +57,7 @@ class Classification(ClassTask):
         """Options of classification.
 
         Attributes:
-            top_k: Also report how often the class is among the k most probable; 0: do not.
+            top_k: Also report top-k accuracy for this k. 0 disables it.
         """
 
         top_k: NotNegative = 0
@@ -77,10 +76,10 @@ class Classification(ClassTask):
         )
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        (own,) = self.spec.target.fields
-        label = manifest.fields.get(own.name)
+        (expected,) = self.spec.target.fields
+        label = manifest.fields.get(expected.name)
         if label is not None:
-            check_one_class(label, own.name, where)
+            check_one_class(label, expected.name, where)
         check_classes(self.spec.target, label, where)
 
     def fits(self, output_shape: Shape) -> bool:
@@ -99,52 +98,47 @@ class Classification(ClassTask):
 
 
 def softmax(logits: NDArray[Any]) -> NDArray[np.float32]:
-    """Probabilities along the last axis."""
+    """Return float32 probabilities along the last axis."""
     # classes first: NumPy reduces a short last axis ten times as slowly as a first one
     rows = logits.reshape(-1, logits.shape[-1])
     scores = rows.T.astype(np.float64, order="C")
     scores -= scores.max(axis=0)
     np.exp(scores, out=scores)
     scores /= scores.sum(axis=0)
-    shares: NDArray[np.float32] = scores.T.astype(np.float32, order="C")
-    return shares.reshape(logits.shape)
+    probabilities: NDArray[np.float32] = scores.T.astype(np.float32, order="C")
+    return probabilities.reshape(logits.shape)
 
 
 def is_real(field: Field) -> bool:
-    """Whether a field holds real numbers."""
     return np.dtype(field.dtype).kind == "f"
 
 
 def one_label(fields: Mapping[str, Field], task: str, where: str) -> tuple[str, Field]:
-    """The only label field.
-
-    Raises:
-        DataError: There are several.
-    """
+    """Return the name and field of the only label, or raise `DataError` if there are several."""
     if len(fields) != 1:
         raise DataError(
             f"the task {task!r} takes one label, not {len(fields)}: {', '.join(fields)}",
             file=where,
-            remedy="name one with data.label",
+            remedy="select one label with data.label",
         )
     return next(iter(fields.items()))
 
 
 def refuse_real_labels(field: Field, name: str, where: str) -> None:
-    """Refuse a label that holds no classes."""
+    """Raise `DataError` if a label is floating point instead of class indices."""
     if is_real(field):
         raise DataError(
             f"the label {name!r} holds real numbers ({field.dtype}), but cross_entropy compares "
             "classes",
             file=where,
             column=name,
-            remedy='for a regression set task.name = "regression"; for classes shard whole numbers '
-            "from 0, or words",
+            remedy='for a regression set task.name = "regression"; for classes, shard integers '
+            "from 0 or category names",
         )
 
 
 def check_one_class(field: Field, name: str, where: str) -> None:
-    """Refuse a label with more than one number for a sample."""
+    """Raise `DataError` if a label has more than one value per sample."""
     if math.prod(field.shape) != 1:
         raise DataError(
             f"the label {name!r} has the shape {field.shape}, but a classifier learns one class "
@@ -157,11 +151,7 @@ def check_one_class(field: Field, name: str, where: str) -> None:
 
 
 def count_classes(field: Field, name: str, where: str) -> int:
-    """The number of classes of a label.
-
-    Raises:
-        DataError: They were not counted.
-    """
+    """Return the number of classes of a label, or raise `DataError` if they were not counted."""
     if field.classes:
         return field.classes
     raise DataError(
@@ -175,35 +165,35 @@ def count_classes(field: Field, name: str, where: str) -> int:
 
 
 def check_classes(target: TargetSpec, label: Field | None, where: str) -> None:
-    """Refuse a label with classes that the model does not know."""
-    (own,) = target.fields
+    """Raise `DataError` if a label does not match the classes that the model was trained on."""
+    (expected,) = target.fields
     classes = target.classes or 0
-    single = label is not None and math.prod(label.shape) == math.prod(own.shape) == 1
-    if label is None or not (single or label.shape == own.shape) or is_real(label):
-        found = "no such field" if label is None else f"{label.dtype} of shape {label.shape}"
+    single = label is not None and math.prod(label.shape) == math.prod(expected.shape) == 1
+    if label is None or not (single or label.shape == expected.shape) or is_real(label):
+        actual = "no such field" if label is None else f"{label.dtype} of shape {label.shape}"
     elif (label.classes or 0) > classes:
-        found = str(label.classes)
+        actual = str(label.classes)
     else:
         _check_class_names(target, label, where)
         return
     raise DataError(
-        f"the model knows {classes} classes in {own.name!r}, the data set has {found}",
+        f"the model expects {classes} classes in {expected.name!r}, but the dataset has {actual}",
         file=where,
-        column=own.name,
+        column=expected.name,
         remedy=OTHER_DATA,
     )
 
 
 def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
-    """Words are numbered in each data set on its own."""
+    """Check that class names have the same indices; each dataset numbers them separately."""
     ours, theirs = target.class_names, label.class_names
     if not ours or not theirs or ours == theirs:
         return
     pairs = enumerate(zip_longest(ours, theirs, fillvalue=None))
-    number, (own, other) = next((i, pair) for i, pair in pairs if pair[0] != pair[1])
-    words = ["nothing" if name is None else repr(name) for name in (own, other)]
+    number, (trained, other) = next((i, pair) for i, pair in pairs if pair[0] != pair[1])
+    names = ["nothing" if name is None else repr(name) for name in (trained, other)]
     raise DataError(
-        f"class {number} of {target.names!r} is {words[1]} here, but {words[0]} in the training "
+        f"class {number} of {target.names!r} is {names[1]} here, but {names[0]} in the training "
         "data",
         file=where,
         remedy=OTHER_DATA,
@@ -211,7 +201,7 @@ def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
 
 
 class Multilabel(Task):
-    """Several labels of 0 or 1 for each sample; the fields of several names are joined.
+    """Multi-label classification: several binary labels per sample, from one or more fields.
 
     Outputs are logits (n, labels) of independent binary decisions.
     """
@@ -220,7 +210,7 @@ class Multilabel(Task):
         """Options of multilabel.
 
         Attributes:
-            threshold: Probability from which a label counts as predicted.
+            threshold: Probability above which a label is predicted as positive.
         """
 
         threshold: Fraction = 0.5
@@ -236,11 +226,12 @@ class Multilabel(Task):
         for name, field in data.labels.items():
             if field.present < 1:
                 raise DataError(
-                    f"the label {name!r} lacks values, which the task 'multilabel' needs",
+                    f"the label {name!r} has missing values, which the task 'multilabel' does not "
+                    "support",
                     file=where,
                     column=name,
                     remedy=MessageText(
-                        "leave out samples without all labels, and ",
+                        "remove the samples with missing labels, and ",
                         Phrase("shard_again", "shard the data again"),
                     ),
                 )
@@ -258,19 +249,18 @@ class Multilabel(Task):
         return TargetSpec(specs, shape=(count,))
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        for own in self.spec.target.fields:
-            own.check(manifest, where)
-            if (manifest.fields[own.name].classes or 2) > 2:
+        for expected in self.spec.target.fields:
+            expected.check(manifest, where)
+            if (manifest.fields[expected.name].classes or 2) > 2:
                 raise DataError(
-                    f"the label {own.name!r} holds other numbers than 0 and 1",
+                    f"the label {expected.name!r} has values other than 0 and 1",
                     file=where,
-                    column=own.name,
+                    column=expected.name,
                     remedy=OTHER_DATA,
                 )
 
     @property
     def labels(self) -> int:
-        """Number of labels."""
         return self.spec.target.shape[0]
 
     @property
@@ -286,8 +276,8 @@ class Multilabel(Task):
         return rows[0] if len(rows) == 1 else np.concatenate(rows, axis=1)
 
     def make_metrics(self) -> list[Metric]:
-        share = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
-        return [MultilabelF1(self.labels, math.log(share / (1 - share)))]
+        threshold = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
+        return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)))]
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         logits = outputs.reshape(len(outputs), self.labels).astype(np.float64)
@@ -299,7 +289,7 @@ class Multilabel(Task):
 
 
 class Segmentation(ClassTask):
-    """A class for each pixel.
+    """Semantic segmentation: one class per pixel, or per point of a field or series.
 
     Outputs are logits (n, ..., classes), targets classes (n, ...).
     """
@@ -308,10 +298,10 @@ class Segmentation(ClassTask):
         """Options of segmentation.
 
         Attributes:
-            ignore: Label of pixels that count neither in the loss nor in the metrics, for example
-                255; -1: there is none.
-            classes: Number of classes; 0: as in the data set. Needed beside `ignore`, which the
-                data set counts as a class.
+            ignore: Label value of pixels that the loss and the metrics ignore, for example 255. -1
+                disables it.
+            classes: Number of classes. 0 takes it from the dataset. Set it together with `ignore`,
+                because the dataset counts the ignored value as a class.
         """
 
         ignore: Annotated[int, Meta(ge=-1, le=1 << 20)] = -1
@@ -328,11 +318,11 @@ class Segmentation(ClassTask):
         classes = count_classes(field, name, where)
         if options.ignore == classes - 1 and not options.classes:
             raise ConfigError(
-                f"the masks {name!r} hold numbers up to {classes - 1}, which task.ignore leaves "
-                "out",
+                "task.classes must be set, because task.ignore is the largest value "
+                f"({classes - 1}) in the masks {name!r}",
                 file=where,
                 column=name,
-                remedy="set task.classes to the number of the other classes",
+                remedy="set task.classes to the number of classes, not counting the ignored value",
             )
         if options.classes > classes or 0 <= options.ignore < options.classes:
             raise ConfigError(
@@ -345,7 +335,7 @@ class Segmentation(ClassTask):
                 remedy="number the classes from 0, and ignore a larger number (for example 255)",
             )
         strays = set(range(options.classes, classes)) - {options.ignore, *field.absent}
-        if options.classes and field.absent and strays:  # without absent ones they may be unknown
+        if options.classes and field.absent and strays:  # empty `absent` may mean not recorded
             raise _stray(min(strays), options.classes, where)
         classes = options.classes or classes
         if not squeeze(field.shape):
@@ -359,8 +349,8 @@ class Segmentation(ClassTask):
         return TargetSpec((FieldSpec.of(name, field),), classes, field.class_names)
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        (own,) = self.spec.target.fields
-        label = manifest.fields.get(own.name)
+        (expected,) = self.spec.target.fields
+        label = manifest.fields.get(expected.name)
         if label is not None and self.options.classes:
             label = msgspec.structs.replace(label, classes=self.options.classes)
         check_classes(self.spec.target, label, where)
@@ -370,21 +360,21 @@ class Segmentation(ClassTask):
         return output_shape[-1:] == (self.classes,) and squeeze(output_shape[:-1]) == mask
 
     def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
-        (own,) = self.spec.target.fields
+        (masks,) = self.spec.target.fields
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but the masks "
-            f"{own.name!r} have the shape {own.shape} with {self.classes} classes",
+            f"{masks.name!r} have the shape {masks.shape} with {self.classes} classes",
             setting="model",
             remedy="choose a model with an output for each pixel (unet or fno)",
         )
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        found = arrays[self.spec.target.fields[0].name].astype(np.int64)
+        mask = arrays[self.spec.target.fields[0].name].astype(np.int64)
         if self.options.ignore >= 0:
-            found[found == self.options.ignore] = -1
-        if (highest := int(found.max(initial=-1))) >= self.classes:  # a GPU would read beyond a row
+            mask[mask == self.options.ignore] = -1
+        if (highest := int(mask.max(initial=-1))) >= self.classes:  # out of bounds on a GPU
             raise _stray(highest, self.classes, self.spec.target.names)
-        return found
+        return mask
 
     def loss_of_sample(self, loss: Loss) -> Loss:
         if isinstance(loss, CrossEntropy):
@@ -397,7 +387,7 @@ class Segmentation(ClassTask):
 
 def _stray(number: int, classes: int, where: str) -> DataError:
     return DataError(
-        f"masks hold the number {number}, which is neither one of the {classes} classes nor "
+        f"the masks contain the value {number}, which is neither one of the {classes} classes nor "
         "task.ignore",
         file=where,
         remedy=MessageText(

@@ -1,4 +1,4 @@
-"""Distillation: a model also learns from the outputs of a trained one, its teacher.
+"""Knowledge distillation: training a student model on the outputs of a trained teacher.
 
 Hinton, Vinyals and Dean, "Distilling the knowledge in a neural network", 2015.
 """
@@ -22,14 +22,14 @@ Shape = tuple[int, ...]
 
 
 class DistillConfig(Section, frozen=True):
-    """A trained model that this one learns from too.
+    """Knowledge distillation from a trained teacher model.
 
     Attributes:
-        run: Output folder of a run of the same task (its best checkpoint, else the latest), or a
-            checkpoint; "": there is no teacher.
-        temperature: Divides the logits of both models where they are compared: above 1 the teacher
-            also tells unlikely classes from impossible ones. A regression has none.
-        weight: Share of the teacher in the loss; the rest is that of the targets.
+        run: The teacher: a checkpoint, or the output folder of a run of the same task (its best
+            checkpoint, otherwise its latest). Empty disables distillation.
+        temperature: Softmax temperature that divides the logits of student and teacher. Values
+            above 1 give more weight to unlikely classes. Not used for regression.
+        weight: Weight of the distillation loss. The loss on the targets has weight 1 - weight.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = {
@@ -43,12 +43,12 @@ class DistillConfig(Section, frozen=True):
 
     @classmethod
     def unfold(cls, value: Any) -> Any:
-        """`distill = "runs/teacher"` names the run."""
+        """Expand the shorthand `distill = "runs/teacher"`."""
         return {"run": value} if isinstance(value, str) else value
 
 
 class SoftLoss(ABC):
-    """How far outputs are from those of a teacher; a mean over the samples of the global batch.
+    """Base class of losses between student and teacher outputs, averaged over the global batch.
 
     Args:
         temperature: Divisor of the logits of both models, see `DistillConfig`.
@@ -61,75 +61,78 @@ class SoftLoss(ABC):
 
     @abstractmethod
     def compare(self, outputs: Array, taught: Array, targets: Array, scale: float) -> LossResult:
-        """Loss and gradient of a micro-batch.
+        """Compute the loss and gradient of a micro-batch.
 
         Args:
-            outputs: (n, ...) of the model that learns.
-            taught: Outputs of the teacher, as many elements, in the dtype of losses.
-            targets: What the loss of the targets compares with.
-            scale: Factor of the gradient of the sum over the samples.
+            outputs: (n, ...) outputs of the student.
+            taught: Outputs of the teacher, of the same size, in the dtype of losses.
+            targets: The ground-truth targets.
+            scale: Factor applied to the gradient of the summed loss.
         """
 
     def softened(self, outputs: Array, name: str) -> Array:
-        """Outputs divided by the temperature."""
-        held = self.workspace.get(name, outputs.shape, outputs.dtype)
-        self.ops.xp.multiply(outputs, outputs.dtype.type(1 / self.temperature), out=held)
-        return held
+        """Return the outputs divided by the temperature."""
+        scaled = self.workspace.get(name, outputs.shape, outputs.dtype)
+        self.ops.xp.multiply(outputs, outputs.dtype.type(1 / self.temperature), out=scaled)
+        return scaled
 
 
 class SoftClasses(SoftLoss):
-    """Relative entropy of the softmax of both, times the square of the temperature.
+    """KL divergence between the softmax of teacher and student, times the squared temperature.
 
-    The square keeps the gradient at the size of that of the targets. As in the cross-entropy, the
-    loss of a sample is the mean over its positions, and those with a negative label count nothing.
+    The factor keeps the gradient magnitude independent of the temperature. As in the cross-entropy,
+    the loss of a sample is the mean over its positions, and positions with a negative label are
+    ignored.
     """
 
     def compare(self, outputs: Array, taught: Array, targets: Array, scale: float) -> LossResult:
         positions = max(math.prod(outputs.shape[1:-1]), 1)
         shape = (outputs.size // outputs.shape[-1], outputs.shape[-1])
-        own = self.softened(outputs.reshape(shape), "own")
-        other = self.softened(taught.reshape(shape), "other")
-        space, exact = self.workspace, other.dtype
-        shares = space.get("shares", shape, exact)
-        self.ops.softmax_forward(other, shares)
+        student = self.softened(outputs.reshape(shape), "own")
+        teacher = self.softened(taught.reshape(shape), "other")
+        space, exact = self.workspace, teacher.dtype
+        probabilities = space.get("shares", shape, exact)
+        self.ops.softmax_forward(teacher, probabilities)
         if targets.dtype.kind == "i":
-            shares *= self.ops.xp.greater_equal(targets.reshape(-1, 1), 0)
+            probabilities *= self.ops.xp.greater_equal(targets.reshape(-1, 1), 0)
         losses, entropy = (space.get(name, shape[:1], exact) for name in ("losses", "entropy"))
         hits = space.get("hits", shape[:1], np.uint8)
         compare = self.ops.softmax_cross_entropy_shares
-        compare(other, shares, entropy, space.get("unused", shape, exact), hits, 0.0)
-        gradient = space.get("gradient", shape, own.dtype)
-        compare(own, shares, losses, gradient, hits, scale * self.temperature / positions)
+        compare(teacher, probabilities, entropy, space.get("unused", shape, exact), hits, 0.0)
+        gradient = space.get("gradient", shape, student.dtype)
+        compare(
+            student, probabilities, losses, gradient, hits, scale * self.temperature / positions
+        )
         losses -= entropy
         losses *= self.temperature**2
         return LossResult(gradient.reshape(outputs.shape), len(outputs), losses, positions)
 
 
 class SoftLabels(SoftLoss):
-    """As `SoftClasses`, of independent decisions: mean over the labels of a sample."""
+    """The binary version of `SoftClasses`, averaged over the labels of a sample."""
 
     def compare(self, outputs: Array, taught: Array, targets: Array, scale: float) -> LossResult:
         shape = (len(outputs), outputs.size // max(len(outputs), 1))
-        own = self.softened(outputs.reshape(shape), "own")
-        other = self.softened(taught.reshape(shape), "other")
-        space, exact = self.workspace, other.dtype
-        shares = space.get("shares", shape, exact)
-        self.ops.xp.tanh(other * exact.type(0.5), out=shares)
-        shares += 1
-        shares *= exact.type(0.5)
+        student = self.softened(outputs.reshape(shape), "own")
+        teacher = self.softened(taught.reshape(shape), "other")
+        space, exact = self.workspace, teacher.dtype
+        probabilities = space.get("shares", shape, exact)
+        self.ops.xp.tanh(teacher * exact.type(0.5), out=probabilities)
+        probabilities += 1
+        probabilities *= exact.type(0.5)
         losses, entropy = (space.get(name, shape[:1], exact) for name in ("losses", "entropy"))
         unused = space.get("unused", shape, exact)
-        self.ops.pair_loss(other, shares, entropy, unused, kind="bce", scale=0.0)
-        gradient, labels = space.get("gradient", shape, own.dtype), max(shape[1], 1)
+        self.ops.pair_loss(teacher, probabilities, entropy, unused, kind="bce", scale=0.0)
+        gradient, labels = space.get("gradient", shape, student.dtype), max(shape[1], 1)
         factor = scale * self.temperature / labels
-        self.ops.pair_loss(own, shares, losses, gradient, kind="bce", scale=factor)
+        self.ops.pair_loss(student, probabilities, losses, gradient, kind="bce", scale=factor)
         losses -= entropy
         losses *= self.temperature**2
         return LossResult(gradient.reshape(outputs.shape), len(outputs), losses, labels)
 
 
 class SoftValues(SoftLoss):
-    """Mean squared difference of both, in normalized units."""
+    """Mean squared error between student and teacher outputs, in normalized units."""
 
     def compare(self, outputs: Array, taught: Array, targets: Array, scale: float) -> LossResult:
         shape = (len(outputs), outputs.size // max(len(outputs), 1))
@@ -143,11 +146,11 @@ class SoftValues(SoftLoss):
 
 @dataclass(frozen=True)
 class _BothResults(LossResult):
-    """The result for the targets, with the gradient of both losses.
+    """The result of the target loss, with the gradient of both losses.
 
     Attributes:
-        soft: The result for the teacher.
-        share: Share of the teacher in the loss.
+        soft: The result of the distillation loss.
+        share: Weight of the distillation loss.
     """
 
     soft: LossResult | None = None
@@ -160,15 +163,15 @@ class _BothResults(LossResult):
 
 
 class DistilledLoss(Loss):
-    """The loss of the targets and that of the teacher, in shares that add up to 1.
+    """The weighted sum of the target loss and the distillation loss.
 
     Args:
-        own: The loss of the targets.
-        soft: The loss that compares with the teacher.
-        share: Share of the teacher in the loss.
+        own: The loss on the targets, with weight 1 - share.
+        soft: The distillation loss.
+        share: Weight of the distillation loss.
 
     Attributes:
-        taught: Outputs of the teacher for the micro-batch; to be set before each call.
+        taught: Outputs of the teacher for the micro-batch. Must be set before each call.
     """
 
     def __init__(self, own: Loss, soft: SoftLoss, share: float) -> None:
@@ -182,21 +185,21 @@ class DistilledLoss(Loss):
         taught, self.taught = self.taught, None
         assert taught is not None
         self.own.gradient_scale = self.gradient_scale * (1 - self.share)
-        found = self.own(outputs, targets, global_count)
+        hard = self.own(outputs, targets, global_count)
         exact = accumulator(outputs.dtype)
         if taught.dtype != exact:
             taught = taught.astype(exact)
         scale = self.gradient_scale * self.share / max(global_count, 1)
         soft = self.soft.compare(outputs, taught, targets, scale)
-        gradient = found.gradient
+        gradient = hard.gradient
         gradient += soft.gradient
         return _BothResults(
             gradient,
-            found.count,
-            found.losses,
-            found.elements_per_sample,
-            found.correct_mask,
-            found.known_mask,
+            hard.count,
+            hard.losses,
+            hard.elements_per_sample,
+            hard.correct_mask,
+            hard.known_mask,
             soft,
             self.share,
         )
@@ -211,4 +214,4 @@ class DistilledLoss(Loss):
         return self.own.target_dtype(dtype)
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
-        raise NotImplementedError  # `__call__` compares by both losses
+        raise NotImplementedError  # `__call__` computes both losses

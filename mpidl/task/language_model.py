@@ -1,4 +1,4 @@
-"""Language model: the next token of a text."""
+"""Language modeling: next-token prediction."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ VOCABULARY = "set task.vocabulary to the size of the tokenizer's vocabulary"
 
 
 class TextMetrics(Metric):
-    """Perplexity of a token, and bits of a byte where the bytes of the text are known."""
+    """Per-token perplexity, and bits per byte if the byte count of the text is known."""
 
     size = 3
 
@@ -42,14 +42,14 @@ class TextMetrics(Metric):
     def values(self, sums: Sums) -> dict[str, float]:
         nats, tokens, covered = sums
         mean = float(nats / tokens)
-        found = {"perplexity": math.exp(mean) if mean < 700 else math.inf}
+        metrics = {"perplexity": math.exp(mean) if mean < 700 else math.inf}
         if covered:
-            found["bits_per_byte"] = float(nats / covered / math.log(2))
-        return found
+            metrics["bits_per_byte"] = float(nats / covered / math.log(2))
+        return metrics
 
 
 class LanguageModel(Task):
-    """The next token: samples are windows of t + 1 tokens, of which each but the first is a target.
+    """Next-token prediction on windows of t + 1 tokens.
 
     Outputs are logits (n, t, vocabulary).
     """
@@ -58,8 +58,8 @@ class LanguageModel(Task):
         """Options of language_model.
 
         Attributes:
-            vocabulary: Number of tokens, for data sets of token numbers of your own; 0: as the data
-                set says, which `mpidl shard FILE.txt` has counted.
+            vocabulary: Vocabulary size, for datasets that you tokenized yourself. 0 uses the size
+                that `mpidl shard FILE.txt` stored in the dataset.
         """
 
         vocabulary: Annotated[int, Meta(ge=0, le=MAX_CLASSES)] = 0
@@ -81,11 +81,11 @@ class LanguageModel(Task):
             or np.dtype(field.dtype).kind not in "iu"
         ):
             raise DataError(
-                f"a language model takes one field of tokens (t,), whole numbers, but {name!r} is "
+                f"a language model takes one field of integer tokens (t,), but {name!r} is "
                 f"{field.dtype} of shape {field.shape}",
                 file=where,
                 column=name,
-                remedy="make such a data set from text files with 'mpidl shard FILE.txt', or name "
+                remedy="create such a dataset from text files with 'mpidl shard FILE.txt', or name "
                 "the field with data.feature",
             )
         if field.shape[0] < 2:
@@ -97,10 +97,10 @@ class LanguageModel(Task):
         vocabulary = options.vocabulary or field.classes
         if not vocabulary:
             raise DataError(
-                f"the data set does not say how many tokens the vocabulary of {name!r} has",
+                f"the dataset does not record the vocabulary size of {name!r}",
                 file=where,
                 column=name,
-                remedy="set task.vocabulary, or make it with 'mpidl shard FILE.txt'",
+                remedy="set task.vocabulary, or create the dataset with 'mpidl shard FILE.txt'",
             )
         if vocabulary < (field.classes or 0):
             raise ConfigError(
@@ -109,25 +109,26 @@ class LanguageModel(Task):
                 setting="task.vocabulary",
                 file=where,
                 column=name,
-                remedy="leave task.vocabulary out, or set it to that number or more",
+                remedy="remove task.vocabulary, or set it to at least that number",
             )
         _check_tokens(field, name, vocabulary, where)
         return TargetSpec((), vocabulary)
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        (own,) = self.spec.features
-        field = manifest.fields[own.name]
+        (expected,) = self.spec.features
+        field = manifest.fields[expected.name]
         if (field.classes or 0) > self.vocabulary:
             raise DataError(
-                f"the model knows {self.vocabulary} tokens, the data set has {field.classes}",
+                f"the model's vocabulary has {self.vocabulary} tokens, but the dataset has "
+                f"{field.classes}",
                 file=where,
-                remedy=OTHER_DATA + "; shard both texts with the same tokenizer",
+                remedy=OTHER_DATA + "; shard both corpora with the same tokenizer",
             )
-        _check_tokens(field, own.name, self.vocabulary, where)
+        _check_tokens(field, expected.name, self.vocabulary, where)
 
     @property
     def vocabulary(self) -> int:
-        """Number of tokens."""
+        """The vocabulary size."""
         return self.spec.target.classes or 0
 
     @property
@@ -148,8 +149,8 @@ class LanguageModel(Task):
     def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
         return ConfigError(
             f"{name!r} has outputs of shape {output_shape} for a sample, but a language model "
-            f"gives numbers for each of {self.vocabulary} tokens at each of {self.input_shape[0]} "
-            "places",
+            f"must return logits of {self.vocabulary} tokens at each of {self.input_shape[0]} "
+            "positions",
             setting="model",
             remedy="choose gpt or lstm",
         )
@@ -159,8 +160,8 @@ class LanguageModel(Task):
         largest = int(tokens.max(initial=0))
         if largest >= self.vocabulary or int(tokens.min(initial=0)) < 0:
             raise DataError(
-                f"there are tokens from {int(tokens.min())} to {largest}, but the model knows "
-                f"those from 0 to {self.vocabulary - 1}",
+                f"token ids must be from 0 to {self.vocabulary - 1}, but the data has tokens from "
+                f"{int(tokens.min())} to {largest}",
                 where=f"field {self.spec.features[0].name!r}",
                 column=self.spec.features[0].name,
                 remedy=VOCABULARY,
@@ -179,11 +180,11 @@ class LanguageModel(Task):
 
 
 def _check_tokens(field: Field, name: str, vocabulary: int, where: str) -> None:
-    """Refuse tokens beyond the vocabulary, as far as the data set knows their extent."""
+    """Check the recorded range of token ids, if any, against the vocabulary size."""
     low, high = field.extent or (0, 0)
     if low < 0 or high >= vocabulary:
         raise DataError(
-            f"{name!r} holds tokens from {low:.0f} to {high:.0f}, but the model knows those from 0 "
+            f"{name!r} holds tokens from {low:.0f} to {high:.0f}, but ids must be from 0 "
             f"to {vocabulary - 1}",
             file=where,
             column=name,

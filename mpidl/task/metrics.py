@@ -1,7 +1,7 @@
-"""Metrics as sums over samples: exact for any number of ranks and any cut into batches.
+"""Metrics that are accumulated as sums, so they do not depend on the batch size or number of ranks.
 
-A metric adds float64 sums of each batch; the sums of all ranks are added, and the values computed
-from the totals. No mean of means is ever taken.
+Each metric adds float64 sums per batch. The sums are reduced over ranks, and the values are
+computed from the totals, never as a mean of means.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from mpidl.former import provide_former_names
 from mpidl.nn import LossResult
 
 Sums = NDArray[np.float64]
-LISTED = 32  # channels with metrics of their own
+LISTED = 32  # maximum number of channels for per-channel metrics
 SHARES = {"accuracy", "top_k", "pixel_accuracy", "mean_iou", "exact_match"}  # shown in percent
 
-# What each metric is, for docs/reference/models.md; `name[...]` is that of a channel or frame
+# Descriptions for docs/reference/models.md. `name[...]` is the metric of one channel or frame.
 MEANINGS = {
-    "accuracy": "share of samples whose most probable class is the true one; of texts: of tokens",
-    "top_k": "share of samples whose true class is among the k most probable (`task.top_k`)",
+    "accuracy": "fraction of samples (for language models, tokens) that are predicted correctly",
+    "top_k": "fraction of samples whose true class is among the k most probable (`task.top_k`)",
     "macro_f1": "mean over the classes or labels of F1, the harmonic mean of precision and recall",
-    "micro_f1": "F1 of all labels together, so that frequent ones count more",
-    "exact_match": "share of samples whose labels are all right",
+    "micro_f1": "F1 over all labels together, so frequent labels count more",
+    "exact_match": "fraction of samples whose labels are all correct",
     "mean_iou": "mean over the classes of the intersection over union of true and predicted pixels",
-    "pixel_accuracy": "share of pixels with the right class",
+    "pixel_accuracy": "fraction of pixels with the correct class",
     "rmse": "root of the mean squared error, in the units of the targets",
     "mae": "mean absolute error, in the units of the targets",
     "relative_l2": "mean over samples (and frames) of |predicted - true| / |true|",
-    "r2": "share of the variance of the targets that is explained, the mean over their channels: "
+    "r2": "fraction of the target variance that is explained, averaged over channels: "
     "1 is perfect, 0 is as good as always predicting the mean",
-    "perplexity": "exponential of the mean loss of a token: as if drawn from so many equal choices",
-    "bits_per_byte": "loss in bits for each byte of text; compares models with other tokenizers",
+    "perplexity": "exponential of the mean loss per token",
+    "bits_per_byte": "loss in bits per byte of text, which is comparable across tokenizers",
 }
 
 
@@ -65,13 +65,14 @@ class Scored:
 
 @dataclass(frozen=True)
 class Evaluation:
-    """Means over a data set.
+    """The loss and metrics of a model on a dataset.
 
     Attributes:
-        loss: Mean loss of the samples.
-        metrics: Those of the task, by name.
-        score: What the best checkpoint has most of.
-        details: What is no single number, such as a confusion matrix.
+        loss: Mean loss per sample.
+        samples: Number of samples evaluated.
+        metrics: The task's metrics, by name.
+        score: The value that selects the best checkpoint; larger is better.
+        details: Results that are not scalars, such as a confusion matrix.
     """
 
     loss: float
@@ -81,18 +82,18 @@ class Evaluation:
     details: Mapping[str, Any] = field(default_factory=dict)
 
     def describe(self) -> str:
-        """In words: "accuracy 91.80 %, loss 0.2310"."""
+        """Return a summary such as "accuracy 91.80 %, loss 0.2310"."""
         return describe_metrics(self.loss, self.metrics)
 
     def record(self) -> dict[str, Any]:
-        """Plain values for metrics.jsonl and --json."""
+        """Return the results as a dictionary for metrics.jsonl and --json."""
         known = {name: value for name, value in self.metrics.items() if math.isfinite(value)}
         loss = {} if math.isnan(self.loss) else {"loss": self.loss}  # a custom step may have none
         return {**loss, **known, "samples": self.samples}
 
 
 def describe_metrics(loss: float, metrics: Mapping[str, float]) -> str:
-    """Metrics, if there are any, and the loss in words; a metric of each channel is left out."""
+    """Format the metrics and the loss as one line, omitting per-channel metrics."""
     shown = [
         f"{name.replace('_', ' ')} {format_metric(name, value)}"
         for name, value in metrics.items()
@@ -102,27 +103,27 @@ def describe_metrics(loss: float, metrics: Mapping[str, float]) -> str:
 
 
 def format_metric(name: str, value: float) -> str:
-    """A value with its unit: shares in percent."""
+    """Format the value of a metric; fractions such as accuracy are shown in percent."""
     return f"{100 * value:.2f} %" if is_share(name) else f"{value:.4g}"
 
 
 def is_share(name: str) -> bool:
-    """Whether a metric is shown in percent."""
+    """Return whether a metric is a fraction that is shown in percent."""
     return name in SHARES or name.startswith("top_")
 
 
 def is_larger_better(name: str) -> bool:
-    """Whether a metric grows as a model gets better; losses and errors fall."""
+    """Return whether larger values of a metric are better."""
     return is_share(name) or name.endswith("_f1") or name.startswith("r2")
 
 
 class Metric(ABC):
-    """Values from sums over samples.
+    """Base class of metrics that are computed from sums over samples.
 
     Attributes:
         size: Number of sums.
-        join: Sums numbers of samples, (n,), over the ranks that have other parts of them, where
-            samples are divided.
+        join: Under spatial parallelism, sums per-sample values (n,) in place over the ranks that
+            hold the other parts of the samples.
     """
 
     size: int
@@ -130,7 +131,7 @@ class Metric(ABC):
 
     @abstractmethod
     def add(self, sums: Sums, scored: Scored) -> None:
-        """Add a batch.
+        """Accumulate a batch into `sums`.
 
         Args:
             sums: (size,), changed in place.
@@ -138,26 +139,26 @@ class Metric(ABC):
 
     @abstractmethod
     def values(self, sums: Sums) -> dict[str, float]:
-        """The metrics, from the sums over all batches of all ranks."""
+        """Compute the metrics from the sums over all batches and ranks."""
 
     def details(self, sums: Sums) -> dict[str, Any]:
-        """What is no single number; plain values."""
+        """Return JSON-serializable results that are not scalars."""
         return {}
 
     def present(self, sums: Sums) -> float:
-        """Share of the targets that are there: the others have added no loss."""
+        """Return the fraction of targets that are not missing or ignored."""
         return 1.0
 
 
 def ratio(numerator: Any, denominator: Any) -> Any:
-    """Elementwise quotients, 0 where the denominator is 0."""
+    """Divide elementwise, with 0 as the result of a division by 0."""
     numerator, denominator = np.asarray(numerator, float), np.asarray(denominator, float)
     safe = np.where(denominator == 0, 1.0, denominator)
     return np.where(denominator == 0, 0.0, numerator / safe)
 
 
 class Accuracy(Metric):
-    """Share of correct samples; a sample with several positions counts as the correct share."""
+    """The fraction of correct predictions, averaged over the positions of each sample."""
 
     size = 2
 
@@ -169,9 +170,9 @@ class Accuracy(Metric):
 
 
 class TopKAccuracy(Metric):
-    """Share of samples whose class is among the k with the largest outputs.
+    """The fraction of samples whose true class is among the k largest outputs.
 
-    Of equal outputs the first counts as the larger, as for the accuracy; NaN is no hit.
+    Ties go to the lower class index, as for accuracy. NaN counts as a miss.
     """
 
     size = 2
@@ -181,9 +182,9 @@ class TopKAccuracy(Metric):
 
     def add(self, sums: Sums, scored: Scored) -> None:
         outputs, targets = scored.outputs, scored.targets.reshape(-1, 1)
-        own = np.take_along_axis(outputs, targets, axis=1)
-        before = (outputs == own) & (np.arange(outputs.shape[1]) < targets)
-        ahead = before | ~(outputs <= own)  # also where one of the two is NaN
+        true_logit = np.take_along_axis(outputs, targets, axis=1)
+        before = (outputs == true_logit) & (np.arange(outputs.shape[1]) < targets)
+        ahead = before | ~(outputs <= true_logit)  # also true if either is NaN
         sums += float((ahead.sum(axis=1) < self.k).sum()), len(targets)
 
     def values(self, sums: Sums) -> dict[str, float]:
@@ -191,16 +192,16 @@ class TopKAccuracy(Metric):
 
 
 class ConfusionMatrix(Metric):
-    """Counts of (true class, predicted class), and what follows from them.
+    """Counts of (true class, predicted class), and the metrics derived from them.
 
     Args:
-        regions: Report intersection over union (Jaccard index) of regions, else F1.
+        regions: Report intersection over union (Jaccard index) instead of F1.
     """
 
     def __init__(self, classes: int, *, regions: bool = False) -> None:
         self.classes = classes
         self.regions = regions
-        self.size = classes * classes + 1  # the last: targets, also those without a class
+        self.size = classes * classes + 1  # the last sum counts all targets, even ignored ones
 
     def add(self, sums: Sums, scored: Scored) -> None:
         true = scored.targets.reshape(-1)
@@ -228,21 +229,21 @@ class ConfusionMatrix(Metric):
     def details(self, sums: Sums) -> dict[str, Any]:
         counts = sums[:-1].reshape(self.classes, self.classes)
         hits, true, predicted = counts.diagonal(), counts.sum(axis=1), counts.sum(axis=0)
-        found: dict[str, Any] = {
+        details: dict[str, Any] = {
             "confusion_matrix": counts.astype(np.int64).tolist(),
             "recall": ratio(hits, true).tolist(),
             "precision": ratio(hits, predicted).tolist(),
         }
         if self.regions:
-            found["iou"] = ratio(hits, true + predicted - hits).tolist()
-        return found
+            details["iou"] = ratio(hits, true + predicted - hits).tolist()
+        return details
 
 
 class MultilabelF1(Metric):
     """F1 of several binary labels: micro (all together), macro (mean over labels), exact match.
 
     Args:
-        threshold: Smallest logit from which a label counts as predicted.
+        threshold: Logit above which a label is predicted as positive.
     """
 
     def __init__(self, labels: int, threshold: float) -> None:
@@ -270,14 +271,14 @@ class MultilabelF1(Metric):
 
 
 class RegressionErrors(Metric):
-    """RMSE, MAE, relative L2 error and R2, in the units of the targets, also of each channel.
+    """RMSE, MAE, relative L2 error and R2 in the units of the targets, overall and per channel.
 
-    Sums are taken about a constant near the mean of the targets, so that R2 does not cancel.
-    Targets that are NaN are left out.
+    Targets are shifted by a constant near their mean, which avoids catastrophic cancellation in R2.
+    NaN targets are ignored.
 
     Args:
         channels: Number of channels of the targets.
-        center: (channels,) the constant.
+        center: (channels,) shift that is subtracted from the targets.
         names: Names of the channels, for reports.
     """
 
@@ -285,8 +286,8 @@ class RegressionErrors(Metric):
         self.channels = channels
         self.center = center
         self.names = names
-        # of each channel: squared and absolute errors, targets, squares of targets, count; then
-        # count of targets with those that are missing, relative errors, samples that have one
+        # Per channel: squared errors, absolute errors, targets, squared targets, count. Then:
+        # all targets including missing ones, relative errors, samples with at least one target.
         self.size = 5 * channels + 3
 
     def add(self, sums: Sums, scored: Scored) -> None:
@@ -294,7 +295,7 @@ class RegressionErrors(Metric):
         error = scored.outputs.reshape(true.shape) - true
         shifted = true - self.center
         missing = np.isnan(true)
-        if missing.any():  # these count nowhere
+        if missing.any():  # exclude them from all sums
             error, true, shifted = (np.where(missing, 0, each) for each in (error, true, shifted))
         parts = sums[:-3].reshape(5, self.channels)
         parts[0] += (error * error).sum(axis=(0, 1))
@@ -313,21 +314,24 @@ class RegressionErrors(Metric):
     def present(self, sums: Sums) -> float:
         return float(sums[:-3].reshape(5, self.channels)[4].sum() / sums[-3])
 
-    @np.errstate(invalid="ignore")  # of channels without any target
+    @np.errstate(invalid="ignore")  # a channel may have no targets
     def values(self, sums: Sums) -> dict[str, float]:
         squares, absolute, first, second, count = sums[:-3].reshape(5, self.channels)
         spread = second - first * first / count
         r2 = np.where(spread > 0, 1 - ratio(squares, spread), np.nan)
-        found = {
+        metrics = {
             "rmse": float(np.sqrt(squares.sum() / count.sum())),
             "mae": float(absolute.sum() / count.sum()),
             "relative_l2": float(sums[-2] / sums[-1]),
             "r2": float(r2.mean()),
         }
         if 1 < self.channels <= LISTED:
-            for name, error, own in zip(self.names, squares / count, r2, strict=True):
-                found |= {f"rmse[{name}]": float(np.sqrt(error)), f"r2[{name}]": float(own)}
-        return found
+            for name, error, channel_r2 in zip(self.names, squares / count, r2, strict=True):
+                metrics |= {
+                    f"rmse[{name}]": float(np.sqrt(error)),
+                    f"r2[{name}]": float(channel_r2),
+                }
+        return metrics
 
 
 provide_former_names(__name__)

@@ -1,4 +1,4 @@
-"""Regression: real values, single numbers, vectors or whole fields."""
+"""Regression of scalars, vectors or whole fields."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from mpidl.task.spec import (
 
 
 class Regression(Task):
-    """Real values; the label fields of several names are joined along their channels.
+    """Regression of continuous targets. Several label fields are concatenated along channels.
 
     Targets are normalized by their statistics for training, so the loss is in normalized units;
     predictions and metrics are in the units of the data.
@@ -45,8 +45,8 @@ class Regression(Task):
         """Options of regression.
 
         Attributes:
-            normalize: Train on (target - mean) / std, with the statistics of the data set, of each
-                channel where it has them.
+            normalize: Train on (target - mean) / std, using the dataset's statistics (per channel
+                if available).
         """
 
         normalize: bool = True
@@ -62,8 +62,8 @@ class Regression(Task):
         for name, field in data.labels.items():
             if not is_real(field):
                 raise ConfigError(
-                    f"a regression compares real values, but the label {name!r} holds whole "
-                    f"numbers ({field.dtype})",
+                    f"regression needs floating-point targets, but the label {name!r} holds "
+                    f"integers ({field.dtype})",
                     file=where,
                     column=name,
                     remedy=MessageText(
@@ -87,15 +87,16 @@ class Regression(Task):
         return TargetSpec(tuple(specs), shape=shape)
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        for own in self.spec.target.fields:
-            label = manifest.fields.get(own.name)
-            if label is None or not is_real(label) or label.shape != own.shape:
-                found = "no such field" if label is None else f"{label.dtype} of {label.shape}"
+        for expected in self.spec.target.fields:
+            label = manifest.fields.get(expected.name)
+            if label is None or not is_real(label) or label.shape != expected.shape:
+                actual = "no such field" if label is None else f"{label.dtype} of {label.shape}"
                 raise DataError(
-                    f"the model was trained for real values {own.name!r} of shape {own.shape}, "
-                    f"the data set has {found}",
+                    f"the model was trained for real values {expected.name!r} of shape "
+                    f"{expected.shape}, "
+                    f"but the dataset has {actual}",
                     file=where,
-                    column=own.name,
+                    column=expected.name,
                     remedy=OTHER_DATA,
                 )
 
@@ -106,13 +107,13 @@ class Regression(Task):
 
     @property
     def channels(self) -> int:
-        """Of the targets: the last axis, but for gray images (h, w)."""
+        """The number of target channels: the last axis, or 1 for grayscale images (h, w)."""
         gray = len(self.shape) == 2 and self.spec.layout == "image"
         return 1 if gray or not self.shape else self.shape[-1]
 
     @property
     def output_sizes(self) -> Sequence[int]:
-        # a model's outputs are channels behind the axes of a field, or one vector
+        # `outputs` is either the channel count of a field or the length of a flat vector.
         return list(dict.fromkeys((self.channels, 1, math.prod(self.shape))))
 
     def fits(self, output_shape: Shape) -> bool:
@@ -135,7 +136,8 @@ class Regression(Task):
         if present < 1:
             if not isinstance(loss, RegressionLoss) or not loss.leaves_out:
                 raise ConfigError(
-                    f"{self.spec.target.names!r} lacks values, which this loss cannot leave out",
+                    f"{self.spec.target.names!r} has missing values, which this loss cannot mask "
+                    "out",
                     setting="loss.name",
                     remedy="choose mse, mae or huber",
                 )
@@ -148,7 +150,7 @@ class Regression(Task):
             loss.present = 1.0
         return super().loss_of_evaluation(loss)
 
-    @cached_property  # asked for in every batch
+    @cached_property  # read for every batch
     def scales(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Mean and standard deviation of each channel."""
         fields = self.spec.target.fields
@@ -158,7 +160,7 @@ class Regression(Task):
         )
 
     def _by_channel(self, numbers: Sequence[Sequence[float]]) -> NDArray[np.float64]:
-        """One number for each channel, from one or more for each field."""
+        """Expand the values of each field to one value per target channel."""
         fields = self.spec.target.fields
         widths = [self.channels]
         if len(fields) > 1:
@@ -166,7 +168,7 @@ class Regression(Task):
         return np.concatenate(list(map(np.resize, numbers, widths)))
 
     def _stored(self, arrays: Arrays, dtype: Any) -> NDArray[Any]:
-        """The targets in their own units, (n, *shape)."""
+        """Return the unnormalized targets, (n, *shape)."""
         fields = self.spec.target.fields
         if len(fields) == 1:
             return arrays[fields[0].name].astype(dtype).reshape(-1, *self.shape)
@@ -183,7 +185,7 @@ class Regression(Task):
         return scaled.astype(self.dtype)
 
     def _restored(self, outputs: NDArray[Any]) -> NDArray[np.float64]:
-        """Outputs in the units of the data, (n, *shape)."""
+        """Return the outputs converted back to the units of the data, (n, *shape)."""
         values = outputs.astype(np.float64).reshape(len(outputs), *self.shape)
         mean, std = self.scales
         return values * std + mean if self.shape else values * std[0] + mean[0]

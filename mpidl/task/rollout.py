@@ -1,4 +1,4 @@
-"""Rollout: the next frame of a field from the frames before it, for time-dependent equations."""
+"""Autoregressive forecasting of fields, for weather models and time-dependent PDEs."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ class GridField:
     """One field of a trajectory.
 
     Attributes:
-        timed: Whether its first axis is time.
+        timed: Whether the first axis of the field is time.
         space: The grid, or () if the field is uniform in space.
-        components: Its axes after time and space, which become channels.
+        components: The axes after time and space, which become channels.
     """
 
     spec: FieldSpec
@@ -72,7 +72,7 @@ def arrange_fields(
     """Return the grid of a trajectory, and how each field is placed on it.
 
     Args:
-        kinds: The fields that are not variables.
+        kinds: The kind of each field that is static or a forcing.
         dimensions: Number of spatial axes, or `AUTO`.
 
     Raises:
@@ -128,18 +128,18 @@ def _find_grid(variables: Sequence[FieldSpec], dimensions: int) -> Shape:
     return frame[:axes]
 
 
-STREAM = 0x524F4C4C  # of random numbers
+STREAM = 0x524F4C4C  # id of the random stream for window starts
 
 
 class RolloutErrors(Metric):
-    """Relative L2 error and RMSE of all predicted frames, and by how far they are ahead.
+    """Relative L2 error and RMSE of the predicted frames, overall and by lead time.
 
     The relative error is a mean over samples and frames of |predicted - true| / |true|.
 
     With several variables it is also a mean over them, so that their units do not matter.
 
     Args:
-        frames: Predicted frames of a sample.
+        frames: Number of predicted frames per sample.
         variables: The channels of each variable.
     """
 
@@ -189,28 +189,27 @@ class RolloutErrors(Metric):
 
 
 class Rollout(Task):
-    """The next frame of a trajectory; a trajectory by feeding frames back.
+    """Autoregressive forecasting: predicts the next frame, and feeds predictions back as inputs.
 
     A sample is one trajectory of one or more variables (t, *space, channels), or (t, *space) with
-    one channel. The model takes `history` frames, joined along their channels with the newest at
-    the end, then the static fields, then the forcings at the next frame. It returns the variables
-    of that frame.
+    one channel. The model input concatenates along channels: `history` frames (newest last), the
+    static fields, and the forcings at the next frame. The model returns the variables of that
+    frame.
 
-    Training takes a window of each trajectory of a batch; its start is drawn.
-    Evaluation and prediction start with the first frames of a trajectory and go on to its end.
-    Inputs and targets share the normalization of the feature ([data]); metrics and predictions are
-    in the units of the data.
+    Training uses a random window of each trajectory. Evaluation and prediction start from the first
+    frames and roll out to the end of the trajectory. Inputs and targets use the same normalization
+    ([data]). Metrics and predictions are in the units of the data.
     """
 
     class Options(Section, frozen=True):
         """Options of rollout.
 
         Attributes:
-            history: Frames that the model sees.
-            steps: Frames that training predicts one from another; gradients go back through all.
-            dimensions: Axes of space in a frame; one more axis holds the channels. -1: all but the
-                channels, which fields of four axes or more have, and (t, x) has not. Fields of
-                three axes need the setting, and so do several variables of one shape.
+            history: Number of past frames in the model's input.
+            steps: Number of autoregressive steps in training. Gradients flow through all steps.
+            dimensions: Number of spatial axes of a frame; one further axis may hold channels. -1
+                infers it: (t, x) has no channel axis, and fields with four or more axes have one.
+                Required for fields with three axes, and for several variables of the same shape.
             static: Fields that the model gets at every step, such as orography, a mask or a
                 parameter of the equation. They are not predicted.
             forcings: Fields with a time axis that are known in advance, such as insolation. The
@@ -266,7 +265,7 @@ class Rollout(Task):
                 f"task.history + task.steps is {needed}, but trajectories of {name!r} have "
                 f"{field.shape[0]} frames",
                 setting="task.steps",
-                remedy=f"let them add up to at most {field.shape[0]}",
+                remedy=f"reduce their sum to at most {field.shape[0]}",
             )
         specs = [FieldSpec.of(name, field) for name, field in data.features.items()]
         arrange_fields(specs, kinds, options.dimensions)
@@ -278,7 +277,7 @@ class Rollout(Task):
                 "a rollout passes one tensor with all fields as channels, but the model takes "
                 "several inputs",
                 setting="model.name",
-                remedy="let forward take one tensor, or give the module a training_step",
+                remedy="make forward take one tensor, or give the module a training_step",
             )
         self.grid, self._fields = arrange_fields(spec.features, _kinds(options), options.dimensions)
         by_name = {field.spec.name: field for field in self._fields}
@@ -295,7 +294,7 @@ class Rollout(Task):
                     f"{manifest.fields[name].dtype}",
                     file=where,
                     column=name,
-                    remedy="shard the data set again as real numbers",
+                    remedy="shard the dataset again with a floating-point dtype",
                 )
 
     @property
@@ -309,7 +308,7 @@ class Rollout(Task):
 
     @property
     def ahead(self) -> int:
-        """Frames that an evaluation predicts."""
+        """The number of frames that an evaluation predicts."""
         return int(self._variables[0].spec.shape[0] - self.options.history)
 
     @property
@@ -326,8 +325,8 @@ class Rollout(Task):
 
     def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
         return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but a rollout gives the "
-            f"next frame, {self.frame}",
+            f"{name!r} has outputs of shape {output_shape} for a sample, but a rollout expects the "
+            f"next frame, of shape {self.frame}",
             setting="model",
             remedy="choose a model whose outputs are fields (fno or unet); mlp for vectors",
         )
@@ -351,6 +350,8 @@ class Rollout(Task):
         whole = arrays[self._variables[0].spec.name]
         numbers = samples.astype(np.uint64)
         epoch, step = place
+        # A counter-based generator keyed by sample, epoch and step makes the window independent of
+        # the rank that processes the sample.
         words = philox_words(numbers, numbers >> np.uint64(32), epoch, STREAM + step, seed)[:, 0]
         places = np.uint64(whole.shape[1] - length + 1)
         starts = ((words * places) >> np.uint64(32)).astype(np.int64)
@@ -361,7 +362,7 @@ class Rollout(Task):
         }
 
     def _frames(self, fields: Sequence[GridField], arrays: Arrays, times: slice) -> NDArray[Any]:
-        """Return some frames of some fields as stored, joined: (n, t, *space, channels)."""
+        """Return stored frames `times` of the fields, concatenated: (n, t, *space, channels)."""
         parts = [field.frames(arrays[field.spec.name], self.grid)[:, times] for field in fields]
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
@@ -394,7 +395,7 @@ class Rollout(Task):
             mean, std = (np.tile(numbers, self.options.history) for numbers in (mean, std))
         return [FieldSpec(name, self.input_shape, tuple(mean.tolist()), tuple(std.tolist()))]
 
-    @cached_property  # asked for in every batch
+    @cached_property  # read for every batch
     def scales(self) -> Scales:
         """Return the mean and the standard deviation of each predicted channel."""
         return _join_scales(self._variables)

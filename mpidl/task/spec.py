@@ -1,4 +1,4 @@
-"""What a trained model expects of a data set; stored in its checkpoints."""
+"""The inputs and targets that a trained model expects from a dataset, as stored in checkpoints."""
 
 from __future__ import annotations
 
@@ -26,23 +26,25 @@ CUSTOM = "custom"  # the task of a module with `training_step`
 
 
 class FieldSpec(msgspec.Struct, frozen=True):
-    """What a model keeps of a `Field`, and its normalization, (value - mean) / std.
+    """The description of one dataset field in a model, with its normalization (value - mean) / std.
 
     Attributes:
-        shape: Shape of one sample; () for a number.
-        mean: One number, or one for each channel (the last axis).
-        std: One number, or one for each channel; 1 where there is nothing to scale.
-        units: Unit of its values, where the training data say so.
-        reference: What else its numbers refer to, see `mpidl.data.schema.reference`; None: unknown.
-        center: Mean of the training data, as in `mean`, where values are not normalized by it.
-        columns: Names of its columns, where it comes from a table that has some.
-        missing: What stands for missing values, as `mean`; none: they are refused.
-        present: Share of the values of a label that are there, see
-            `mpidl.data.schema.field.Field`.
-        dtype: What a model with several inputs gets: normalized values ("float"), or the stored
-            values as "int64" or "bool". Before the model is built, it is the dtype to try first,
-            and "mask" stands for integers that are 0 or 1. Empty: the model has one input, or
-            is from 0.3.0, which normalized integers too.
+        name: Name of the field.
+        shape: Shape of one sample; () for a scalar.
+        mean: One mean, or one per channel (the last axis).
+        std: One standard deviation, or one per channel; 1 for constant values.
+        units: Physical unit of the values, if the training data records it.
+        reference: Further metadata that defines the meaning of the values, or None if unknown; see
+            `mpidl.data.schema.reference`.
+        center: Mean of the training data, for fields that are not normalized.
+        columns: Column names, if the field comes from a table.
+        missing: Fill values for missing data, shaped like `mean`. If empty, missing values are
+            rejected.
+        present: Fraction of a label's values that are not missing.
+        dtype: How a model with several inputs receives the field: normalized ("float"), or as
+            stored ("int64" or "bool"). Before the model is built, this is the dtype to try first,
+            and "mask" means integers that are 0 or 1. Empty for a model with one input, or from
+            0.3.0, which also normalized integers.
     """
 
     name: str
@@ -70,20 +72,21 @@ class FieldSpec(msgspec.Struct, frozen=True):
     def of(
         name: str, field: Field, mean: tuple[float, ...] = (0.0,), std: tuple[float, ...] = (1.0,)
     ) -> FieldSpec:
-        """A field of the training data."""
+        """Create the spec of a field of the training data."""
         shared = ("shape", "units", "reference", "columns", "missing", "present")
         return FieldSpec(name, mean=mean, std=std, **{key: getattr(field, key) for key in shared})
 
     def check(self, manifest: Manifest, where: str) -> None:
-        """Refuse a data set without this field.
+        """Check that a dataset has this field.
 
         Raises:
-            DataError: There is no field of this name and shape, or its numbers stand for others.
+            DataError: The field is absent, or has another shape, unit or reference.
         """
         field = manifest.fields.get(self.name)
         if field is None or field.shape != self.shape:
-            found = "no such field" if field is None else f"shape {field.shape}"
-            what = f"the model takes {self.name!r} of shape {self.shape}, the data set has {found}"
+            actual = "no such field" if field is None else f"shape {field.shape}"
+            what = f"the model takes {self.name!r} of shape {self.shape}, but the dataset has "
+            what += actual
             columns = field.columns if field else ()
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
@@ -93,13 +96,13 @@ class FieldSpec(msgspec.Struct, frozen=True):
 
 
 class TargetSpec(msgspec.Struct, frozen=True):
-    """What a model is compared with.
+    """The targets that a model is trained on.
 
     Attributes:
-        fields: Label fields; none where the inputs are their own targets.
-        classes: Number of classes; None where targets are real values.
-        class_names: Names of the classes, of labels that were words in the source.
-        shape: Shape of the real values of one sample, all fields together.
+        fields: The label fields. Empty if the targets are derived from the inputs.
+        classes: Number of classes, or None for continuous targets.
+        class_names: Names of the classes, if the labels were strings in the source files.
+        shape: Shape of the continuous targets of one sample, with all fields concatenated.
     """
 
     fields: tuple[FieldSpec, ...] = ()
@@ -109,19 +112,21 @@ class TargetSpec(msgspec.Struct, frozen=True):
 
     @property
     def names(self) -> str:
-        """The fields, for messages."""
+        """The comma-separated names of the label fields, for messages."""
         return ", ".join(field.name for field in self.fields)
 
 
 class InputSpec(msgspec.Struct, frozen=True, dict=True):
-    """What a trained model expects of a data set.
+    """The inputs and targets that a trained model expects from a dataset.
 
     Attributes:
-        features: Input fields, which are joined along their channels.
-        target: What outputs are compared with.
-        layout: What fields (a, b) are, see `DataConfig`.
-        apart: The model takes each input field by itself.
-        plan: How the files of the training data were read, and new ones are; None: unknown.
+        task: Name of the task.
+        features: The input fields, which are concatenated along their channels.
+        target: The targets.
+        layout: Whether a 2-D field is an "image" or a "series"; see `DataConfig`.
+        apart: Whether the model takes each input field as a separate argument.
+        plan: How the training files were parsed, so that new files are parsed the same way. None if
+            unknown.
     """
 
     task: str
@@ -131,12 +136,12 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     apart: bool = False
     plan: ReadingPlan | None = None
 
-    @cached_property  # asked for in every batch
+    @cached_property  # read for every batch
     def shape(self) -> Shape:
-        """Shape of one sample with all input fields, NHWC for images.
+        """The shape of one input sample with all fields concatenated, channels last.
 
-        A gray image (h, w) gets one channel, a series (t, c) is what it is. For a model that takes
-        each field by itself, it is the number of their elements.
+        A grayscale image (h, w) gets one channel; a series (t, c) is unchanged. If `apart` is set,
+        the shape is the total number of elements.
         """
         if self.apart:
             return (sum(map(math.prod, self.fields.values())),)
@@ -144,7 +149,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def fields(self) -> FieldShapes:
-        """Return the shapes of the input fields, for a model that takes each by itself."""
+        """The shapes of the input fields, for a model that takes them separately."""
         shapes = {field.name: channel_shape(field.shape, self.layout) for field in self.features}
         return FieldShapes(shapes, {field.name: field.dtype or "float" for field in self.features})
 
@@ -160,11 +165,14 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def field_names(self) -> list[str]:
-        """All fields that training reads."""
+        """The names of all fields that training reads."""
         return list(dict.fromkeys(f.name for f in (*self.features, *self.target.fields)))
 
     def named_as(self, other: InputSpec) -> InputSpec:
-        """With what `other` knows of names; one class is the same in an array of one element."""
+        """Return a copy that is completed with the class names, columns and references of `other`.
+
+        Shapes with a single element, such as () and (1,), are replaced by the shape in `other`.
+        """
         target = msgspec.structs.replace(
             self.target,
             class_names=self.target.class_names or other.target.class_names,
@@ -174,7 +182,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return msgspec.structs.replace(self, features=features, target=target)
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
-        """With the means and deviations of `other`, in fields of the same name and columns."""
+        """Return a copy with the normalization of the matching fields of `other`."""
         target = _normalized_as(self.target.fields, other.target.fields)
         return msgspec.structs.replace(
             self,
@@ -184,28 +192,28 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def missing(self) -> dict[str, tuple[float, ...]]:
-        """Fields that may lack values -> what is put instead: numbers, or NaN for targets."""
-        found = {field.name: (math.nan,) for field in self.target.fields if field.present < 1}
-        return found | {field.name: field.missing for field in self.features if field.missing}
+        """The fill values of each field that may have missing values; NaN for targets."""
+        targets = {field.name: (math.nan,) for field in self.target.fields if field.present < 1}
+        return targets | {field.name: field.missing for field in self.features if field.missing}
 
     @property
     def feature_names(self) -> str:
-        """The input fields, for messages."""
+        """The comma-separated names of the input fields, for messages."""
         return ", ".join(field.name for field in self.features)
 
 
 def _normalized_as(
     fields: tuple[FieldSpec, ...], others: tuple[FieldSpec, ...]
 ) -> tuple[FieldSpec, ...]:
-    known = {(one.name, one.shape, one.columns): one for one in others}
-    found = [known.get((one.name, one.shape, one.columns), one) for one in fields]
+    known = {(field.name, field.shape, field.columns): field for field in others}
+    matches = [known.get((field.name, field.shape, field.columns), field) for field in fields]
     return tuple(
         msgspec.structs.replace(
-            one, mean=other.mean, std=other.std, center=other.center, missing=other.missing
+            field, mean=other.mean, std=other.std, center=other.center, missing=other.missing
         )
-        if len(one.mean) == len(other.mean) and bool(one.missing) == bool(other.missing)
-        else one
-        for one, other in zip(fields, found, strict=True)
+        if len(field.mean) == len(other.mean) and bool(field.missing) == bool(other.missing)
+        else field
+        for field, other in zip(fields, matches, strict=True)
     )
 
 
@@ -214,28 +222,28 @@ def _named_as(
 ) -> tuple[FieldSpec, ...]:
     if len(fields) != len(others):
         return fields
-    return tuple(_one_named_as(one, other) for one, other in zip(fields, others, strict=True))
+    return tuple(_field_named_as(field, other) for field, other in zip(fields, others, strict=True))
 
 
-def _one_named_as(one: FieldSpec, other: FieldSpec) -> FieldSpec:
-    columns = one.columns if one.columns and other.columns else other.columns
-    single = math.prod(one.shape) == math.prod(other.shape) == 1
-    shape = other.shape if single else one.shape
-    reference = one.reference
-    if other.reference:  # later releases say more of the same data
-        reference = {**other.reference, **(one.reference or {})}
-    return msgspec.structs.replace(one, columns=columns, shape=shape, reference=reference)
+def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
+    columns = field.columns if field.columns and other.columns else other.columns
+    single = math.prod(field.shape) == math.prod(other.shape) == 1
+    shape = other.shape if single else field.shape
+    reference = field.reference
+    if other.reference:  # later releases record more metadata for the same data
+        reference = {**other.reference, **(field.reference or {})}
+    return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
 
 
 def channel_shape(shape: Shape, layout: str) -> Shape:
-    """`shape` with a last axis of channels: gray images get one, and single numbers."""
+    """Return `shape` with a channel axis, which is added to scalars and grayscale images."""
     if not shape or (len(shape) == 2 and layout == "image"):
         return (*shape, 1)
     return shape
 
 
 def join_shapes(shapes: list[Shape], layout: str) -> Shape:
-    """Shape of fields joined along their channels; one field is what it is.
+    """Return the shape of fields that are concatenated along their channels.
 
     Raises:
         DataError: The other axes differ.
@@ -247,27 +255,27 @@ def join_shapes(shapes: list[Shape], layout: str) -> Shape:
         raise DataError(
             f"fields of the shapes {', '.join(map(str, shapes))} cannot be joined along their "
             "channels: the other axes differ",
-            remedy="name fields of the same size, or one field",
+            remedy="select fields of the same size, or a single field",
         )
     return (*whole[0][:-1], sum(shape[-1] for shape in whole))
 
 
 def normalization(field: Field, layout: str, *, channels: bool = True) -> tuple[Numbers, Numbers]:
-    """Mean and standard deviation of a field; 0 and 1 where its data set has none.
+    """Return the mean and standard deviation of a field, or 0 and 1 if none are recorded.
 
-    A standard deviation of 0 becomes 1: there is nothing to scale.
+    A standard deviation of 0 is replaced by 1.
 
     Args:
-        field: The field, as the manifest of its data set has it.
-        layout: What a field (a, b) is: the columns of an "image" are no channels.
-        channels: One number for each channel, where the data set has them.
+        field: The field from the manifest of its dataset.
+        layout: Whether a 2-D field is an "image", whose columns are not channels, or a "series".
+        channels: Return per-channel statistics if the dataset has them.
     """
-    found = field.statistics
-    if found is None:
+    statistics = field.statistics
+    if statistics is None:
         return (0.0,), (1.0,)
-    mean: Numbers = (found.mean,)
-    std: Numbers = (found.std,)
+    mean: Numbers = (statistics.mean,)
+    std: Numbers = (statistics.std,)
     gray = len(field.shape) == 2 and layout == "image"
-    if channels and found.channel_means and not gray:
-        mean, std = found.channel_means, found.channel_stds
-    return mean, tuple(one or 1.0 for one in std)
+    if channels and statistics.channel_means and not gray:
+        mean, std = statistics.channel_means, statistics.channel_stds
+    return mean, tuple(value or 1.0 for value in std)

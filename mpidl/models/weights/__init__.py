@@ -1,4 +1,4 @@
-"""Weights in safetensors files: our own, and those of other programs."""
+"""Saving and loading of weights as safetensors, including pretrained weights of other libraries."""
 
 from mpidl.models.weights.formats import FORMATS, Format, WeightSource, detect_weight_format
 from mpidl.models.weights.safetensors import (

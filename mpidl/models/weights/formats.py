@@ -1,4 +1,4 @@
-"""Formats of weights: the names and layouts that programs use, detected by the names."""
+"""Weight formats: the tensor names and layouts of each library, detected from the names."""
 
 from __future__ import annotations
 
@@ -75,16 +75,16 @@ class WeightSource(NamedTuple):
 
 
 class Format(ABC):
-    """Base of formats."""
+    """Base class of weight formats."""
 
     @staticmethod
     @abstractmethod
     def matches(names: Collection[str]) -> bool:
-        """Whether a file with tensors of these names has this format."""
+        """Return whether a file with these tensor names has this format."""
 
     @staticmethod
     def model(shapes: Shapes, about: Mapping[str, str]) -> dict[str, Any]:
-        """The section [model] of a configuration for a file, as far as the file tells it.
+        """Return the [model] settings that can be inferred from a file.
 
         Args:
             about: The metadata of the file.
@@ -93,32 +93,32 @@ class Format(ABC):
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:
-        """Refuse weights of a model that has these tensors and computes something else.
+        """Reject weights of a different architecture that has the same tensors.
 
         Args:
-            about: Metadata of the file, and the settings in a config.json beside it.
+            about: Metadata of the file, and the settings of a config.json in the same folder.
 
         Returns:
-            What is assumed where neither says it; "": nothing.
+            A description of what is assumed because the metadata is incomplete, or "".
 
         Raises:
-            CheckpointError: They name such a model.
+            CheckpointError: The metadata names an unsupported architecture.
         """
         return ""
 
     @staticmethod
     @abstractmethod
     def sources(model: Model, tensors: Tensors) -> dict[str, WeightSource]:
-        """Source of each parameter of the model in a file with these tensors."""
+        """Map each parameter of the model to its tensor in the file."""
 
     @staticmethod
     def is_ignored(name: str, tensors: Tensors) -> bool:
-        """Whether the tensor `name` is no weight, or is there twice, and can be left out."""
+        """Return whether a tensor can be skipped, as a duplicate or as not a weight."""
         return False
 
 
 class OwnFormat(Format):
-    """The format of `save_weights`: tensors have the names of the parameters, or their former."""
+    """The format of `save_weights`: tensors have the current or deprecated parameter names."""
 
     @staticmethod
     def matches(names: Collection[str]) -> bool:
@@ -127,14 +127,14 @@ class OwnFormat(Format):
     @staticmethod
     def model(shapes: Shapes, about: Mapping[str, str]) -> dict[str, Any]:
         try:
-            found = json.loads(about.get("model", "{}"))
+            settings = json.loads(about.get("model", "{}"))
         except (ValueError, RecursionError):
-            found = None
-        if not isinstance(found, dict):
+            settings = None
+        if not isinstance(settings, dict):
             return {}
-        if found.get("name") == "gpt" and (positions := shapes.get("embedding1.positions")):
-            found["context"] = positions[0]
-        return add_former_defaults(found)
+        if settings.get("name") == "gpt" and (positions := shapes.get("embedding1.positions")):
+            settings["context"] = positions[0]
+        return add_former_defaults(settings)
 
     @staticmethod
     def sources(model: Model, tensors: Tensors) -> dict[str, WeightSource]:
@@ -153,11 +153,11 @@ def detect_weight_format(names: Collection[str]) -> type[Format]:
 
 
 def norm_sources(ours: str, theirs: str, *, running: bool) -> dict[str, WeightSource]:
-    """Sources of a normalization layer.
+    """Map the parameters of a normalization layer to tensors in the file.
 
     Args:
         ours: Name of the layer in the model.
-        theirs: Its name in the file.
+        theirs: Name of the layer in the file.
         running: Whether it has running statistics.
     """
     parts = ["weight", "bias", *(["running_mean", "running_var"] if running else [])]

@@ -22,8 +22,8 @@ from mpidl.nn import Dense, Embedding, Model, Residual
 FIRST = "h.0.attn.c_attn.weight"
 HEAD = "lm_head.weight"
 TOKENS, POSITIONS = "wte.weight", "wpe.weight"
-# Settings of config.json under which the tensors mean what they mean to `gpt`
-PLAIN = {
+# The config.json values with which the weights are equivalent to `gpt`
+SUPPORTED_CONFIG = {
     "activation_function": ("gelu_new", "gelu_pytorch_tanh", "gelu_fast", "gelu"),
     "scale_attn_weights": ("True",),
     "scale_attn_by_inverse_layer_idx": ("False",),
@@ -33,10 +33,10 @@ HEAD_WIDTH = 64  # of an attention head, in all published sizes
 
 
 class GPT2(Format):
-    """Tensors wte, wpe, h.<block>, ln_f, optionally with a prefix; weights are (in, out) as ours.
+    """Hugging Face GPT-2: wte, wpe, h.<block> and ln_f, with an optional prefix.
 
-    Where the output layer of the file shares the weights of the embedding, and that of the model
-    does not (`tied`), it gets a copy.
+    Weights are stored as (in, out), like mpidl's. If the file ties its output layer to the
+    embedding and the model does not, the output layer gets a copy.
     """
 
     @staticmethod
@@ -64,11 +64,11 @@ class GPT2(Format):
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:
-        for key, allowed in PLAIN.items():
+        for key, allowed in SUPPORTED_CONFIG.items():
             if about.get(key, allowed[0]) not in allowed:
                 raise CheckpointError(
-                    f"its config.json says {key} = {about[key]}, which the model 'gpt' does not "
-                    "have",
+                    f"config.json sets {key} = {about[key]}, which the model 'gpt' does not "
+                    "support",
                     remedy='train it as a PyTorch module: model.name = "net.py:Net"',
                 )
         return "" if about.get("n_head") else f"attention heads of {HEAD_WIDTH} channels"
@@ -87,7 +87,7 @@ class GPT2(Format):
         residuals = [layer.name for layer in model.walk() if isinstance(layer, Residual)]
         pairs = zip(residuals[::2], residuals[1::2], strict=False)
         for index, (attention, feed_forward) in enumerate(pairs):
-            sources |= _block(attention, feed_forward, f"{prefix}h.{index}")
+            sources |= _gpt2_block(attention, feed_forward, f"{prefix}h.{index}")
         for layer in model.layers:
             if isinstance(layer, Dense) and layer.tied is None:
                 sources[f"{layer.name}.weight"] = WeightSource(head, transpose)
@@ -95,13 +95,13 @@ class GPT2(Format):
 
     @staticmethod
     def is_ignored(name: str, tensors: Tensors) -> bool:
-        if name == HEAD:  # the model is tied: the file has to be so too
-            tables = (one for key, one in tensors.items() if key.endswith("wte.weight"))
+        if name == HEAD:  # a tied model needs a head that equals the embedding
+            tables = (tensor for key, tensor in tensors.items() if key.endswith("wte.weight"))
             return any(np.array_equal(tensors[name], table) for table in tables)
         return name.endswith((".attn.bias", ".attn.masked_bias"))
 
 
-def _block(attention: str, feed_forward: str, theirs: str) -> dict[str, WeightSource]:
+def _gpt2_block(attention: str, feed_forward: str, theirs: str) -> dict[str, WeightSource]:
     sources = norm_sources(f"{attention}.body.layer_norm1", f"{theirs}.ln_1", running=False)
     sources |= norm_sources(f"{feed_forward}.body.layer_norm1", f"{theirs}.ln_2", running=False)
     pairs = {

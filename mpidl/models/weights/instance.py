@@ -54,12 +54,12 @@ def as_input(array: Any, module: Any) -> Any:
 
 
 class RebuiltModule:
-    """A model whose module was constructed anew, and the module that it has to equal.
+    """Copies the state of a user's module into a reconstruction of it, and compares the two.
 
     Args:
         reference: The original module, within `as_reference`.
         probes: Batches of real samples.
-        where: The function that the user has called, for messages.
+        where: Name of the function that the user called, for messages.
     """
 
     def __init__(

@@ -38,10 +38,10 @@ def refresh_module(model: Model) -> Any:
 
 
 def find_submodule(model: Model, is_wanted: Callable[[Any], bool], kind: str) -> Any:
-    """Return the outermost submodule of a kind, with the model's weights; None if there is none.
+    """Return the outermost matching submodule with the model's current weights, or None.
 
     Raises:
-        ConfigError: There are several, and not exactly one of them is trained.
+        ConfigError: Several submodules match, and not exactly one of them is trainable.
     """
     if find_module_source(model) is None:
         return None
@@ -64,7 +64,7 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
     """Translate tensors that are named as in the `state_dict` of the model's module.
 
     Returns:
-        The tensors under the names of the model, and what does not fit the module. None if the
+        The tensors under the model's parameter names, and a list of mismatches. None if the
         model has no module, or the module has none of these names.
 
     Raises:

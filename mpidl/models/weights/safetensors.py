@@ -1,4 +1,4 @@
-"""Save the weights of a model, and load those of any format."""
+"""Saving of a model's weights, and loading of weights in any supported format."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def save_weights(
 
     Args:
         path: A path that ends in .safetensors.
-        settings: The section [model] that it was made by: runs that start from the file take them.
+        settings: The [model] settings of the model. Runs that start from the file use them as
+            defaults.
 
     Raises:
         ConfigError: The path has another suffix.
@@ -63,7 +64,7 @@ def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -
 
     Args:
         path: A path that ends in .safetensors.
-        about: Texts that the file has besides.
+        about: Additional metadata to store in the file.
 
     Raises:
         ConfigError: The path has another suffix.
@@ -79,14 +80,14 @@ def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -
             return
         with write_atomically(path) as partial:
             partial.touch()
-            mode = partial.stat().st_mode  # as the umask says; `save_file` lets nobody else read
+            mode = partial.stat().st_mode  # from the umask; `save_file` would set mode 0600
             library.save_file(dict(tensors), partial, metadata)
             partial.chmod(mode)
     except (OSError, error_type) as error:
         code = errno_of(error)
         what = strerror(code) if code else str(error)
         raise CheckpointError(
-            f"cannot be written: {what}", file=path, remedy=os_remedy(code)
+            f"the file cannot be written: {what}", file=path, remedy=os_remedy(code)
         ) from error
 
 
@@ -98,7 +99,7 @@ def check_weights(path: Path) -> None:
     """
     if path.suffix != SUFFIX:
         raise ConfigError(
-            f"unknown kind of file {path.suffix!r}",
+            f"a weights file must end in {SUFFIX}, got {path.suffix!r}",
             file=path,
             remedy=f"choose a name that ends in {SUFFIX}",
         )
@@ -107,7 +108,7 @@ def check_weights(path: Path) -> None:
 
 @contextmanager
 def _opened(path: Path | str) -> Iterator[Any]:
-    """A safetensors file.
+    """Open a safetensors file, decrypting it if necessary.
 
     Raises:
         CheckpointError: The file cannot be read.
@@ -118,7 +119,7 @@ def _opened(path: Path | str) -> Iterator[Any]:
             yield file
     except (OSError, safetensors.SafetensorError) as error:
         raise CheckpointError(
-            f"cannot be read as safetensors: {error}", file=path, remedy="check the file"
+            f"the file cannot be read as safetensors: {error}", file=path, remedy="check the file"
         ) from error
 
 
@@ -134,7 +135,7 @@ def read_tensors(path: Path | str) -> dict[str, Tensor]:
 
 
 def read_settings(path: Path | str) -> dict[str, Any]:
-    """The section [model] of a configuration that fits a file, as far as the file tells it.
+    """Return the [model] settings that can be inferred from a weights file.
 
     Raises:
         CheckpointError: The file cannot be read.
@@ -145,26 +146,24 @@ def read_settings(path: Path | str) -> dict[str, Any]:
 
 
 def check_model(path: Path | str) -> str:
-    """Refuse a file whose model is another one than its tensors show.
-
-    The file says what it is of in its metadata, or in a config.json beside it.
+    """Check that the architecture in a file's metadata or config.json is supported.
 
     Returns:
-        What is taken for granted where neither says it; "": nothing.
+        A note on what is assumed because the metadata is incomplete, or "".
 
     Raises:
-        CheckpointError: It is such a file, or cannot be read.
+        CheckpointError: The architecture is not supported, or the file cannot be read.
     """
     shapes, about = _describe(path)
     try:
         assumed = detect_weight_format(shapes).check(about)
     except CheckpointError as error:
         raise error.replace(file=path) from error
-    return assumed and f"{path} does not say what model it is of: taken for {assumed}"
+    return assumed and f"{path} does not record its architecture; assuming {assumed}"
 
 
 def _describe(path: Path | str) -> tuple[Shapes, dict[str, str]]:
-    """The shape of each tensor of a file, and what the file and its config.json say beside them."""
+    """Return the tensor shapes of a file, and its metadata merged with its config.json."""
     with _opened(path) as file:
         names = file.keys()  # the file itself is not iterable
         shapes = {name: tuple(file.get_slice(name).get_shape()) for name in names}
@@ -192,7 +191,7 @@ def read_json_config(path: Path) -> dict[str, Any]:
         settings = json.loads(path.read_text("utf-8"))
     except (OSError, ValueError, RecursionError) as error:
         raise CheckpointError(
-            f"cannot be read: {error}",
+            f"the file cannot be read: {error}",
             file=path,
             remedy="download it again; it describes the model in the same folder",
         ) from error
@@ -202,7 +201,7 @@ def read_json_config(path: Path) -> dict[str, Any]:
 def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -> list[str]:
     """Load the weights of a model from a safetensors file, see `load_tensors`."""
     tensors, about = read_tensors(path), _describe(path)[1]
-    if find_module_source(model) is None:  # a module is what its code says
+    if find_module_source(model) is None:  # a module's code defines its architecture
         check_model(path)
     elif about.get("format") != "mpidl":
         try:
@@ -228,7 +227,7 @@ def load_module_tensors(
     *,
     new_outputs: bool = False,
 ) -> list[str]:
-    """As `load_tensors`, but names mean those of the model's module if it has any of them."""
+    """Load tensors like `load_tensors`, preferring the names of the model's module."""
     if python_state and isinstance(model.layers[0], PythonState):
         model.layers[0].import_state(python_state)
     adopted = _adopt(model, tensors, path)
@@ -245,10 +244,11 @@ def load_tensors(
     Args:
         model: The model; it is unchanged if an error is raised.
         tensors: Tensors of the file, whose format is detected by their names.
-        new_outputs: Leave the last layer as it is where the file has another number of outputs.
+        new_outputs: Keep the model's last layer if the file has a different number of outputs (for
+            fine-tuning).
 
     Returns:
-        The parameters that were left as they are.
+        The names of the parameters that were not loaded.
 
     Raises:
         CheckpointError: The file cannot be read, or tensors are missing, unknown or of another
@@ -293,7 +293,8 @@ def _fill(
     used = {source.name for source in sources.values()}
     if used.isdisjoint(tensors) and (used or tensors):
         raise CheckpointError(
-            f"has tensors with unknown names, such as {min(tensors, default='none at all')}",
+            "the file has tensors with unknown names, such as "
+            f"{min(tensors, default='none at all')}",
             file=path,
             remedy="choose weights of mpidl, a resnet of torchvision or timm, or a GPT-2, for a "
             "model of that kind",
@@ -322,7 +323,7 @@ def _shape(model: Model, name: str) -> tuple[int, ...]:
 def _convert(
     model: Model, tensors: Tensors, sources: Mapping[str, WeightSource]
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Convert the tensors of a file to parameters; returns also what does not fit, by parameter."""
+    """Convert a file's tensors to parameters. Return them and the mismatches, by parameter."""
     names = [*model.parameters.slots, *model.parameters.state_slots]
     names = [name for name in names if not name.startswith(OF_LOSS)]
     misfits = {name: f"{name} is not in the file" for name in names if name not in sources}

@@ -1,4 +1,4 @@
-"""State dicts of the residual networks of torchvision and timm."""
+"""Formats of pretrained weights: Hugging Face GPT-2, and the ResNets of torchvision and timm."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from mpidl.models.weights.formats import (
 from mpidl.nn import Model, Residual
 
 IMAGENET_STEM = 7  # pixels of the first kernel
-# Names that timm and torchvision give to these networks; resnetaa50, resnetblur50 and others have
-# the same tensors, and layers without weights between them
+# Names of plain ResNets in timm and torchvision. Variants such as resnetaa50 and resnetblur50 have
+# the same tensors but additional layers without weights.
 PLAIN = re.compile(r"(tv_|gluon_|ssl_|swsl_)?resnet(18|34|50|101|152)(_v1b)?(\..*)?")
-# Arguments of timm that change what is computed, and no tensor
+# Arguments of timm that change the computation without changing any tensor
 CHANGES = ("aa_layer", "act_layer", "avg_down", "output_stride", "down_kernel_size", "block_args")
 
 
@@ -42,10 +42,10 @@ class TorchvisionResNet(Format):
         deep = "layer1.0.conv3.weight" in shapes
         fitting = {depth for depth, each in BLOCKS.items() if each == blocks}
         depths = {depth for depth in fitting if (depth >= BOTTLENECKS_FROM) == deep}
-        found = {"depth": depths.pop()} if depths else {}
+        depth_setting = {"depth": depths.pop()} if depths else {}
         first = shapes.get("conv1.weight", (64, 3, 7, 7))
         stem = "imagenet" if first[-1] == IMAGENET_STEM else "small"
-        return {"name": "resnet", **found, "width": first[0], "stem": stem}
+        return {"name": "resnet", **depth_setting, "width": first[0], "stem": stem}
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:
@@ -53,9 +53,9 @@ class TorchvisionResNet(Format):
         changed = [key for key in CHANGES if f"'{key}'" in given]
         if (name and not PLAIN.fullmatch(name)) or changed:
             raise CheckpointError(
-                f"has the weights of {name or 'a resnet'!r}"
+                f"the file has the weights of {name or 'a resnet'!r}"
                 + (f" with another {' and '.join(changed)}" if changed else "")
-                + ", which has the tensors of a plain resnet and computes something else",
+                + ", which has the tensors of a plain resnet but a different architecture",
                 remedy="choose the weights of a plain resnet, such as timm/resnet50.a1_in1k, or "
                 'train it as a PyTorch module: model.name = "net.py:Net"',
             )
@@ -74,7 +74,7 @@ class TorchvisionResNet(Format):
             "dense1.bias": WeightSource("fc.bias"),
         }
         for ours, (stage, block) in zip(residuals, blocks, strict=False):
-            sources |= _block(ours, f"layer{stage}.{block}", tensors)
+            sources |= _resnet_block(ours, f"layer{stage}.{block}", tensors)
         return sources
 
     @staticmethod
@@ -83,18 +83,18 @@ class TorchvisionResNet(Format):
 
 
 def gray(tensor: Tensor) -> Tensor:
-    """As `kernel_channels_last`, for images with one channel in place of three equal ones."""
+    """Convert an RGB kernel to channels last and sum its input channels, for grayscale images."""
     total: Tensor = kernel_channels_last(tensor).sum(2, keepdims=True)
     return total
 
 
 def _find_blocks(names: Collection[str]) -> list[tuple[int, int]]:
-    """The residual blocks of a file: numbers of stage and block."""
-    found = (re.match(r"layer(\d+)\.(\d+)\.", name) for name in names)
-    return sorted({(int(match[1]), int(match[2])) for match in found if match})
+    """Return the (stage, block) numbers of the residual blocks in a file."""
+    matches = (re.match(r"layer(\d+)\.(\d+)\.", name) for name in names)
+    return sorted({(int(match[1]), int(match[2])) for match in matches if match})
 
 
-def _block(ours: str, theirs: str, tensors: Tensors) -> dict[str, WeightSource]:
+def _resnet_block(ours: str, theirs: str, tensors: Tensors) -> dict[str, WeightSource]:
     pairs = {
         f"{ours}.body.{{}}{number}": (f"{theirs}.conv{number}", f"{theirs}.bn{number}")
         for number in range(1, 4)
