@@ -44,12 +44,13 @@ MEANINGS = {
 
 @dataclass(frozen=True)
 class Scored:
-    """A batch whose outputs are compared with its targets.
+    """The outputs and targets of one batch, as input to the metrics.
 
     Attributes:
-        outputs: (n, ...) float64 on the host, in the units of the targets.
-        targets: (n, ...) on the host, classes or float64.
-        result: Losses.
+        outputs: (n, ...) float64 host array, in the units of the targets.
+        targets: (n, ...) host array of class indices or float64 values.
+        result: The loss of the batch.
+        arrays: The fields of the batch as stored.
     """
 
     outputs: NDArray[Any]
@@ -59,7 +60,7 @@ class Scored:
 
     @property
     def count(self) -> int:
-        """Samples."""
+        """Return the number of samples."""
         return len(self.outputs)
 
 

@@ -1,7 +1,8 @@
-"""Finds self-attention: projections, heads and their product are one layer here.
+"""Detection of self-attention, whose projections and heads become one `SelfAttention` layer.
 
-Modules divide heads in many ways (`view`, `chunk`, `unbind`, one projection or three). What counts
-is where the elements go, so the way is run on their numbers.
+Modules split heads in many ways (`view`, `chunk`, `unbind`, one projection or three). Instead of
+matching each pattern, the reshaping operations are replayed on index tensors to find where each
+element goes.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from mpidl.nn.torch.convert.weights import WeightOrigin
 
 PRODUCT = "scaled_dot_product_attention"
 PARTS = "query", "key", "value"
-HEADS = "samples", "heads", "tokens", "size"  # the axes of each
+HEADS = "samples", "heads", "tokens", "size"  # axes of queries, keys and values
 SAME_SCALE = 1e-6
 
 
 @dataclass
 class Projection:
-    """One of queries, keys and values.
+    """The projection that produces the queries, keys or values.
 
     Attributes:
-        linear: What computes it.
-        columns: (heads * size,) numbers of its outputs, by head.
+        linear: The linear call.
+        columns: (heads * size,) indices of the output columns that are used, ordered by head.
     """
 
     linear: TracedCall
@@ -41,15 +42,16 @@ class Projection:
 
 
 def join_attention(calls: Iterable[TracedCall]) -> None:
-    """Turn each self-attention into one call, in place of the last of those that it consists of.
+    """Replace each self-attention pattern by one call, at the position of its last operation.
 
-    Another one stays a product of queries, keys and values, or becomes several operations.
+    Other attention calls are kept if a kernel supports them, and otherwise expanded into matmuls
+    and a softmax.
     """
     order = list(calls)
     users: dict[TracedCall, list[TracedCall]] = {}
     for call in order:
-        for one in call.inputs:
-            users.setdefault(one, []).append(call)
+        for source in call.inputs:
+            users.setdefault(source, []).append(call)
     for call in order:
         if call.op == PRODUCT:
             with call.understood():
@@ -57,13 +59,13 @@ def join_attention(calls: Iterable[TracedCall]) -> None:
                 _unscale(call)
                 try:
                     _join(call, users)
-                except ConfigError:  # it is none among the tokens of one sequence
+                except ConfigError:  # not plain self-attention
                     if not _has_kernel(call):
                         spell_out(call)
 
 
 def _unscale(product: TracedCall) -> None:
-    """Take a factor of the queries or keys for one of the scores."""
+    """Fold constant factors of the queries and keys into the scale of the scores."""
     size = product["query"].size[-1]
     scale = size**-0.5 if product["scale"] is None else product["scale"]
     for name in ("query", "key"):
@@ -75,7 +77,7 @@ def _unscale(product: TracedCall) -> None:
 
 
 def _has_kernel(product: TracedCall) -> bool:
-    """Whether there is a kernel for it, whatever its queries, keys and values come from."""
+    """Return whether the fused attention kernel supports the call's mask, scale and shapes."""
     query, key, value = (product[name].size for name in PARTS)
     plain = product["attn_mask"] is None and not product["dropout_p"] and product["scale"] is None
     same = query[:2] == key[:2] and query[3:] == key[3:] and key == value
@@ -85,16 +87,16 @@ def _has_kernel(product: TracedCall) -> bool:
 def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> None:
     size = product.size[-1]
     if product["attn_mask"] is not None or product["scale"] is not None:
-        product.refuse("a mask or a scale of its own")
+        product.refuse("a custom mask or scale is not supported")
     if len(product.size) != len(HEADS) or any(product[p].size != product.size for p in PARTS):
         product.refuse("its queries, keys and values differ in shape")
-    ways = [_to_linear(product, product[name]) for name in PARTS]
-    source = _before(ways[0][-1])
-    if any(_before(way[-1]) is not source for way in ways) or len(source.size) != 3:
+    paths = [_to_linear(product, product[name]) for name in PARTS]
+    source = _before(paths[0][-1])
+    if any(_before(path[-1]) is not source for path in paths) or len(source.size) != 3:
         product.refuse("queries, keys and values do not come from the same sequence")
-    projections = [_project(product, way, source) for way in ways]
+    projections = [_project(product, path, source) for path in paths]
     end, last, order = _follow(product, users, source)
-    biases = [one.linear["bias"] is None for one in projections]
+    biases = [projection.linear["bias"] is None for projection in projections]
     if len({*biases, last["bias"] is None}) > 1:
         product.refuse("some of its projections have a bias")
     width = source.size[-1]
@@ -102,8 +104,10 @@ def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> Non
         product.refuse("its heads together do not have the width of the sequence")
     end.arguments = {
         "input": source,
-        "projections": [(one.linear["weight"], one.linear["bias"]) for one in projections],
-        "columns": tuple(one.columns for one in projections),
+        "projections": [
+            (projection.linear["weight"], projection.linear["bias"]) for projection in projections
+        ],
+        "columns": tuple(projection.columns for projection in projections),
         "out": (last["weight"], last["bias"]),
         "order": order,
         "heads": product.size[1],
@@ -114,61 +118,61 @@ def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> Non
 
 
 def _to_linear(product: TracedCall, call: TracedCall) -> list[TracedCall]:
-    """The way from queries, keys or values back to what projects them, which comes last."""
-    way = [call]
-    while way[-1].op != "linear":
-        before = moved(way[-1])
+    """Return the calls from the queries, keys or values back to their projection."""
+    path = [call]
+    while path[-1].op != "linear":
+        before = moved(path[-1])
         if before is None:
-            product.refuse(f"{way[-1].op} between the projections and the heads")
-        way.append(before)
-    return way
+            product.refuse(f"{path[-1].op} between the projections and the heads")
+        path.append(before)
+    return path
 
 
 def _before(linear: TracedCall) -> TracedCall:
-    """The sequence (n, t, width) that a projection gets, maybe with its axes in another order."""
-    found = linear.inputs[0]
-    while len(found.size) != 3 or found.size[0] != BATCH:
-        before = moved(found)
+    """Return the sequence (n, t, width) that feeds a projection, looking through reshapes."""
+    sequence = linear.inputs[0]
+    while len(sequence.size) != 3 or sequence.size[0] != BATCH:
+        before = moved(sequence)
         if before is None:
             linear.refuse("it does not get one sequence per sample")
-        found = before
-    return found
+        sequence = before
+    return sequence
 
 
 def _tokens(size: Any) -> Any:
-    """The number of each token in (n, t, width)."""
+    """Return a tensor (n, t, width) that holds the index of each token."""
     n, t, width = size
     return torch.arange(n * t).reshape(n, t, 1).expand(n, t, width)
 
 
-def _project(product: TracedCall, way: list[TracedCall], source: TracedCall) -> Projection:
-    linear = way[-1]
+def _project(product: TracedCall, path: list[TracedCall], source: TracedCall) -> Projection:
+    linear = path[-1]
     inner = linear.inputs[0]
     tokens = _tokens(source.size) if inner is source else _run(inner, source, _tokens(source.size))
     at_rows = tokens[..., :1].expand(linear.size)
     columns = torch.arange(linear.size[-1]).expand(linear.size)
-    tokens, columns = (_run(way[0], linear, one) for one in (at_rows, columns))
+    tokens, columns = (_run(path[0], linear, indices) for indices in (at_rows, columns))
     n, t, _ = source.size
     wanted = torch.arange(n * t).reshape(n, 1, t, 1)
     if tuple(tokens.shape) != product.size or bool((tokens != wanted).any()):
         product.refuse("its axes are not samples, heads, tokens")
-    own = columns[0, :, 0]
-    if bool((columns != own[:, None]).any()):
+    first_token = columns[0, :, 0]
+    if bool((columns != first_token[:, None]).any()):
         product.refuse("heads differ between tokens")
-    return Projection(linear, own.reshape(-1).numpy())
+    return Projection(linear, first_token.reshape(-1).numpy())
 
 
 def _run(call: TracedCall, start: TracedCall, value: Any) -> Any:
-    """What `call` gives if the result of `start` is `value`."""
+    """Replay the operations from `start` to `call`, with `value` as the result of `start`."""
     if call is start:
         return value
-    return replay(call, lambda one: value if one is start else None)
+    return replay(call, lambda operand: value if operand is start else None)
 
 
 def _follow(
     product: TracedCall, users: dict[TracedCall, list[TracedCall]], source: TracedCall
 ) -> tuple[TracedCall, TracedCall, Any]:
-    """From the heads on: the last call, the projection, and the order of its inputs."""
+    """Trace the heads forward. Return the final call, the output projection and its input order."""
     n, heads, t, size = product.size
     last = _next(product, product, users)
     while last.op != "linear":
@@ -176,34 +180,37 @@ def _follow(
     inner = last.inputs[0]
     tokens = torch.arange(n * t).reshape(n, 1, t, 1).expand(product.size)
     places = torch.arange(heads * size).reshape(1, heads, 1, size).expand(product.size)
-    tokens, places = (_run(inner, product, one) for one in (tokens, places))
+    tokens, places = (_run(inner, product, indices) for indices in (tokens, places))
     order = places.reshape(-1, places.shape[-1])
     if bool((order != order[0]).any()) or len(order[0]) != heads * size:
         product.refuse("its heads are not side by side in its output")
     rows, end, wanted = tokens[..., :1].expand(last.size), last, _tokens((n, t, last.size[-1]))
-    found = rows
-    while found.shape != wanted.shape or bool((found != wanted).any()):
+    actual = rows
+    while actual.shape != wanted.shape or bool((actual != wanted).any()):
         end = _next(product, end, users)
-        found = _run(end, last, rows)
+        actual = _run(end, last, rows)
     return end, last, order[0].numpy()
 
 
 def _next(
     product: TracedCall, call: TracedCall, users: dict[TracedCall, list[TracedCall]]
 ) -> TracedCall:
-    """What alone uses a result."""
-    found = users.get(call, [])
-    if len(found) != 1 or (moved(found[0]) is None and found[0].op != "linear"):
+    """Return the only consumer of a result, which must be a reshape or a linear call."""
+    consumers = users.get(call, [])
+    if len(consumers) != 1 or (moved(consumers[0]) is None and consumers[0].op != "linear"):
         product.refuse("no linear layer alone takes its output")
-    return found[0]
+    return consumers[0]
 
 
 def self_attention(x: TracedOperation) -> Counterpart:
-    """What `join_attention` has found."""
+    """Convert a call that `join_attention` created."""
     pairs, columns, order = x["projections"], x["columns"], x["order"]
     has_bias = x["out"][1] is not None
     tensors = [tensor for pair in (*pairs, x["out"]) for tensor in pair[: 1 + has_bias]]
-    x.refuse_unless(all(isinstance(one, Tensor) for one in tensors), "a computed projection")
+    x.refuse_unless(
+        all(isinstance(tensor, Tensor) for tensor in tensors),
+        "computed projection weights are not supported",
+    )
     back = np.argsort(order)
 
     def joined(index: int) -> WeightOrigin:
@@ -211,7 +218,7 @@ def self_attention(x: TracedOperation) -> Counterpart:
         places = [unique.index(pair[index]) for pair in pairs]
 
         def arrange(*values: Any) -> Any:
-            chosen = [values[at][own] for at, own in zip(places, columns, strict=True)]
+            chosen = [values[at][indices] for at, indices in zip(places, columns, strict=True)]
             return np.concatenate(chosen).T
 
         return WeightOrigin(unique, arrange)
@@ -222,6 +229,6 @@ def self_attention(x: TracedOperation) -> Counterpart:
     }
     if has_bias:
         sources |= {"qkv.bias": joined(1), "out.bias": WeightOrigin((x["out"][1],), np.asarray)}
-    how = {"causal": x["causal"], "bias": has_bias, "dropout": x["dropout"]}
-    layer = SelfAttention(x["heads"], **how)
+    options = {"causal": x["causal"], "bias": has_bias, "dropout": x["dropout"]}
+    layer = SelfAttention(x["heads"], **options)
     return weighted(layer, sources, plain(x.call.shape), x.arranged("input", plain))

@@ -1,6 +1,7 @@
-"""Operations that work along the axes of a sample: parts, padding, interpolation, unlike windows.
+"""Conversion of operations along the axes of a sample: slicing, padding, interpolation and pooling.
 
-Each is a fixed linear map along an axis. What PyTorch makes of the unit vectors is its matrix.
+Each is a fixed linear map along an axis. Its matrix is obtained by applying the PyTorch operation
+to the unit vectors.
 """
 
 from __future__ import annotations
@@ -18,39 +19,45 @@ from mpidl.nn.layers.reshape import AlongAxis, Reshape
 from mpidl.nn.torch.convert.context import Axes, Counterpart, TracedOperation, arrange, last, plain
 from mpidl.nn.torch.convert.trace import TracedCall
 
-SEVERAL = "chunk", "split", "split_with_sizes", "unbind", "tensor_split"  # results, from one
+SEVERAL = (
+    "chunk",
+    "split",
+    "split_with_sizes",
+    "unbind",
+    "tensor_split",
+)  # operations with several results
 
 
 def part(x: TracedOperation) -> Counterpart:
-    """slice, narrow, flip and roll: some elements of an axis, maybe in another order."""
+    """Convert slice, narrow, flip and roll, which select or reorder the elements of an axis."""
     arguments = dict(x.call.arguments)
     named = next(name for name in ("dim", "dims") if name in arguments)
     axes = arguments[named] if named == "dims" else [arguments[named]]
     shifts = arguments.get("shifts", [0] * len(axes))
     layers, layout = _open(x, "self")
     for axis, shift in zip(axes, shifts, strict=True):
-        own = arguments | {named: [0] if named == "dims" else 0}
-        own |= {"shifts": [shift]} if "shifts" in own else {}
+        axis_arguments = arguments | {named: [0] if named == "dims" else 0}
+        axis_arguments |= {"shifts": [shift]} if "shifts" in axis_arguments else {}
         size = x.value("self").size[axis]
         if axis % len(x.value("self").size) == 0:
             whole = x.value("self").size == x.call.size and x.call.op == "slice"
-            x.refuse_unless(whole, "some samples of a batch")
+            x.refuse_unless(whole, "selecting samples along the batch axis is not supported")
             continue
-        chosen = x.call.target(**(own | {"self": torch.arange(size)}))
+        chosen = x.call.target(**(axis_arguments | {"self": torch.arange(size)}))
         layers += _choose(layout, x.axis(axis), chosen, size)
     return Counterpart(layers, layout)
 
 
 def several(x: TracedOperation) -> Counterpart:
-    """chunk, split and unbind: each part is made where it is used."""
+    """Convert chunk, split and unbind to no layers; `one_of` extracts each part at its use."""
     return Counterpart([], x.layout("self"))
 
 
 def one_of(x: TracedOperation, several: TracedCall, index: int) -> Counterpart:
-    """One of the parts that chunk, split or unbind give."""
+    """Convert the selection of one result of chunk, split or unbind."""
     source = several["self"]
     axis = several["dim"] % len(source.size)
-    x.refuse_unless(axis > 0 and source.shape != (), "some samples of a batch")
+    x.refuse_unless(axis > 0 and source.shape != (), "splitting the batch axis is not supported")
     size = source.size[axis]
     chosen = several.target(**(several.arguments | {"self": torch.arange(size), "dim": 0}))[index]
     layout = x.made(source).layout
@@ -64,7 +71,7 @@ def one_of(x: TracedOperation, several: TracedCall, index: int) -> Counterpart:
 
 
 def select(x: TracedOperation) -> Counterpart:
-    """select: one element of an axis, which is no axis any more."""
+    """Convert select, which takes one index of an axis and drops the axis."""
     axis = x.axis(x["dim"])
     size = x.rows("self")[axis]
     layers, layout = _open(x, "self")
@@ -74,13 +81,13 @@ def select(x: TracedOperation) -> Counterpart:
 
 def _without(x: TracedOperation, layers: list[Layer], layout: Axes, axis: int) -> Counterpart:
     """Drop an axis of size 1."""
-    order = tuple(one - (one > axis) for one in layout.order if one != axis)
+    order = tuple(index - (index > axis) for index in layout.order if index != axis)
     after = Axes(order)
-    return Counterpart([*layers, Reshape(*(x.call.rows[one] for one in order))], after)
+    return Counterpart([*layers, Reshape(*(x.call.rows[index] for index in order))], after)
 
 
 def _open(x: TracedOperation, name: str) -> tuple[list[Layer], Axes]:
-    """An argument with all its axes."""
+    """Return the layers and layout that undo any flattening of an argument's axes."""
     layout, shape = x.layout(name), x.rows(name)
     if layout.merged:
         return arrange(layout, shape, plain(shape)), plain(shape)
@@ -95,12 +102,12 @@ def _choose(layout: Axes, axis: int, chosen: Any, size: int) -> list[Layer]:
 
 
 def _maps(x: TracedOperation, name: str, run: Callable[[int, int, Any], Any]) -> list[Layer]:
-    """Layers for the axes of positions, channels last.
+    """Return one `AlongAxis` layer for each spatial axis that an operation changes, channels last.
 
     Args:
-        name: The argument with the samples.
-        run: Gives the result for samples (1, size, size, 1) or alike, whose axis of that number
-            among the positions has the unit vectors.
+        name: The argument that holds the input.
+        run: Applies the operation, given (axis index, number of spatial axes, unit vectors along
+            that axis).
     """
     layers = x.arranged(name, last)
     sizes = x.shape(name)[1:]
@@ -115,43 +122,45 @@ def _maps(x: TracedOperation, name: str, run: Callable[[int, int, Any], Any]) ->
 
 
 def _only(value: Any, axis: int, count: int, other: Any) -> Any:
-    """An argument with a value for each axis, where all axes but one do nothing."""
+    """Return a per-axis argument in which all axes but `axis` have the neutral value `other`."""
     if value is None or (isinstance(value, (list, tuple)) and not value):
         return value
     values = list(value) if isinstance(value, (list, tuple)) else [value]
     values = values * count if len(values) == 1 else values
-    return [one if index == axis else other for index, one in enumerate(values)]
+    return [item if index == axis else other for index, item in enumerate(values)]
 
 
 def resize(x: TracedOperation) -> Counterpart:
-    """upsample_nearest, upsample_linear and so on."""
+    """Convert upsample_nearest, upsample_linear and related operations."""
 
     argument = "input" if "input" in x.call.arguments else "self"
 
     def run(axis: int, count: int, unit: Any) -> Any:
-        own = x.call.arguments | {argument: unit}
+        arguments = x.call.arguments | {argument: unit}
         for name, other in (("output_size", 1), ("scale_factors", 1.0)):
-            if name in own:
-                own[name] = _only(own[name], axis, count, other)
-        return x.call.target(**own)
+            if name in arguments:
+                arguments[name] = _only(arguments[name], axis, count, other)
+        return x.call.target(**arguments)
 
     return Counterpart(_maps(x, argument, run), last(x.call.shape))
 
 
 def average(x: TracedOperation) -> Counterpart:
-    """Means over windows of any kind."""
+    """Convert average pooling with any window, stride and padding."""
 
     def run(axis: int, count: int, unit: Any) -> Any:
-        own = x.call.arguments | {"self": unit}
-        if "output_size" in own:
-            return x.call.target(**own | {"output_size": _only(own["output_size"], axis, count, 1)})
-        stride = own["stride"] or own["kernel_size"]
+        arguments = x.call.arguments | {"self": unit}
+        if "output_size" in arguments:
+            return x.call.target(
+                **arguments | {"output_size": _only(arguments["output_size"], axis, count, 1)}
+            )
+        stride = arguments["stride"] or arguments["kernel_size"]
         return x.call.target(
-            **own
+            **arguments
             | {
-                "kernel_size": _only(own["kernel_size"], axis, count, 1),
+                "kernel_size": _only(arguments["kernel_size"], axis, count, 1),
                 "stride": _only(stride, axis, count, 1),
-                "padding": _only(own["padding"], axis, count, 0),
+                "padding": _only(arguments["padding"], axis, count, 0),
             }
         )
 
@@ -159,13 +168,15 @@ def average(x: TracedOperation) -> Counterpart:
 
 
 def pad(x: TracedOperation) -> Counterpart:
-    """pad: zeros, or what lies at the edges."""
+    """Convert pad with zeros, or with values from the edges."""
     pairs: Sequence[int] = x["pad"]
     mode = x.call.arguments.get("mode", "constant")
-    x.refuse_unless(not x.call.arguments.get("value"), "padding with other numbers than 0")
+    x.refuse_unless(
+        not x.call.arguments.get("value"), "padding with a value other than 0 is not supported"
+    )
     layers, layout = _open(x, "self")
     shape = x.shape("self")
-    x.refuse_unless(len(pairs) <= 2 * len(shape), "padding of the samples of a batch")
+    x.refuse_unless(len(pairs) <= 2 * len(shape), "padding the batch axis is not supported")
     for index in range(len(pairs) // 2):
         low, high = pairs[2 * index : 2 * index + 2]
         axis = len(shape) - 1 - index

@@ -1,4 +1,8 @@
-"""What becomes of an operation: layers, their weights, and how their samples lie."""
+"""The inputs and results of converting one traced operation, and the tracking of axis layouts.
+
+PyTorch stores channels first and mpidl stores them last. Each result records its layout (`Axes`),
+so that a permutation is inserted only if a later operation needs another one.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,17 @@ from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.layers.reshape import Permute, Reshape
 from mpidl.nn.torch.convert.replay import elements
 from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall
-from mpidl.nn.torch.convert.weights import Sources, Weighted, WeightOrigin
+from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
 
 
 @dataclass(frozen=True)
 class Axes:
-    """Where the elements of a sample of the module are in ours.
+    """The layout of a sample in mpidl, relative to its layout in the module.
 
     Attributes:
-        order: Our axis i is the module's axis order[i].
-        merged: Sizes (c, ...) that the module has merged into a vector, where ours has merged them
-            with the channels last; empty: the elements have the same order.
+        order: Axis i in mpidl is axis order[i] in the module.
+        merged: The shape (c, ...) that the module flattened, if mpidl flattened it channels last.
+            Empty if the element order is the same.
     """
 
     order: tuple[int, ...]
@@ -35,32 +39,32 @@ class Axes:
 
 
 def plain(shape: Shape) -> Axes:
-    """The same axes as in the module."""
+    """Return the layout that equals the module's."""
     return Axes(tuple(range(len(shape))))
 
 
 def last(shape: Shape) -> Axes:
-    """The module's first axis comes last here."""
+    """Return the channels-last layout, in which the module's first axis comes last."""
     return Axes((*range(1, len(shape)), 0) if shape else ())
 
 
 def ours(layout: Axes, shape: Shape) -> Shape:
-    """Shape of our samples, for one of the module's."""
+    """Return the shape in mpidl of a sample that has `shape` in the module."""
     return tuple(shape[axis] for axis in layout.order)
 
 
-def same(one: Axes, other: Axes, shape: Shape) -> bool:
-    """Whether the elements lie in the same order; axes of size 1 do not matter."""
-    orders = [[axis for axis in layout.order if shape[axis] != 1] for layout in (one, other)]
-    return orders[0] == orders[1] and one.merged == other.merged
+def same(first: Axes, second: Axes, shape: Shape) -> bool:
+    """Return whether two layouts have the same element order, ignoring axes of size 1."""
+    orders = [[axis for axis in layout.order if shape[axis] != 1] for layout in (first, second)]
+    return orders[0] == orders[1] and first.merged == second.merged
 
 
 def arrange(layout: Axes, shape: Shape, wanted: Axes) -> list[Layer]:
-    """Layers that bring samples from one layout into another.
+    """Return the layers that convert samples from one layout to another.
 
     Args:
         shape: Shape of a sample in the module.
-        wanted: What they need; nothing merged.
+        wanted: The target layout, which must not have merged axes.
     """
     if layout.merged:
         channels, *rest = layout.merged
@@ -73,7 +77,7 @@ def arrange(layout: Axes, shape: Shape, wanted: Axes) -> list[Layer]:
 
 
 def reshape(layout: Axes, shape: Shape, new: Shape) -> tuple[list[Layer], Axes]:
-    """What a change of shape in the module is here: a copy only if nothing else helps.
+    """Return the layers and resulting layout for a reshape, avoiding a copy if possible.
 
     Args:
         shape: Shape of a sample in the module.
@@ -81,7 +85,7 @@ def reshape(layout: Axes, shape: Shape, new: Shape) -> tuple[list[Layer], Axes]:
     if shape == new:
         return [], layout
     if not layout.merged and shape and new and same(layout, last(shape), shape):
-        if new[0] == shape[0]:  # only positions are merged or divided
+        if new[0] == shape[0]:  # only spatial axes are merged or split
             return [Reshape(*ours(last(new), new))], last(new)
         if len(new) == 1:
             return [Reshape(*new)], Axes((0,), shape)
@@ -92,11 +96,11 @@ ALIAS = torch.ops.aten.alias.default
 
 
 class Branch(NamedTuple):
-    """One of several inputs of an operation.
+    """One input of an operation with several inputs.
 
     Attributes:
-        source: The call that gives it; None: a constant, which the layers give.
-        layers: What it passes before it is joined with others.
+        source: The call that produces the input, or None for a constant that `layers` produce.
+        layers: The layers that are applied before the join.
     """
 
     source: TracedCall | None
@@ -105,13 +109,14 @@ class Branch(NamedTuple):
 
 @dataclass
 class Counterpart:
-    """The counterpart of an operation.
+    """The mpidl layers that are equivalent to one traced operation.
 
     Attributes:
-        layers: One after another; of an operation with several inputs, what follows their join.
-        branches: For an operation with several inputs: what each passes before the join.
-        join: How they are joined; see `mpidl.nn.LayerGraph`.
-        weighted: The layers that have weights of the module.
+        layers: The layers in sequence. With several inputs, they follow the join.
+        layout: The layout of the result.
+        branches: The inputs of an operation with several inputs.
+        join: The operation that combines the branches; see `mpidl.nn.LayerGraph`.
+        weighted: The layers that take weights from the module.
     """
 
     layers: list[Layer]
@@ -122,108 +127,110 @@ class Counterpart:
 
 
 class TracedOperation:
-    """What an operation gets.
+    """A traced call and the conversion state that its converter needs.
 
     Args:
-        made: Counterparts of the calls before it.
-        users: How many calls use the result of each.
+        converted: Counterparts of the earlier calls.
+        users: Number of calls that use the result of each call.
     """
 
     def __init__(
-        self, call: TracedCall, made: dict[TracedCall, Counterpart], users: Counter[TracedCall]
+        self, call: TracedCall, converted: dict[TracedCall, Counterpart], users: Counter[TracedCall]
     ) -> None:
         self.call = call
-        self._made = made
+        self._converted = converted
         self._users = users
 
     def __getitem__(self, name: str) -> Any:
         return self.call[name]
 
     def value(self, name: str) -> TracedCall:
-        """A call among the arguments."""
-        found = self.call[name]
-        if not isinstance(found, TracedCall) or found not in self._made:
+        """Return the argument `name`, which must depend on the module's input."""
+        argument = self.call[name]
+        if not isinstance(argument, TracedCall) or argument not in self._converted:
             self.call.refuse(f"its {name} does not depend on the input of the module")
-        return found
+        return argument
 
     def layout(self, name: str) -> Axes:
-        """How the samples of an argument lie here."""
-        return self._made[self.value(name)].layout
+        """Return the layout of an argument in mpidl."""
+        return self._converted[self.value(name)].layout
 
     def shape(self, name: str) -> Shape:
-        """Shape of a sample of an argument in the module."""
+        """Return the shape of one sample of an argument in the module."""
         return self.value(name).shape
 
     def rows(self, name: str) -> Shape:
-        """As `shape`; samples and positions may be merged in the module."""
+        """Return `shape`, with positions that were merged into the batch axis restored."""
         return self.value(name).rows
 
     def axis(self, number: int, name: str = "self") -> int:
-        """The axis of a sample that an operation means by a number.
-
-        Raises:
-            ConfigError: It is that of the samples.
-        """
+        """Convert a PyTorch dim to an axis of a sample. Raise `ConfigError` for the batch axis."""
         value = self.value(name)
         merged = len(value.rows) - len(value.size) + 1  # 1: samples and positions are one axis
-        found = number % len(value.size) - 1 + merged
-        self.refuse_unless(found >= merged, "it works along the samples of a batch")
-        return found
+        axis = number % len(value.size) - 1 + merged
+        self.refuse_unless(axis >= merged, "operating along the batch axis is not supported")
+        return axis
 
     def made(self, call: TracedCall) -> Counterpart:
-        """The counterpart of a call before this one."""
-        return self._made[call]
+        """Return the counterpart of an earlier call."""
+        return self._converted[call]
 
     def depends(self, name: str) -> bool:
-        """Whether an argument depends on the input of the module."""
+        """Return whether the argument `name` depends on the module's input."""
         return self.has(self.call[name])
 
-    def has(self, found: Any) -> bool:
-        """Whether something among the arguments depends on it."""
-        return isinstance(found, TracedCall) and found in self._made
+    def has(self, value: Any) -> bool:
+        """Return whether a value depends on the module's input."""
+        return isinstance(value, TracedCall) and value in self._converted
 
     def table(self, name: str, shape: Shape) -> WeightOrigin:
-        """A constant argument of the shape of a sample: the elements of a parameter."""
+        """Return the origin of the argument `name`, a parameter with a sample's shape."""
         return self.constant(self.call[name], shape)
 
-    def numbers(self, found: Any, axes: int) -> tuple[Tensor, NDArray[Any]]:
-        """The parameter that a constant consists of, and which of its elements are where.
+    def numbers(self, value: Any, axes: int) -> tuple[Tensor, NDArray[Any]]:
+        """Return the parameter that a value is rearranged from, and each element's index in it.
 
         Args:
-            found: The constant.
-            axes: Number of axes that samples have.
+            value: A value that does not depend on the module's input.
+            axes: Number of axes of a sample.
         """
-        if not isinstance(found, (TracedCall, Tensor)):
-            self.call.refuse("it takes a number")
-        same = TracedCall("alias", {"self": found}, where=self.call.where, target=ALIAS)
+        if not isinstance(value, (TracedCall, Tensor)):
+            self.call.refuse("expected a parameter, got a number")
+        same = TracedCall("alias", {"self": value}, where=self.call.where, target=ALIAS)
         tensor, numbers = elements(same)
         if len(numbers.shape) > axes and len(numbers) in (1, BATCH):
             numbers = numbers[0]  # the same for every sample
         return tensor, numbers.numpy()
 
-    def constant(self, found: Any, shape: Shape) -> WeightOrigin:
-        """As `table`, for something among several arguments."""
-        tensor, numbers = self.numbers(found, len(shape))
+    def constant(self, value: Any, shape: Shape) -> WeightOrigin:
+        """Return the origin of a value that is a whole parameter with a sample's shape."""
+        tensor, numbers = self.numbers(value, len(shape))
         index = numbers.reshape(-1)
         sizes = tuple(size for size in numbers.shape if size != 1)
         if sizes != tuple(size for size in shape if size != 1):
-            self.call.refuse(f"a parameter of shape {tuple(numbers.shape)} for samples of {shape}")
+            self.call.refuse(
+                f"a parameter of shape {tuple(numbers.shape)} does not match samples of shape "
+                f"{shape}"
+            )
         if not np.array_equal(np.sort(index), np.arange(math.prod(tensor.shape))):
             self.call.refuse(
-                f"it takes a part of {tensor.name} {tensor.shape} for samples of {shape}"
+                f"using only a part of {tensor.name} {tensor.shape} for samples of shape {shape} "
+                "is not supported"
             )
         return WeightOrigin((tensor,), lambda values: values.reshape(-1)[index].reshape(shape))
 
     def embedding(self, weight: Tensor) -> Embedding | None:
-        """The embedding before this operation that has a weight, if one does."""
-        for made in self._made.values():
-            for one in made.weighted:
-                if isinstance(one.layer, Embedding) and one.sources["weight"].tensors == (weight,):
-                    return one.layer
+        """Return the earlier embedding layer that uses `weight`, if there is one."""
+        for counterpart in self._converted.values():
+            for entry in counterpart.weighted:
+                if isinstance(entry.layer, Embedding) and entry.sources["weight"].tensors == (
+                    weight,
+                ):
+                    return entry.layer
         return None
 
     def is_alone(self, call: TracedCall) -> bool:
-        """Whether the result of a call goes one way only, up to here."""
+        """Return whether each result from `call` up to this call has one consumer."""
         here = self.call
         while here is not call:
             here = here.inputs[0]
@@ -232,11 +239,11 @@ class TracedOperation:
         return True
 
     def arranged(self, name: str, kind: Callable[[Shape], Axes]) -> list[Layer]:
-        """Layers that bring an argument into a layout."""
+        """Return the layers that convert an argument to the layout `kind`."""
         return arrange(self.layout(name), self.rows(name), kind(self.rows(name)))
 
     def refuse_unless(self, fits: bool, reason: str) -> None:
-        """Say why there is no counterpart, if there is none."""
+        """Raise `ConfigError` with `reason` unless `fits` is true."""
         if not fits:
             self.call.refuse(reason)
 
@@ -244,6 +251,5 @@ class TracedOperation:
 def weighted(
     layer: Layer, sources: dict[str, WeightOrigin], layout: Axes, before: Sequence[Layer] = ()
 ) -> Counterpart:
-    """The counterpart of an operation with weights."""
-    found: Sources = dict(sources)
-    return Counterpart([*before, layer], layout, weighted=[Weighted(layer, found)])
+    """Return the counterpart of an operation whose layer takes weights from the module."""
+    return Counterpart([*before, layer], layout, weighted=[Weighted(layer, dict(sources))])

@@ -1,4 +1,4 @@
-"""A module as layers with the same weights."""
+"""Conversion of a whole module to layers that start from the same weights."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from mpidl.nn.verify.attributes import HOOKS, user_hooks
 
 
 def _usual(call: TracedCall) -> Any:
-    """How samples lie at both ends of a model: images and fields with their channels last."""
+    """Return the layout of a model's input or output: channels last for images and fields."""
     return last(call.shape) if len(call.size) >= SPATIAL else plain(call.shape)
 
 
 class Converted:
-    """Layers that compute what a module does.
+    """The layers that are equivalent to a module.
 
     Args:
-        weighted: Those inside that have weights of the module.
+        weighted: The nested layers that take weights from the module.
     """
 
     def __init__(self, layers: list[Layer], weighted: list[Weighted]) -> None:
@@ -49,35 +49,35 @@ class Converted:
         self._weighted = weighted
 
     def draw_by(self, draw: Draw) -> None:
-        """Let the parameters begin with what `draw` gives for a source and a seed."""
-        for one in self._weighted:
-            one.draw = draw
+        """Set the function that returns a parameter's initial values for an origin and seed."""
+        for layer in self._weighted:
+            layer.draw = draw
 
     def name_by(self, weights: ConvertedWeights) -> None:
-        """Let the parameters also have the names that they have in the module."""
+        """Attach the module's parameter names to the converted parameters."""
         for layer in self._weighted:
             layer.weights = weights
 
     def sources(self, shape: Shape) -> Sources:
-        """Where the parameters of a model of these layers come from, by name."""
+        """Return the origin of each parameter, by its name in the model."""
         declare_layers(self.layers, shape)  # names them
         return by_name(self._weighted)
 
 
 class Conversion:
-    """The operations of a module, of which layers can be made.
+    """The traced operations of a module, from which equivalent layers can be built.
 
     Args:
         module: The module; it is not changed.
-        synchronized: Let batch norms take their statistics over the batches of all ranks.
-        arguments: How the module takes a batch; None: as one tensor.
-        check: See `trace_module`.
+        synchronized: Use synchronized batch norm, with statistics over all ranks.
+        arguments: How the module takes a batch, or None for one tensor.
+        check: Reject a module whose other passes may differ from the traced one.
 
     Attributes:
-        arguments: How the module takes a batch, and which fields are whole numbers.
+        arguments: How the module takes a batch, including which fields are integers.
 
     Raises:
-        ConfigError: They cannot be recorded.
+        ConfigError: The module cannot be traced.
     """
 
     def __init__(
@@ -98,26 +98,28 @@ class Conversion:
         record = trace_module(module, batches, title, check=check)
         self._first, self._last, self.arguments = record.first, record.last, record.arguments
         if not isinstance(self._last, TracedCall) or not self._last.size:
-            raise ConfigError("it returns no tensor", where=title, remedy=REMEDY)
+            raise ConfigError("the module must return a tensor", where=title, remedy=REMEDY)
         rewrite_calls(self._first, self._last)
 
     def make(self) -> Converted:
-        """New layers.
+        """Build a new set of layers.
 
         Raises:
             ConfigError: An operation has no counterpart.
         """
         first, end = self._first, self._last
-        made = make_all(first, end, Counterpart([], _usual(first)), self._synchronized)
-        turned = arrange(made[end].layout, end.shape, _usual(end))
-        layers: list[Layer] = [*Nest(made, first).between(first, end), *turned]
-        weighted = list(chain.from_iterable(one.weighted for one in made.values()))
+        counterparts = make_all(first, end, Counterpart([], _usual(first)), self._synchronized)
+        to_output = arrange(counterparts[end].layout, end.shape, _usual(end))
+        layers: list[Layer] = [*Nest(counterparts, first).between(first, end), *to_output]
+        weighted = list(
+            chain.from_iterable(counterpart.weighted for counterpart in counterparts.values())
+        )
         _check_tensors(self._module, weighted, self._title)
         return Converted(layers or [Identity()], weighted)
 
 
 def _batches(shape: Shape, arguments: Arguments) -> Iterator[tuple[Arguments, Any]]:
-    """Batches of samples as a module may take them: of real numbers, or of ids."""
+    """Yield the candidate input batches for tracing: floating-point values, then token ids."""
     x = to_tensor(np.zeros((BATCH, *shape), np.float32)).contiguous()
     yield from ((choice, x) for choice in arguments.choices())
     if len(shape) == 1 and not arguments.fields:
@@ -125,33 +127,33 @@ def _batches(shape: Shape, arguments: Arguments) -> Iterator[tuple[Arguments, An
 
 
 def _check_layers(module: Any, title: str) -> None:
-    """Refuse what the operations do not show: hooks, and running statistics that are means."""
-    for name, one in module.named_modules():
-        if getattr(one, "momentum", 0) is None:
+    """Reject features that the trace does not show: hooks and batch norm with momentum=None."""
+    for name, submodule in module.named_modules():
+        if getattr(submodule, "momentum", 0) is None:
             raise ConfigError(
                 "momentum=None has no counterpart",
                 where=", ".join(filter(None, (title, name))),
                 remedy="choose a momentum, or train the module in PyTorch",
             )
-    for name, one in module.named_modules():
-        if any(user_hooks(one, kind) for kind in HOOKS):
+    for name, submodule in module.named_modules():
+        if any(user_hooks(submodule, kind) for kind in HOOKS):
             raise ConfigError(
-                "it has hooks, which no layer of ours runs",
+                "the module has hooks, which mpidl's layers cannot run",
                 where=", ".join(filter(None, (title, name))),
                 remedy="remove them, or train the module in PyTorch",
             )
 
 
 def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
-    """Refuse tensors that would be trained otherwise than in the module.
+    """Reject tensors that the converted model would train differently from the module.
 
     Raises:
-        ConfigError: One is used twice, not at all, or is not to be trained.
+        ConfigError: A parameter is used twice, unused or frozen, or a constant would be trained.
     """
-    same = {name: id(one) for name, one in module.named_parameters(remove_duplicate=False)}
+    same = {name: id(tensor) for name, tensor in module.named_parameters(remove_duplicate=False)}
     used = [same.get(t.name) for w in weighted for s in w.sources.values() for t in s.tensors]
-    for one in weighted:
-        for part, source in one.sources.items():
+    for layer in weighted:
+        for part, source in layer.sources.items():
             constant = [t.name for t in source.tensors if t.name not in same]
             if constant and not part.startswith("running_"):
                 what = f"{constant[0]} is not a parameter, but would be trained like one"
@@ -166,15 +168,15 @@ def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
             raise ConfigError(f"the parameter {name} {problem}", where=title, remedy=REMEDY)
 
 
-def make_model(found: Converted, module: Any, shape: Shape, ops: Ops, **more: Any) -> Model:
-    """A model of converted layers, with the weights that a module has now.
+def make_model(converted: Converted, module: Any, shape: Shape, ops: Ops, **more: Any) -> Model:
+    """Build a model from converted layers, with the module's current weights.
 
     Args:
         more: Further arguments of `Model`.
     """
     state = state_of(module)
-    found.draw_by(lambda source, seed: source.take(state))
-    model = Model(found.layers, shape, ops, **more)
+    converted.draw_by(lambda source, seed: source.take(state))
+    model = Model(converted.layers, shape, ops, **more)
     model.parameters.initialize(0)
-    found.draw_by(lambda source, seed: source.take(state_of(module)))
+    converted.draw_by(lambda source, seed: source.take(state_of(module)))
     return model

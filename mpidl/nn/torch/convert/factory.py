@@ -1,4 +1,4 @@
-"""Layers for a run of a module of a user's own, whose initial weights are those of the module."""
+"""Conversion of a user's module for a training run, with the module's own initialization."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from mpidl.nn.torch.sharded.requests import sharding_modules
 
 
 class OwnCounterpart:
-    """Our layers in place of a module.
+    """Converts and verifies a user's module once, and builds its layers on demand.
 
     Args:
         make: Returns a new module. Its random initial parameters follow from the seed of the run.
-        synchronized: Let batch norms take their statistics over the batches of all ranks.
-        arguments: How the module takes a batch; None: as one tensor.
-        check: Check that the layers compute what the module does.
+        synchronized: Use synchronized batch norm, with statistics over all ranks.
+        arguments: How the module takes a batch, or None for one tensor.
+        check: Verify the layers against the module.
 
     Raises:
-        ConfigError: An operation has no counterpart, or the layers compute something else.
+        ConfigError: An operation has no counterpart, or the verification fails.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class OwnCounterpart:
         self._draws = {spec.name: spec.draw for spec in self._module.declare(shape)}
 
     def make_layers(self) -> list[Layer]:
-        """New layers."""
+        """Build a new set of layers."""
         converted = self._conversion.make()
         converted.name_by(self._weights)
         converted.draw_by(self._initial)
@@ -76,10 +76,10 @@ class OwnCounterpart:
         return converted.layers
 
     def _initial(self, origin: WeightOrigin, seed: int) -> NDArray[Any]:
-        """What a parameter is at the beginning of a run with this seed."""
+        """Return the initial values of a parameter for this seed."""
         values: Mapping[str, Any] = {
-            one.name: draw(seed)
-            for one in origin.tensors
-            if (draw := self._draws[one.name]) is not None
+            tensor.name: draw(seed)
+            for tensor in origin.tensors
+            if (draw := self._draws[tensor.name]) is not None
         }
         return origin.take(values)

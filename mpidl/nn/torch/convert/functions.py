@@ -1,7 +1,8 @@
-"""Recognizes elementwise functions by their formula: x * sigmoid(x) is a SiLU.
+"""Recognition of elementwise functions by their formula, such as x * sigmoid(x) as SiLU.
 
-The operations between a result and the one value that it depends on are brought into the normal
-form of `algebra`, which is compared with the forms of the functions that have a kernel.
+The operations between a result and its single source are reduced to a normal form: a polynomial in
+the variable and in functions of other polynomials. That form is compared with the forms of the
+functions that have a kernel.
 """
 
 from __future__ import annotations
@@ -175,7 +176,7 @@ KERNELS = {
 CLAMPS = ("relu", "relu6", "hardtanh", "clamp", "clip", "clamp_min", "clamp_max")
 BINARY = ("add", "sub", "rsub", "mul", "div")
 ELEMENTWISE = {*UNARY, *CLAMPS, *BINARY, "gelu", "pow", "sqrt", "to"}
-MAX_OPERATIONS = 12  # that one function is written with
+MAX_OPERATIONS = 12  # maximum number of operations in one recognized function
 
 
 def join_functions(calls: Sequence[TracedCall]) -> None:

@@ -1,8 +1,8 @@
-"""From the operations of a module to nested layers.
+"""Assembly of converted operations into nested layers.
 
-Where branches part and join again, what lies between becomes one layer with these branches. The
-place where they part is the last call that every way from the input to the join passes. Where a
-result goes to several branches that join in different places, they become a `LayerGraph`.
+The branches between a fork and a join become one `Residual` or `Concat` layer. The fork is the
+immediate dominator of the join: the last call that lies on every path from the input. Branches that
+overlap or join at different calls become a `LayerGraph`.
 """
 
 from __future__ import annotations
@@ -23,46 +23,45 @@ RECTIFIERS = Conv1D, Conv2D, Conv3D, ConvTranspose2D, BatchNorm, GroupNorm, Resi
 
 
 class Nest:
-    """Puts layers together.
+    """Builds nested layers from the counterparts of a graph of calls.
 
     Args:
-        made: Counterparts of all calls, in the order in which they were recorded.
+        made: Counterparts of all calls, in topological order.
         first: The input.
     """
 
     def __init__(self, made: Mapping[TracedCall, Counterpart], first: TracedCall) -> None:
-        self._made = made
+        self._counterparts = made
         self._first = first
-        self._before: dict[TracedCall, list[TracedCall]] = {
-            first: [first]
-        }  # what every way to it passes
+        # For each call, the calls on every path from the input to it, ending with itself.
+        self._dominators: dict[TracedCall, list[TracedCall]] = {first: [first]}
         self._users: dict[TracedCall, list[TracedCall]] = {}
         for call in made:
             sources = self._sources(call)
-            for one in sources:
-                self._users.setdefault(one, []).append(call)
-            common = self._before[sources[0]] if sources else []
-            for one in sources[1:]:
-                way = set(self._before[one])
-                common = [each for each in common if each in way]
+            for source in sources:
+                self._users.setdefault(source, []).append(call)
+            common = self._dominators[sources[0]] if sources else []
+            for source in sources[1:]:
+                dominators = set(self._dominators[source])
+                common = [each for each in common if each in dominators]
             if call is not first:
-                self._before[call] = [*common, call]
+                self._dominators[call] = [*common, call]
 
     def _sources(self, call: TracedCall) -> list[TracedCall]:
-        """The calls whose results it takes, but for constants."""
-        made = self._made[call]
-        if made.join:
-            return [one.source for one in made.branches if one.source is not None]
-        return [one for one in call.inputs if one in self._before][:1]
+        """Return the calls whose results a call takes, excluding constants."""
+        counterpart = self._counterparts[call]
+        if counterpart.join:
+            return [branch.source for branch in counterpart.branches if branch.source is not None]
+        return [source for source in call.inputs if source in self._dominators][:1]
 
     def between(self, start: TracedCall, end: TracedCall) -> list[Layer]:
-        """Layers that make the result of `end` of that of `start`."""
+        """Return the layers that compute the result of `end` from the result of `start`."""
         parts: list[list[Layer]] = []
         while end is not start:
-            made = self._made[end]
-            parts.append(made.layers)
-            if made.join:
-                fork = self._before[end][-2]
+            counterpart = self._counterparts[end]
+            parts.append(counterpart.layers)
+            if counterpart.join:
+                fork = self._dominators[end][-2]
                 parts.append([self._joined(fork, end)])
                 end = fork
             else:
@@ -70,68 +69,82 @@ class Nest:
         return _fuse(layer for part in reversed(parts) for layer in part)
 
     def _inside(self, fork: TracedCall, ends: Iterable[TracedCall]) -> set[TracedCall]:
-        """Calls between two places, the ends included."""
-        found: set[TracedCall] = set()
+        """Return the calls after `fork`, up to and including `ends`."""
+        inside: set[TracedCall] = set()
         waiting = list(ends)
         while waiting:
             call = waiting.pop()
-            if call is not fork and call not in found:
-                found.add(call)
+            if call is not fork and call not in inside:
+                inside.add(call)
                 waiting.extend(self._sources(call))
-        return found
+        return inside
 
     def _is_closed(self, fork: TracedCall, end: TracedCall) -> bool:
-        """Whether nobody else uses what lies between the two."""
+        """Return whether no call outside uses a result between `fork` and `end`."""
         inside = self._inside(fork, [end])
         return all(
-            user in inside for one in inside if one is not end for user in self._users.get(one, [])
+            user in inside
+            for call in inside
+            if call is not end
+            for user in self._users.get(call, [])
         )
 
     def _joined(self, fork: TracedCall, end: TracedCall) -> Layer:
-        """One layer for the branches between two calls, without what follows their join."""
-        made = self._made[end]
-        sources = [one.source for one in made.branches]
-        own = [self._inside(fork, [one]) for one in sources if one is not None]
-        apart = len(own) == len(sources) and len(set().union(*own)) == sum(map(len, own))
-        alike = made.join == "concat" or {one.size for one in sources if one} == {end.size}
-        if not apart or not alike or made.join not in ("add", "concat") or len(sources) < 2:
+        """Return one layer for the branches between two calls, up to and including the join."""
+        counterpart = self._counterparts[end]
+        sources = [branch.source for branch in counterpart.branches]
+        members = [self._inside(fork, [source]) for source in sources if source is not None]
+        disjoint = len(members) == len(sources) and len(set().union(*members)) == sum(
+            map(len, members)
+        )
+        same_size = counterpart.join == "concat" or {
+            source.size for source in sources if source
+        } == {end.size}
+        if (
+            not disjoint
+            or not same_size
+            or counterpart.join not in ("add", "concat")
+            or len(sources) < 2
+        ):
             return Connections(self, fork, end).layer
         branches = [
-            [*self.between(fork, one.source), *one.layers] for one in made.branches if one.source
+            [*self.between(fork, branch.source), *branch.layers]
+            for branch in counterpart.branches
+            if branch.source
         ]
-        if made.join == "concat":
-            return Concat([as_layer(one) if one else Identity() for one in branches])
+        if counterpart.join == "concat":
+            return Concat([as_layer(layers) if layers else Identity() for layers in branches])
         return _sum(branches)
 
     def is_shared(self, call: TracedCall) -> bool:
-        """Whether several calls use a result."""
+        """Return whether several calls use a result."""
         return len(self._users.get(call, [])) > 1
 
     def made(self, call: TracedCall) -> Counterpart:
-        """The counterpart of a call."""
-        return self._made[call]
+        """Return the counterpart of a call."""
+        return self._counterparts[call]
 
     def step_back(self, call: TracedCall) -> tuple[list[Layer], TracedCall | None]:
-        """What a call does to the result of one other, and which; None: there are several."""
-        made = self._made[call]
-        if not made.join:
-            return made.layers, self._sources(call)[0]
-        fork = self._before[call][-2]
+        """Return a call's layers and the call that feeds them, or None if several calls do."""
+        counterpart = self._counterparts[call]
+        if not counterpart.join:
+            return counterpart.layers, self._sources(call)[0]
+        fork = self._dominators[call][-2]
         if self._is_closed(fork, call):
-            return [self._joined(fork, call), *made.layers], fork
-        return made.layers, None
+            return [self._joined(fork, call), *counterpart.layers], fork
+        return counterpart.layers, None
 
 
 class Connections:
-    """Makes a `LayerGraph` of what lies between two calls.
+    """Builds a `LayerGraph` from the calls between a fork and a join.
 
     Args:
-        nest: Puts together what has one input and one output inside.
-        fork: The first call, whose result all get.
-        end: The last, which joins several results.
+        nest: Builds the parts of the graph that have one input and one output.
+        fork: The call whose result is the input of the graph.
+        end: The final join.
 
     Attributes:
-        layer: The graph, without what follows the last join.
+        layer: The graph, up to and including the final join.
     """
 
     def __init__(self, nest: Nest, fork: TracedCall, end: TracedCall) -> None:
@@ -146,22 +159,22 @@ class Connections:
         return len(self._nodes)
 
     def _join(self, call: TracedCall, layers: list[Layer]) -> int:
-        """Add the node of a call with several inputs; returns its number."""
-        made = self._nest.made(call)
+        """Add the node of a call with several inputs, and return its number."""
+        counterpart = self._nest.made(call)
         inputs = []
-        for source, before in made.branches:
+        for source, before in counterpart.branches:
             number = 0 if source is None else self._number(source)
             inputs.append(self._add(_fuse(before), (number,)) if before else number)
-        return self._add(_fuse(layers), tuple(inputs), made.join if len(inputs) > 1 else "")
+        return self._add(_fuse(layers), tuple(inputs), counterpart.join if len(inputs) > 1 else "")
 
     def _number(self, call: TracedCall) -> int:
-        """The number of the node that gives the result of a call."""
-        found = self._numbers.get(call)
-        if found is not None:
-            return found
+        """Return the number of the node that produces a call's result, adding it if needed."""
+        cached = self._numbers.get(call)
+        if cached is not None:
+            return cached
         parts: list[list[Layer]] = []
         at: TracedCall | None = call
-        while at is not None and (at is call or not self._is_known(at)):
+        while at is not None and (at is call or not self._has_node(at)):
             layers, before = self._nest.step_back(at)
             parts.insert(0, layers)
             if before is None:
@@ -169,7 +182,7 @@ class Connections:
             at = before
         chain = [layer for part in parts for layer in part]
         assert at is not None
-        if at is not call and self._is_known(at):
+        if at is not call and self._has_node(at):
             number = self._number(at)
             number = self._add(_fuse(chain), (number,)) if chain else number
         else:
@@ -177,7 +190,7 @@ class Connections:
         self._numbers[call] = number
         return number
 
-    def _is_known(self, call: TracedCall) -> bool:
+    def _has_node(self, call: TracedCall) -> bool:
         return call in self._numbers or self._nest.is_shared(call)
 
 
@@ -187,15 +200,19 @@ def _sum(branches: list[list[Layer]]) -> Layer:
 
 
 def _fuse(layers: Iterable[Layer]) -> list[Layer]:
-    """Let layers apply the activation behind them themselves."""
-    found: list[Layer] = []
+    """Merge each activation into the preceding layer if that layer can apply it."""
+    fused: list[Layer] = []
     for layer in layers:
-        if not (found and isinstance(layer, Activation) and _takes(found[-1], layer.function)):
-            found.append(layer)
-    return found
+        if not (
+            fused
+            and isinstance(layer, Activation)
+            and _absorb_activation(fused[-1], layer.function)
+        ):
+            fused.append(layer)
+    return fused
 
 
-def _takes(layer: Layer, activation: str) -> bool:
+def _absorb_activation(layer: Layer, activation: str) -> bool:
     if isinstance(layer, Dense) and layer.is_linear:
         layer.has_relu = activation == "relu"
         layer.activation = None if layer.has_relu else activation

@@ -1,4 +1,4 @@
-"""Operations on images and fields: convolutions, pooling, and norms of channels."""
+"""Conversion of operations on images and fields: convolution, pooling and normalization."""
 
 from __future__ import annotations
 
@@ -36,32 +36,32 @@ CONVOLUTIONS = {1: Conv1D, 2: Conv2D, 3: Conv3D}
 
 
 def _sizes(value: Any, axes: int) -> tuple[int, ...]:
-    """One size for each axis, of which PyTorch may leave out equal ones."""
+    """Expand a scalar or one-element argument to one size per axis."""
     sizes = tuple(value) if isinstance(value, (list, tuple)) else (value,)
     return sizes * axes if len(sizes) == 1 else sizes
 
 
-def _one(x: TracedOperation, name: str) -> int:
-    """A size that has to be the same for both axes."""
+def _square_size(x: TracedOperation, name: str) -> int:
+    """Return a size argument that must be equal for height and width."""
     sizes = set(_sizes(x[name], 2))
-    x.refuse_unless(len(sizes) == 1, f"its {name} differs between height and width")
+    x.refuse_unless(len(sizes) == 1, f"{name} must be equal for height and width")
     return int(sizes.pop())
 
 
 def kernel_last(weight: Any) -> Any:
-    """(out, in, ...) to (..., in, out)."""
+    """Transpose a kernel from (out, in, ...) to (..., in, out)."""
     return np.moveaxis(weight, (0, 1), (-1, -2))
 
 
 def convolution(x: TracedOperation) -> Counterpart:
-    """conv1d, conv2d and conv3d."""
+    """Convert conv1d, conv2d and conv3d."""
     weight: Tensor = x.call.tensor("weight")
     axes = len(weight.shape) - 2
     dilation, pads = _sizes(x["dilation"], axes), x["padding"]
     if isinstance(pads, str):
         spans = [d * (k - 1) for k, d in zip(weight.shape[2:], dilation, strict=True)]
         even = pads == "valid" or not any(span % 2 for span in spans)
-        x.refuse_unless(even, "padding 'same' of an even kernel")
+        x.refuse_unless(even, "padding 'same' is not supported with an even kernel")
         pads = tuple(0 if pads == "valid" else span // 2 for span in spans)
     layer = CONVOLUTIONS[axes](
         weight.shape[0],
@@ -79,12 +79,14 @@ def convolution(x: TracedOperation) -> Counterpart:
 
 
 def transposed(x: TracedOperation) -> Counterpart:
-    """conv_transpose2d."""
+    """Convert conv_transpose2d."""
     weight = x.call.tensor("weight")
-    size, stride, pad = weight.shape[2], _one(x, "stride"), _one(x, "padding")
-    x.refuse_unless(weight.shape[3] == size, "its kernel is not square")
-    x.refuse_unless(_one(x, "dilation") == 1 and x["groups"] == 1, "dilation or groups")
-    has_bias, more = x["bias"] is not None, _one(x, "output_padding")
+    size, stride, pad = weight.shape[2], _square_size(x, "stride"), _square_size(x, "padding")
+    x.refuse_unless(weight.shape[3] == size, "the kernel must be square")
+    x.refuse_unless(
+        _square_size(x, "dilation") == 1 and x["groups"] == 1, "dilation and groups must be 1"
+    )
+    has_bias, more = x["bias"] is not None, _square_size(x, "output_padding")
     layer = ConvTranspose2D(
         weight.shape[1], size, stride=stride, pad=pad, output_pad=more, bias=has_bias
     )
@@ -95,11 +97,15 @@ def transposed(x: TracedOperation) -> Counterpart:
 
 
 def batch_norm(synchronized: bool) -> Any:
-    """batch_norm, with statistics of all ranks or of each."""
+    """Return the converter of batch_norm, with synchronized or per-rank statistics."""
 
     def convert(x: TracedOperation) -> Counterpart:
-        x.refuse_unless(x["training"], "it has no statistics of its batch in training")
-        x.refuse_unless(x["running_mean"] is not None, "track_running_stats=False")
+        x.refuse_unless(
+            x["training"], "it must use batch statistics in training, but is in eval mode"
+        )
+        x.refuse_unless(
+            x["running_mean"] is not None, "track_running_stats=False has no counterpart"
+        )
         x.refuse_unless(x["weight"] is not None, "affine=False has no counterpart")
         layer = BatchNorm(momentum=x["momentum"], eps=x["eps"], synchronized=synchronized)
         names = ("weight", "bias", "running_mean", "running_var")
@@ -110,7 +116,7 @@ def batch_norm(synchronized: bool) -> Any:
 
 
 def group_norm(x: TracedOperation) -> Counterpart:
-    """group_norm."""
+    """Convert group_norm."""
     x.refuse_unless(x["weight"] is not None, "affine=False has no counterpart")
     layer = GroupNorm(x["num_groups"], eps=x["eps"])
     sources = {name: source(x.call.tensor(name)) for name in ("weight", "bias")}
@@ -118,35 +124,37 @@ def group_norm(x: TracedOperation) -> Counterpart:
 
 
 def pool(x: TracedOperation) -> Counterpart:
-    """max_pool2d."""
+    """Convert max_pool2d."""
     after = x.call.shape
-    size, pad = _one(x, "kernel_size"), _one(x, "padding")
-    stride = _one(x, "stride") if x["stride"] else size
-    x.refuse_unless(_one(x, "dilation") == 1, "dilation has no counterpart")
+    size, pad = _square_size(x, "kernel_size"), _square_size(x, "padding")
+    stride = _square_size(x, "stride") if x["stride"] else size
+    x.refuse_unless(_square_size(x, "dilation") == 1, "dilation has no counterpart")
     layers = x.arranged("self", last)
     for axis, (before, count) in enumerate(zip(x.shape("self")[1:], after[1:], strict=True)):
         missing = (count - 1) * stride + size - 2 * pad - before
-        if missing > 0:  # ceil_mode: the last element, once more, changes no maximum
+        if missing > 0:  # ceil_mode: repeating the last element does not change any maximum
             chosen = [*range(before), *[before - 1] * missing]
             layers.append(AlongAxis(axis, np.eye(before)[chosen]))
     return Counterpart([*layers, MaxPool2D(size, stride=stride, pad=pad)], last(after))
 
 
 def average_pool(x: TracedOperation) -> Counterpart:
-    """avg_pool1d, 2d and 3d."""
-    x.refuse_unless(x.call.arguments.get("divisor_override") is None, "divisor_override")
+    """Convert avg_pool1d, avg_pool2d and avg_pool3d."""
+    x.refuse_unless(
+        x.call.arguments.get("divisor_override") is None, "divisor_override has no counterpart"
+    )
     sizes = [{*_sizes(x[name] or x["kernel_size"], 1)} for name in ("kernel_size", "stride")]
-    usual = len(x.call.shape) == 3 and all(len(one) == 1 for one in sizes)
+    usual = len(x.call.shape) == 3 and all(len(values) == 1 for values in sizes)
     if not usual or any(_sizes(x["padding"], 1)) or x["ceil_mode"]:
         return parts.average(x)
-    size, stride = (int(one.pop()) for one in sizes)
+    size, stride = (int(values.pop()) for values in sizes)
     return Counterpart(
         [*x.arranged("self", last), AvgPool2D(size, stride=stride)], last(x.call.shape)
     )
 
 
 def adaptive_pool(x: TracedOperation) -> Counterpart:
-    """adaptive_avg_pool1d, 2d and 3d."""
+    """Convert adaptive_avg_pool1d, adaptive_avg_pool2d and adaptive_avg_pool3d."""
     before, after = x.shape("self"), x.call.shape
     layers = x.arranged("self", last)
     if before == after:
@@ -163,11 +171,14 @@ def adaptive_pool(x: TracedOperation) -> Counterpart:
 
 
 def mean(x: TracedOperation) -> Counterpart:
-    """Mean over all axes of a sample but one."""
+    """Convert a mean over all but one axis of a sample."""
     shape: Shape = x.shape("self")
     axes = {axis % (len(shape) + 1) - 1 for axis in x["dim"] or []}
     rest = [axis for axis in range(len(shape)) if axis not in axes]
-    x.refuse_unless(-1 not in axes and len(rest) == 1 and bool(axes), "a mean over these axes")
+    x.refuse_unless(
+        -1 not in axes and len(rest) == 1 and bool(axes),
+        "a mean must be over all but one axis of a sample, and not over the batch axis",
+    )
     wanted = Axes((*sorted(axes), rest[0]))
     layers = [*x.arranged("self", lambda _: wanted), GlobalAvgPool()]
     after = x.call.shape
@@ -175,7 +186,7 @@ def mean(x: TracedOperation) -> Counterpart:
 
 
 def scale(tensor: Tensor, channels: int, axes: int) -> tuple[Layer, dict[str, WeightOrigin]]:
-    """A factor for each channel: a convolution of single pixels, one group for each channel."""
+    """Return a per-channel scale as a depthwise 1x1 convolution, with the origin of its weight."""
     layer = CONVOLUTIONS[axes](channels, 1, groups=channels, bias=False)
     shape: Sequence[int] = (*(1,) * (axes + 1), channels)
     return layer, {"weight": source(tensor, lambda values: values.reshape(shape))}

@@ -1,4 +1,4 @@
-"""Operations on several results, or on a result and a constant."""
+"""Conversion of operations with several inputs, any of which may be a constant or a parameter."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, flat
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
 
 LOOKUPS = {"embedding", "index", "index_select", "repeat"}
-MOST_AXES = 3  # besides that of the channels, over which a convolution goes
+MOST_AXES = 3  # maximum number of spatial axes of a convolution
 
 
-def _same_sizes(one: Shape, other: Shape) -> bool:
-    return tuple(s for s in one if s != 1) == tuple(s for s in other if s != 1)
+def _same_sizes(first: Shape, second: Shape) -> bool:
+    return tuple(s for s in first if s != 1) == tuple(s for s in second if s != 1)
 
 
-def _is_whole(table: Tensor | None, found: Any, shape: Shape) -> bool:
-    """Whether a constant is a whole parameter of the shape of a sample."""
+def _is_whole(table: Tensor | None, value: Any, shape: Shape) -> bool:
+    """Return whether a value is a whole parameter with the shape of a sample."""
     if table is None or math.prod(table.shape) != math.prod(shape):
         return False
-    return _same_sizes(_size_of(found), shape)
+    return _same_sizes(_size_of(value), shape)
 
 
 def add(x: TracedOperation) -> Counterpart:
-    """The sum of two results, or of one and a constant."""
+    """Convert the sum of two results, or of a result and a constant."""
     x.refuse_unless(x["alpha"] == 1, "alpha has no counterpart")
     if x.depends("self") != x.depends("other"):
         name, other = ("self", "other") if x.depends("self") else ("other", "self")
@@ -56,88 +56,101 @@ def add(x: TracedOperation) -> Counterpart:
 
 
 def multiply(x: TracedOperation) -> Counterpart:
-    """The product of two results, or of one and a constant; also stochastic depth."""
+    """Convert the product of two results or of a result and a constant, or stochastic depth."""
     if x.depends("self") and x.depends("other"):
         return _elementwise(x, "multiply")
     name, other = ("self", "other") if x.depends("self") else ("other", "self")
-    found = x[other]
-    if is_random(found):
-        return _stochastic_depth(x, name, found)
+    factor = x[other]
+    if is_random(factor):
+        return _stochastic_depth(x, name, factor)
     shape = x.call.rows
-    if _parameter(found) is not None and x.rows(name) == shape and 2 <= len(shape) <= 1 + MOST_AXES:
-        size = _size_of(found)
+    if (
+        _parameter(factor) is not None
+        and x.rows(name) == shape
+        and 2 <= len(shape) <= 1 + MOST_AXES
+    ):
+        size = _size_of(factor)
         sizes = (*(1,) * (len(shape) - len(size)), *size)[-len(shape) :]
-        wide = [axis for axis, one in enumerate(sizes) if one != 1]
-        if len(wide) == 1 and isinstance(found, Tensor):
+        wide = [axis for axis, length in enumerate(sizes) if length != 1]
+        if len(wide) == 1 and isinstance(factor, Tensor):
             axis = wide[0]
             layout = Axes((*(other for other in range(len(shape)) if other != axis), axis))
-            layer, sources = scale(found, shape[axis], len(shape) - 1)
+            layer, sources = scale(factor, shape[axis], len(shape) - 1)
             return weighted(layer, sources, layout, x.arranged(name, lambda _: layout))
     return _elementwise(x, "multiply")
 
 
-def _parameter(found: Any) -> Tensor | None:
-    """The parameter whose elements something has, in whatever order; None: something else."""
-    if isinstance(found, Tensor):
-        return found if found.value is None else None
-    if not isinstance(found, TracedCall) or found.op not in MOVES | LOOKUPS:
+def _parameter(value: Any) -> Tensor | None:
+    """Return the parameter that a value only rearranges or indexes, or None."""
+    if isinstance(value, Tensor):
+        return value if value.value is None else None
+    if not isinstance(value, TracedCall) or value.op not in MOVES | LOOKUPS:
         return None
-    held = [one for one in flat(found.arguments.values()) if isinstance(one, (TracedCall, Tensor))]
-    return next(filter(None, map(_parameter, held)), None)
+    operands = [
+        item for item in flat(value.arguments.values()) if isinstance(item, (TracedCall, Tensor))
+    ]
+    return next(filter(None, map(_parameter, operands)), None)
 
 
-def _size_of(found: Any) -> Shape:
-    """Shape of a constant, without an axis for the samples."""
-    size: Shape = found.size if isinstance(found, TracedCall) else tuple(found.shape)
+def _size_of(value: Any) -> Shape:
+    """Return the shape of a constant without the batch axis."""
+    size: Shape = value.size if isinstance(value, TracedCall) else tuple(value.shape)
     return size[1:] if len(size) > 1 and size[0] == BATCH else size
 
 
 def _stochastic_depth(x: TracedOperation, name: str, noise: Any) -> Counterpart:
-    """Whole samples are dropped, and the others multiplied by what makes up for them."""
+    """Convert multiplication by a per-sample Bernoulli mask to dropout of whole samples."""
     drawn = noise
     while drawn.op != "bernoulli":
-        x.refuse_unless(drawn.op in ("div", "mul", "affine"), "it takes random numbers")
+        x.refuse_unless(
+            drawn.op in ("div", "mul", "affine"),
+            "random numbers are supported only for stochastic depth",
+        )
         drawn = drawn["self"]
-    x.refuse_unless(set(drawn.size[1:]) <= {1}, "random numbers for parts of samples")
+    x.refuse_unless(set(drawn.size[1:]) <= {1}, "random masks must drop whole samples")
     return Counterpart([Dropout(1 - drawn["p"], whole="samples")], x.layout(name))
 
 
 def _elementwise(x: TracedOperation, join: str) -> Counterpart:
-    """Repeats axes of size 1 as PyTorch does."""
+    """Convert an elementwise join, with PyTorch's broadcasting."""
     shape = x.call.rows
     whole = next((n for n in ("self", "other") if x.depends(n) and x.rows(n) == shape), "self")
     layout = x.layout(whole) if x.depends(whole) else plain(shape)
     if layout.merged or len(layout.order) != len(shape):
         layout = plain(shape)
-    branches, held = [], []
+    branches, weights = [], []
     for name in ("self", "other"):
         if x.depends(name):
-            own = x.rows(name)
-            x.refuse_unless(len(own) == len(shape), "samples with different numbers of axes")
-            layers = arrange(x.layout(name), own, layout)
+            operand_shape = x.rows(name)
+            x.refuse_unless(
+                len(operand_shape) == len(shape), "the operands must have the same number of axes"
+            )
+            layers = arrange(x.layout(name), operand_shape, layout)
             branches.append(Branch(x.value(name), layers))
         else:
             layers, more = _constant(x, x[name], layout, shape)
             branches.append(Branch(None, layers))
-            held += more
-    return Counterpart([], layout, branches, join, held)
+            weights += more
+    return Counterpart([], layout, branches, join, weights)
 
 
 def _constant(
-    x: TracedOperation, found: Any, layout: Axes, shape: Shape
+    x: TracedOperation, value: Any, layout: Axes, shape: Shape
 ) -> tuple[list[Layer], list[Weighted]]:
-    """Layers that give a constant in our order, with its weight if it is a parameter."""
-    if isinstance(found, (int, float)) or hasattr(found, "numpy"):
-        values = np.asarray(found, np.float64)
-    elif _parameter(found) is not None:
-        return _table(x, found, layout, shape)
+    """Return layers that produce a constant in `layout`, and its weight if it is a parameter."""
+    if isinstance(value, (int, float)) or hasattr(value, "numpy"):
+        values = np.asarray(value, np.float64)
+    elif _parameter(value) is not None:
+        return _table(x, value, layout, shape)
     else:
-        known = constant(found)
+        known = constant(value)
         if known is None:
-            x.call.refuse("it takes a value that is computed from parameters, or at random")
+            x.call.refuse("an operand that is random or computed from parameters is not supported")
         values = known.double().numpy()
     if values.ndim > len(shape):
-        x.refuse_unless(bool((values == values[:1]).all()), "a constant that differs by sample")
+        x.refuse_unless(
+            bool((values == values[:1]).all()), "a constant must be the same for all samples"
+        )
         values = values[0]
     values = values.reshape((1,) * (len(shape) - values.ndim) + values.shape)
     values = values.transpose(layout.order)
@@ -145,10 +158,10 @@ def _constant(
 
 
 def _table(
-    x: TracedOperation, found: Any, layout: Axes, shape: Shape
+    x: TracedOperation, value: Any, layout: Axes, shape: Shape
 ) -> tuple[list[Layer], list[Weighted]]:
-    """A parameter, or some of its rows."""
-    tensor, numbers = x.numbers(found, len(shape))
+    """Return the layers that produce a parameter or some of its rows, and their weight."""
+    tensor, numbers = x.numbers(value, len(shape))
     numbers = numbers.reshape((1,) * (len(shape) - numbers.ndim) + numbers.shape)
     index = numbers.transpose(layout.order)
     count = math.prod(tensor.shape)
@@ -169,34 +182,37 @@ def _table(
         layers += [Permute(*back)] if axis != len(shape) - 1 else []
         origin = WeightOrigin((tensor,), lambda values: values.reshape(-1, width))
         return layers, [Weighted(layer, {"weight": origin})]
-    x.call.refuse(f"it takes a part of {tensor.name} {tensor.shape} for samples of {shape}")
+    x.call.refuse(
+        f"using only a part of {tensor.name} {tensor.shape} for samples of shape {shape} is not "
+        "supported"
+    )
 
 
 def concatenate(x: TracedOperation) -> Counterpart:
-    """cat along an axis of the samples."""
+    """Convert cat along any axis but the batch axis."""
     calls, shape = x["tensors"], x.call.shape
     axis = x["dim"] % (len(shape) + 1) - 1
-    x.refuse_unless(axis >= 0, "along the samples of a batch")
+    x.refuse_unless(axis >= 0, "concatenating along the batch axis is not supported")
     if len(calls) == 2 and not x.has(calls[0]) and axis == 0 and len(shape) == 2:
-        made = _class_token(x, calls)
-        if made is not None:
-            return made
+        class_token = _class_token(x, calls)
+        if class_token is not None:
+            return class_token
     layout = Axes((*(other for other in range(len(shape)) if other != axis), axis))
     if len(calls) == 1:
         return Counterpart(arrange(x.made(calls[0]).layout, shape, layout), layout)
-    branches, held = [], []
-    for one in calls:
-        if x.has(one):
-            branches.append(Branch(one, arrange(x.made(one).layout, one.shape, layout)))
+    branches, weights = [], []
+    for operand in calls:
+        if x.has(operand):
+            branches.append(Branch(operand, arrange(x.made(operand).layout, operand.shape, layout)))
             continue
-        layers, more = _constant(x, one, layout, _size_of(one))
+        layers, more = _constant(x, operand, layout, _size_of(operand))
         branches.append(Branch(None, layers))
-        held += more
-    return Counterpart([], layout, branches, "concat", held)
+        weights += more
+    return Counterpart([], layout, branches, "concat", weights)
 
 
 def _class_token(x: TracedOperation, calls: Any) -> Counterpart | None:
-    """A parameter before the tokens of each sample; None: there are several."""
+    """Convert the prepending of one learned token; return None for any other pattern."""
     shape = x.call.shape
     if calls[1].shape[0] != shape[0] - 1 or _parameter(calls[0]) is None:
         return None
@@ -206,22 +222,22 @@ def _class_token(x: TracedOperation, calls: Any) -> Counterpart | None:
 
 
 def product(x: TracedOperation) -> Counterpart:
-    """The product of two results, matrix by matrix."""
+    """Convert a batched matmul of two results."""
     names = list(x.call.arguments)
     both = all(x.depends(name) for name in names)
-    x.refuse_unless(both, "a product with a constant matrix")
+    x.refuse_unless(both, "a matmul with a constant matrix is not supported")
     shape = x.call.rows
-    one, other = (x.rows(name) for name in names)
-    x.refuse_unless(len(shape) == len(one) == len(other) >= 2, "matrices of different stacks")
-    x.refuse_unless(one[:-2] == other[:-2], "matrices of different stacks")
+    left, right = (x.rows(name) for name in names)
+    is_batched = len(shape) == len(left) == len(right) >= 2 and left[:-2] == right[:-2]
+    x.refuse_unless(is_batched, "the operands must be matrices with the same batch dimensions")
     branches = [Branch(x.value(name), x.arranged(name, plain)) for name in names]
     return Counterpart([], plain(shape), branches, "matmul")
 
 
 def attention(x: TracedOperation) -> Counterpart:
-    """Queries, keys and values of any origin."""
+    """Convert attention whose queries, keys and values come from arbitrary operations."""
     layout = Axes((1, 0, 2))  # ours are (tokens, heads, size)
     names = "query", "key", "value"
-    x.refuse_unless(len(x.call.shape) == 3, "its axes are not samples, heads, tokens")
+    x.refuse_unless(len(x.call.shape) == 3, "the axes must be (samples, heads, tokens, size)")
     branches = [Branch(x.value(name), x.arranged(name, lambda _: layout)) for name in names]
     return Counterpart([], layout, branches, "causal_attention" if x["is_causal"] else "attention")

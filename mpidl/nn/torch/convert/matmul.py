@@ -1,4 +1,4 @@
-"""Finds linear layers and attention among matrix products, however they are written."""
+"""Recognition of linear layers and attention that are written as explicit matmuls."""
 
 from __future__ import annotations
 
@@ -15,75 +15,77 @@ from mpidl.nn.torch.convert.trace import Tensor, TracedCall
 PRODUCTS = "matmul", "mm", "bmm"
 ATTENTION = "scaled_dot_product_attention"
 TURN = torch.ops.aten.transpose.int
-HIDDEN = -1e4  # what masks add to scores that should not count, at most
+HIDDEN = -1e4  # an additive mask at or below this value hides a key
 RANDOM = "bernoulli", "rand", "rand_like", "randn", "randn_like", "uniform", "normal"
 SAME = "to", "type_as", "contiguous", "clone", "alias"
 
 
 def join_products(calls: Sequence[TracedCall]) -> None:
-    """Name products after what they are: linear layers, and attention."""
+    """Rewrite matmuls that form a linear layer or attention as those operations."""
     calls = [call for call in calls if call.op == "addmm" or call.op in PRODUCTS]
     for call in calls:
         if call.op == "addmm" and (call["beta"], call["alpha"]) == (1, 1):
             _as_linear(call, call["mat1"], call["mat2"], call["self"])
         elif call.op in PRODUCTS:
-            one, other = call.arguments.values()
-            _as_linear(call, one, other, None)
+            left, right = call.arguments.values()
+            _as_linear(call, left, right, None)
     for call in calls:
         if call.op in PRODUCTS:
             _as_attention(call)
 
 
 def spell_sums(calls: Sequence[TracedCall]) -> None:
-    """Write differences as sums, and quotients by constants as products."""
+    """Rewrite subtraction as addition, and division by a constant as multiplication."""
     for call in calls:
         if call.op == "sub" and call["alpha"] == 1:
             other = call["other"]
             if _varies(other):
-                how = {"self": other, "factor": -1.0, "shift": 0.0}
-                turned = TracedCall("affine", how, other.size, call.where)
+                arguments = {"self": other, "factor": -1.0, "shift": 0.0}
+                inverse = TracedCall("affine", arguments, other.size, call.where)
             else:
-                turned = TracedCall("neg", {"input": other}, _size(other), call.where, torch.neg)
-            call.op, call.arguments = "add", call.arguments | {"other": turned}
+                inverse = TracedCall("neg", {"input": other}, _size(other), call.where, torch.neg)
+            call.op, call.arguments = "add", call.arguments | {"other": inverse}
         elif call.op == "div" and not _varies(call["other"]):
             if call.arguments.get("rounding_mode") is not None:
                 call.refuse("rounding_mode has no counterpart")
             other = call["other"]
-            how = {"input": other}
-            turned = TracedCall("reciprocal", how, _size(other), call.where, torch.reciprocal)
-            call.op, call.arguments = "mul", {"self": call["self"], "other": turned}
+            arguments = {"input": other}
+            inverse = TracedCall(
+                "reciprocal", arguments, _size(other), call.where, torch.reciprocal
+            )
+            call.op, call.arguments = "mul", {"self": call["self"], "other": inverse}
 
 
-def _size(found: Any) -> tuple[int, ...]:
-    return found.size if isinstance(found, TracedCall) else tuple(getattr(found, "shape", ()))
+def _size(value: Any) -> tuple[int, ...]:
+    return value.size if isinstance(value, TracedCall) else tuple(getattr(value, "shape", ()))
 
 
 def _as_linear(call: TracedCall, x: Any, matrix: Any, bias: Any) -> None:
-    """x @ matrix + bias is a linear layer if the matrix is a parameter, maybe transposed."""
+    """Rewrite x @ matrix + bias as a linear call if the matrix is a parameter or its transpose."""
     weight = matrix_of(matrix)
     if weight is not None and isinstance(x, TracedCall):
         call.op, call.arguments = "linear", {"input": x, "weight": weight.transposed, "bias": bias}
 
 
-def matrix_of(found: Any) -> Tensor | None:
-    """The parameter that something is, or is the transpose of; None: neither."""
-    if isinstance(found, Tensor):
-        return found if len(found.shape) == 2 and found.value is None else None
-    if not isinstance(found, TracedCall) or found.varies or moved(found) is None:
+def matrix_of(value: Any) -> Tensor | None:
+    """Return the 2-D parameter that a value equals, possibly transposed, or None."""
+    if isinstance(value, Tensor):
+        return value if len(value.shape) == 2 and value.value is None else None
+    if not isinstance(value, TracedCall) or value.varies or moved(value) is None:
         return None
     try:
-        tensor, numbers = elements(found)
-    except ConfigError:  # it is made of several
+        tensor, numbers = elements(value)
+    except ConfigError:  # computed from several tensors
         return None
-    own = torch.arange(numbers.numel()).reshape(tensor.shape)
-    for candidate, wanted in ((tensor, own), (tensor.transposed, own.T)):
+    identity = torch.arange(numbers.numel()).reshape(tensor.shape)
+    for candidate, wanted in ((tensor, identity), (tensor.transposed, identity.T)):
         if len(tensor.shape) == 2 and torch.equal(numbers, wanted):
             return candidate
     return None
 
 
 def _as_attention(call: TracedCall) -> None:
-    """softmax(scale * q k^T + mask) v."""
+    """Rewrite a matmul that completes softmax(scale * q k^T + mask) v as an attention call."""
     weights, value = call.arguments.values()
     dropout, mask, scale = 0.0, None, 1.0
     at = _skip(weights)
@@ -96,19 +98,19 @@ def _as_attention(call: TracedCall) -> None:
         if at.op == "affine" and not at["shift"]:
             scale, at = scale * at["factor"], _skip(at["self"])
             continue
-        found = _masked(at)
-        if found is None or mask is not None:
+        masked = _masked(at)
+        if masked is None or mask is not None:
             return
-        at, mask = _skip(found[0]), found[1]
+        at, mask = _skip(masked[0]), masked[1]
     if at is None or len(call.size) < 3:
         return
     query, keys = at.arguments.values()
     size = (*keys.size[:-2], keys.size[-1], keys.size[-2])
-    turned = TracedCall("transpose", {"self": keys, "dim0": -2, "dim1": -1}, size, call.where, TURN)
+    key = TracedCall("transpose", {"self": keys, "dim0": -2, "dim1": -1}, size, call.where, TURN)
     call.op = ATTENTION
     call.arguments = {
         "query": query,
-        "key": turned,
+        "key": key,
         "value": value,
         "attn_mask": mask,
         "dropout_p": dropout,
@@ -118,71 +120,71 @@ def _as_attention(call: TracedCall) -> None:
     }
 
 
-def _skip(found: Any) -> TracedCall | None:
-    while isinstance(found, TracedCall) and found.op in SAME and found.inputs:
-        found = found.inputs[0]
-    return found if isinstance(found, TracedCall) else None
+def _skip(value: Any) -> TracedCall | None:
+    while isinstance(value, TracedCall) and value.op in SAME and value.inputs:
+        value = value.inputs[0]
+    return value if isinstance(value, TracedCall) else None
 
 
 def _masked(call: TracedCall) -> tuple[Any, Any] | None:
-    """Scores before a mask was applied, and the mask as a constant that is added to them."""
+    """Split a masking operation into the scores and an additive constant mask, or return None."""
     if call.op == "add":
-        one, other = call["self"], call["other"]
-        if _varies(one) and _varies(other):
+        left, right = call["self"], call["other"]
+        if _varies(left) and _varies(right):
             return None
-        scores, table = (one, other) if _varies(one) else (other, one)
+        scores, table = (left, right) if _varies(left) else (right, left)
         known = constant(table)
         return None if known is None else (scores, known)
     if call.op == "masked_fill" and isinstance(call["value"], (int, float)):
         hidden = constant(call["mask"])
         return None if hidden is None else (call["self"], _hide(hidden, call["value"]))
     if call.op == "where":
-        seen, other = constant(call["condition"]), constant(call["other"])
-        if seen is not None and other is not None and other.numel() == 1:
-            return call["self"], _hide(~seen.bool(), float(other))
+        seen, right = constant(call["condition"]), constant(call["other"])
+        if seen is not None and right is not None and right.numel() == 1:
+            return call["self"], _hide(~seen.bool(), float(right))
     return None
 
 
-def _varies(found: Any) -> bool:
-    return isinstance(found, TracedCall) and found.varies
+def _varies(value: Any) -> bool:
+    return isinstance(value, TracedCall) and value.varies
 
 
 def _hide(hidden: Any, value: float) -> Any:
     return torch.zeros(hidden.shape).masked_fill(hidden.bool(), max(value, -1e30))
 
 
-def is_random(found: Any) -> bool:
-    """Whether something is drawn anew in each pass."""
-    if not isinstance(found, TracedCall):
+def is_random(value: Any) -> bool:
+    """Return whether a value depends on random numbers that are drawn in each pass."""
+    if not isinstance(value, TracedCall):
         return False
-    return found.op in RANDOM or any(map(is_random, found.inputs))
+    return value.op in RANDOM or any(map(is_random, value.inputs))
 
 
-def constant(found: Any) -> Any:
-    """What something is that depends on neither samples nor parameters; None: it does."""
-    if isinstance(found, (int, float, bool, torch.Tensor)):
-        return torch.as_tensor(found)
+def constant(operand: Any) -> Any:
+    """Evaluate an operand, or return None if it depends on inputs, parameters or randomness."""
+    if isinstance(operand, (int, float, bool, torch.Tensor)):
+        return torch.as_tensor(operand)
 
-    def known(one: Any) -> Any:
-        if isinstance(one, Tensor):
-            return one.value
-        if one.op in RANDOM:
-            raise ValueError(one.op)
+    def known(source: Any) -> Any:
+        if isinstance(source, Tensor):
+            return source.value
+        if source.op in RANDOM:
+            raise ValueError(source.op)
         return None
 
-    if isinstance(found, Tensor):
-        return found.value
-    if found.varies:
+    if isinstance(operand, Tensor):
+        return operand.value
+    if operand.varies:
         return None
     try:
-        value = replay(found, known)
+        value = replay(operand, known)
     except Exception:  # a parameter, or an operation on what is not known
         return None
     return value if isinstance(value, torch.Tensor) else None
 
 
 def settle_mask(product: TracedCall) -> None:
-    """Say of an attention whether it is causal, and which other mask it has.
+    """Evaluate the mask of an attention call, and replace a causal mask by `is_causal`.
 
     Raises:
         ConfigError: The mask depends on the samples.
@@ -192,7 +194,7 @@ def settle_mask(product: TracedCall) -> None:
         return
     value = constant(given) if isinstance(given, (TracedCall, Tensor)) else given
     if value is None:
-        product.refuse("its mask depends on the samples, or is trained")
+        product.refuse("the mask must be constant, but depends on the samples or is trained")
     if value.dtype == torch.bool:
         value = _hide(~value, -math.inf)
     tokens, keys = product["query"].size[-2], product["key"].size[-2]
@@ -207,7 +209,7 @@ def settle_mask(product: TracedCall) -> None:
 
 
 def spell_out(product: TracedCall) -> None:
-    """Write an attention that our kernels do not have as products and a softmax."""
+    """Expand attention that the fused kernel does not support into matmuls and a softmax."""
     query, key, value = (product[name] for name in ("query", "key", "value"))
     where, size = product.where, (*query.size[:-1], key.size[-2])
     turned = (*key.size[:-2], key.size[-1], key.size[-2])

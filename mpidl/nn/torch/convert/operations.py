@@ -1,4 +1,4 @@
-"""Operations that have a counterpart, by their names in PyTorch."""
+"""The table of supported PyTorch operations, and the passes that rewrite and convert a trace."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ REWRITES: tuple[Callable[[list[TracedCall]], None], ...] = (
 
 
 def rewrite_calls(first: TracedCall, last: TracedCall) -> None:
-    """Join and respell the calls between input and output, in place and only once."""
+    """Apply all rewrite passes to the calls between input and output, in place. Call it once."""
     for rewrite in REWRITES:
         rewrite(_needed(first, last))
 
@@ -102,46 +102,46 @@ def rewrite_calls(first: TracedCall, last: TracedCall) -> None:
 def make_all(
     first: TracedCall, last: TracedCall, first_made: Counterpart, synchronized: bool
 ) -> dict[TracedCall, Counterpart]:
-    """Counterparts of the calls between input and output, after `rewrite_calls`.
+    """Convert the calls between input and output, after `rewrite_calls`.
 
     Args:
-        first: The input.
-        last: What gives the output.
-        first_made: How the samples of the input lie.
-        synchronized: Let batch norms take their statistics over the batches of all ranks.
+        first: The input call.
+        last: The call that produces the output.
+        first_made: The counterpart of the input, which defines its layout.
+        synchronized: Use synchronized batch norm, with statistics over all ranks.
 
     Raises:
         ConfigError: An operation has no counterpart.
     """
     calls = _needed(first, last)
-    users = Counter(one for call in calls for one in call.inputs)
-    known = OPERATIONS | {"batch_norm": images.batch_norm(synchronized)}
-    made = {first: first_made}
+    users = Counter(source for call in calls for source in call.inputs)
+    converters = OPERATIONS | {"batch_norm": images.batch_norm(synchronized)}
+    counterparts = {first: first_made}
     for call in calls:
         if call is first:
             continue
-        if call.op not in known:
+        if call.op not in converters:
             raise ConfigError(
                 f"the operation {call.op} has no counterpart", where=call.where, remedy=REMEDY
             )
         with call.understood():
-            made[call] = known[call.op](TracedOperation(call, made, users))
-    return made
+            counterparts[call] = converters[call.op](TracedOperation(call, counterparts, users))
+    return counterparts
 
 
 def _needed(first: TracedCall, last: TracedCall) -> list[TracedCall]:
-    """Steps that depend on the input and that the output needs, each behind what it needs."""
+    """Return the calls that depend on the input and affect the output, in topological order."""
     depends: dict[TracedCall, bool] = {first: True}
     order = [first]
     waiting = [last]
     while waiting:
         call = waiting[-1]
-        rest = [one for one in call.inputs if one not in depends]
+        rest = [source for source in call.inputs if source not in depends]
         if rest and call not in depends:
             waiting.extend(rest)
             continue
         waiting.pop()
         if call not in depends:
-            depends[call] = any(depends[one] for one in call.inputs)
+            depends[call] = any(depends[source] for source in call.inputs)
             order += [call] if depends[call] else []
     return order

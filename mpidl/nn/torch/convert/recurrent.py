@@ -1,4 +1,4 @@
-"""LSTMs and GRUs: of several layers, in both directions."""
+"""Conversion of LSTMs and GRUs, including stacked and bidirectional ones."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ ONE = "recurrent"  # the operation of one layer in one direction
 
 
 def part_recurrent(calls: Iterable[TracedCall]) -> None:
-    """Turn what LSTMs and GRUs give into the results of single layers."""
+    """Split each LSTM or GRU call into one call per layer and direction."""
     order = list(calls)
-    found = {}
+    expanded = {}
     for call in order:
         if call.op in KINDS:
             with call.understood():
-                found[call] = _layers(call)
+                expanded[call] = _layers(call)
     for call in order:
-        if call.op == "getitem" and call["0"] in found:
-            outputs, states = found[call["0"]]
+        if call.op == "getitem" and call["0"] in expanded:
+            outputs, states = expanded[call["0"]]
             if call["1"] == 0:
                 call.op, call.arguments = "alias", {"self": outputs}
             elif call["1"] == 1:
                 call.op, call.arguments = "states", {"several": states}
             else:
-                call.refuse("the cells of an LSTM")
+                call.refuse("using the cell states of an LSTM is not supported")
     for call in order:
         before = call.arguments.get("self")
         if isinstance(before, TracedCall) and before.op == "states":
@@ -44,43 +44,45 @@ def part_recurrent(calls: Iterable[TracedCall]) -> None:
 
 
 def _choose_state(call: TracedCall, states: list[TracedCall]) -> None:
-    """One of the last states, which PyTorch has along the first axis."""
+    """Resolve the selection of one final state, which PyTorch stacks along the first axis."""
     if call.op == "select" and call["dim"] == 0:
         state = states[call["index"]]
     elif len(states) == 1 and call.size == states[0].size:
         state = states[0]
     else:
-        call.refuse("several states of a recurrent layer together")
+        call.refuse("using several states of a recurrent layer together is not supported")
     call.op, call.arguments = "alias", {"self": state}
 
 
 def _layers(call: TracedCall) -> tuple[TracedCall, list[TracedCall]]:
-    """The outputs of all steps, and the last states of all layers and directions."""
+    """Expand a call. Return its output sequence and the final state of each layer and direction."""
     if call.op == "lstm" and len(call["params"]) % (2 + 2 * call["has_biases"]):
         call.refuse("proj_size has no counterpart")
     _check_states(call)
     if not call["batch_first"]:
-        call.refuse("batch_first=False: steps come before samples")
+        call.refuse(
+            "batch_first=False is not supported unless the input is transposed from batch-first"
+        )
     at = call["input"]
-    held, count = call["params"], 4 if call["has_biases"] else 2
-    groups = [held[at : at + count] for at in range(0, len(held), count)]
-    ways = 1 + call["bidirectional"]
+    parameters, count = call["params"], 4 if call["has_biases"] else 2
+    groups = [parameters[at : at + count] for at in range(0, len(parameters), count)]
+    directions = 1 + call["bidirectional"]
     states = []
     for index in range(call["num_layers"]):
         if index and call["dropout"] and call["train"]:
-            how = {"input": at, "p": call["dropout"], "train": True}
-            at = TracedCall("dropout", how, at.size, call.where)
+            arguments = {"input": at, "p": call["dropout"], "train": True}
+            at = TracedCall("dropout", arguments, at.size, call.where)
         outputs = []
-        for back in range(ways):
-            tensors = groups[index * ways + back]
-            if not all(hasattr(one, "name") for one in tensors):
-                call.refuse("computed weights")
+        for back in range(directions):
+            tensors = groups[index * directions + back]
+            if not all(hasattr(tensor, "name") for tensor in tensors):
+                call.refuse("computed weights are not supported")
             size = (*at.size[:2], tensors[1].shape[1])
-            how = {"input": at, "weights": tensors, "back": bool(back), "kind": call.op}
-            outputs.append(TracedCall(ONE, how, size, call.where))
+            arguments = {"input": at, "weights": tensors, "back": bool(back), "kind": call.op}
+            outputs.append(TracedCall(ONE, arguments, size, call.where))
             last = {"self": outputs[-1], "dim": 1, "index": 0 if back else size[1] - 1}
             states.append(TracedCall("select", last, (size[0], size[2]), call.where))
-        if ways == 1:
+        if directions == 1:
             at = outputs[0]
         else:
             size = (*size[:2], 2 * size[2])
@@ -90,21 +92,21 @@ def _layers(call: TracedCall) -> tuple[TracedCall, list[TracedCall]]:
 
 def _check_states(call: TracedCall) -> None:
     given = call["hx"] if isinstance(call["hx"], (list, tuple)) else [call["hx"]]
-    if not all(isinstance(one, TracedCall) and one.op == "zeros" for one in given):
-        call.refuse("it begins with a state that is not zero")
+    if not all(isinstance(state, TracedCall) and state.op == "zeros" for state in given):
+        call.refuse("the initial state must be zero")
 
 
 def recurrent(x: TracedOperation) -> Counterpart:
-    """One layer in one direction."""
+    """Convert one recurrent layer in one direction."""
     tensors = x["weights"]
     layer = KINDS[x["kind"]](tensors[1].shape[1], bias=len(tensors) > 2)
     layers: list[Layer] = [layer]
     if x["back"]:
         steps = x.shape("input")[0]
         layers = [AlongAxis(0, np.eye(steps)[::-1]), layer, AlongAxis(0, np.eye(steps)[::-1])]
-    made = Counterpart([*x.arranged("input", plain), *layers], plain(x.call.shape))
-    made.weighted.append(Weighted(layer, _sources(tensors)))
-    return made
+    counterpart = Counterpart([*x.arranged("input", plain), *layers], plain(x.call.shape))
+    counterpart.weighted.append(Weighted(layer, _sources(tensors)))
+    return counterpart
 
 
 def _sources(tensors: Any) -> dict[str, WeightOrigin]:
@@ -115,13 +117,15 @@ def _sources(tensors: Any) -> dict[str, WeightOrigin]:
 
 
 def choose_result(x: TracedOperation) -> Counterpart:
-    """One of the results of an operation that has several."""
-    x.refuse_unless(x["0"].op in parts.SEVERAL, "one of several results")
+    """Convert getitem on the results of chunk, split or unbind."""
+    x.refuse_unless(
+        x["0"].op in parts.SEVERAL, "only the results of chunk, split and unbind can be indexed"
+    )
     return parts.one_of(x, x["0"], x["1"])
 
 
 def select(x: TracedOperation) -> Counterpart:
-    """select: the last step of a recurrent layer, or an element of another sample."""
+    """Convert select. The last step of a recurrent layer becomes `sequences=False`."""
     before, axis = x.value("self"), x["dim"] % len(x.value("self").size)
     index = x["index"] % before.size[axis]
     chosen = before

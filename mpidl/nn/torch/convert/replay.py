@@ -1,4 +1,4 @@
-"""Where elements go: operations that only move them, run on the numbers of the elements."""
+"""Replay of traced calls, mainly on index tensors to find out where reshapes move elements."""
 
 from __future__ import annotations
 
@@ -35,48 +35,48 @@ MOVES = {
 
 
 def replay(call: TracedCall, known: Callable[[Any], Any]) -> Any:
-    """Compute a call.
+    """Evaluate a call, recursively evaluating its arguments.
 
     Args:
-        known: Gives the value of calls and tensors where it is known; else None.
+        known: Returns the value of a call or tensor, or None if it is not known.
     """
 
     def value(argument: Any) -> Any:
         if isinstance(argument, (list, tuple)):
-            return [value(one) for one in argument]
+            return [value(item) for item in argument]
         if not isinstance(argument, (TracedCall, Tensor)):
             return argument
-        found = known(argument)
-        if found is None and isinstance(argument, TracedCall):
-            found = replay(argument, known)
-        if found is None:
-            call.refuse("it needs a value that is not known before the run")
-        return found
+        result = known(argument)
+        if result is None and isinstance(argument, TracedCall):
+            result = replay(argument, known)
+        if result is None:
+            call.refuse("an argument must be constant, but is not known before the run")
+        return result
 
-    arguments = {name: value(one) for name, one in call.arguments.items()}
+    arguments = {name: value(item) for name, item in call.arguments.items()}
     if call.op == "getitem":
         return arguments["0"][arguments["1"]]
     return call.target(**arguments)
 
 
 def moved(call: TracedCall) -> TracedCall | None:
-    """What a call moves the elements of; None: it does something else."""
+    """Return the input of a call that only rearranges elements, or None for other calls."""
     return call.inputs[0] if call.op in MOVES and call.inputs else None
 
 
 def elements(call: TracedCall) -> tuple[Tensor, Any]:
-    """The parameter that a constant consists of, and the number of each element in it."""
-    found: list[Tensor] = []
+    """Return the parameter that a call rearranges, and each result element's index in it."""
+    parameters: list[Tensor] = []
 
     def known(argument: Any) -> Any:
         if not isinstance(argument, Tensor):
             return None
         if argument.value is not None:  # a buffer, such as the numbers of positions
             return argument.value
-        found.append(argument)
+        parameters.append(argument)
         return torch.arange(torch.Size(argument.shape).numel()).reshape(argument.shape)
 
     numbers = replay(call, known)
-    if len(found) != 1 or numbers.is_floating_point():
-        call.refuse("it is computed from something else than one parameter")
-    return found[0], numbers
+    if len(parameters) != 1 or numbers.is_floating_point():
+        call.refuse("the value must be a rearrangement of exactly one parameter")
+    return parameters[0], numbers

@@ -1,4 +1,4 @@
-"""Puts samples before steps where a module has them behind, as recurrent layers do by default."""
+"""Rewrite passes that turn einsum into matmul, and time-major sequences into batch-first ones."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ SHAPE = torch.ops.aten.reshape.default
 
 
 def spell_einsums(calls: Iterable[TracedCall]) -> None:
-    """Write those that are one product so; the others keep their name, and are refused by it."""
+    """Rewrite each einsum that is one matmul. Other einsums remain and are rejected later."""
     for call in calls:
         if call.op == "einsum" and len(call["tensors"]) == 2:
             terms, _, result = call["equation"].replace(" ", "").partition("->")
-            one, other = terms.split(",")
-            if result and all(len(set(term)) == len(term) for term in (one, other, result)):
-                _spell(call, one, other, result)
+            first, second = terms.split(",")
+            if result and all(len(set(term)) == len(term) for term in (first, second, result)):
+                _spell(call, first, second, result)
 
 
-def _spell(call: TracedCall, one: str, other: str, result: str) -> None:
+def _spell(call: TracedCall, a_labels: str, b_labels: str, result: str) -> None:
     a, b = call["tensors"]
-    sizes = dict(zip(one + other, (*_size(a), *_size(b)), strict=True))
-    if len(result) != len(call.size) or "." in one + other:
+    sizes = dict(zip(a_labels + b_labels, (*_size(a), *_size(b)), strict=True))
+    if len(result) != len(call.size) or "." in a_labels + b_labels:
         return
-    stack = [label for label in result if label in one and label in other]
-    left = [label for label in result if label in one and label not in other]
-    right = [label for label in result if label in other and label not in one]
-    inner = [label for label in one if label in other and label not in result]
+    stack = [label for label in result if label in a_labels and label in b_labels]
+    left = [label for label in result if label in a_labels and label not in b_labels]
+    right = [label for label in result if label in b_labels and label not in a_labels]
+    inner = [label for label in a_labels if label in b_labels and label not in result]
     if len({*stack, *left, *right, *inner}) != len(sizes):
         return  # it sums over an axis of one tensor alone
-    first = _arranged(call, a, one, (*([label] for label in stack), left, inner), sizes)
-    second = _arranged(call, b, other, (*([label] for label in stack), inner, right), sizes)
+    first = _arranged(call, a, a_labels, (*([label] for label in stack), left, inner), sizes)
+    second = _arranged(call, b, b_labels, (*([label] for label in stack), inner, right), sizes)
     size = (*_size(first)[:-1], _size(second)[-1])
     product = TracedCall("matmul", {"self": first, "other": second}, size, call.where)
     given = [*stack, *left, *right]
@@ -45,30 +45,32 @@ def _spell(call: TracedCall, one: str, other: str, result: str) -> None:
     call.op, call.arguments, call.target = "permute", {"self": whole, "dims": dims}, ORDER
 
 
-def _size(found: Any) -> Shape:
-    size: Shape = found.size if isinstance(found, TracedCall) else found.shape
+def _size(value: Any) -> Shape:
+    size: Shape = value.size if isinstance(value, TracedCall) else value.shape
     return size
 
 
 def _arranged(
     call: TracedCall,
-    found: Any,
+    operand: Any,
     labels: str,
     groups: Sequence[Sequence[str]],
     sizes: dict[str, int],
 ) -> Any:
-    """A tensor whose axes are groups of its labels."""
+    """Permute and reshape an operand so that each axis is one group of labels."""
     order = [labels.index(label) for group in groups for label in group]
     if order != sorted(order):
-        size = tuple(_size(found)[axis] for axis in order)
-        found = TracedCall("permute", {"self": found, "dims": order}, size, call.where, ORDER)
-    return _shaped(call, found, tuple(math.prod(sizes[one] for one in group) for group in groups))
+        size = tuple(_size(operand)[axis] for axis in order)
+        operand = TracedCall("permute", {"self": operand, "dims": order}, size, call.where, ORDER)
+    return _shaped(
+        call, operand, tuple(math.prod(sizes[label] for label in group) for group in groups)
+    )
 
 
-def _shaped(call: TracedCall, found: TracedCall | Tensor, size: Shape) -> Any:
-    if _size(found) == size:
-        return found
-    return TracedCall("reshape", {"self": found, "shape": list(size)}, size, call.where, SHAPE)
+def _shaped(call: TracedCall, operand: TracedCall | Tensor, size: Shape) -> Any:
+    if _size(operand) == size:
+        return operand
+    return TracedCall("reshape", {"self": operand, "shape": list(size)}, size, call.where, SHAPE)
 
 
 RECURRENT = "lstm", "gru"
@@ -79,24 +81,24 @@ BY_ROW = {
 
 
 def put_samples_first(calls: Sequence[TracedCall]) -> None:
-    """Let operations between two exchanges of the first axes work on samples instead of steps.
+    """Rewrite the operations between two transposes of the first two axes to be batch-first.
 
-    Nothing changes in a module whose recurrent layers get samples first, or that has none.
+    Does nothing unless the module has a recurrent layer with batch_first=False.
     """
     if all(call["batch_first"] for call in calls if call.op in RECURRENT):
         return
-    first: dict[TracedCall, TracedCall] = {}  # the same with the samples first
+    first: dict[TracedCall, TracedCall] = {}  # time-major call -> batch-first equivalent
     layers: set[TracedCall] = set()
     for call in calls:
-        if _exchanges(call):
+        if _is_axis_swap(call):
             source = call["self"]
             if source in first:
                 call.op, call.arguments = "alias", {"self": first[source]}
             elif source.size[0] == BATCH:
                 first[call] = source
         elif call.op == "getitem" and call["0"] in layers and call["1"] == 0:
-            _exchange(call, first)
-        elif any(one in first for one in call.inputs):
+            _swap_axes(call, first)
+        elif any(operand in first for operand in call.inputs):
             _follow(call, first, layers)
 
 
@@ -106,12 +108,14 @@ def _follow(call: TracedCall, first: dict[TracedCall, TracedCall], layers: set[T
         layers.add(call)
     elif call.op == "select" and call["dim"] % len(call["self"].size) == 0:
         call.arguments = _replaced(call, first) | {"dim": 1}
-    elif call.op in BY_ROW and all(one in first or not one.varies for one in call.inputs):
+    elif call.op in BY_ROW and all(
+        operand in first or not operand.varies for operand in call.inputs
+    ):
         call.arguments = _replaced(call, first)
-        _exchange(call, first)
+        _swap_axes(call, first)
 
 
-def _exchange(call: TracedCall, first: dict[TracedCall, TracedCall]) -> None:
+def _swap_axes(call: TracedCall, first: dict[TracedCall, TracedCall]) -> None:
     call.size = (call.size[1], call.size[0], *call.size[2:])
     first[call] = call
 
@@ -123,8 +127,8 @@ def _replaced(call: TracedCall, first: dict[TracedCall, TracedCall]) -> dict[str
     }
 
 
-def _exchanges(call: TracedCall) -> bool:
-    """Whether a call exchanges the first two axes, and nothing else."""
+def _is_axis_swap(call: TracedCall) -> bool:
+    """Return whether a call only swaps the first two axes."""
     if call.op == "permute":
         return list(call["dims"]) == [1, 0, *range(2, len(call.size))]
     if call.op == "t":

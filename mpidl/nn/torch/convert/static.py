@@ -1,4 +1,4 @@
-"""Checks that the one recorded pass of a module stands for all of its passes."""
+"""Checks that a single trace of a module is valid for all of its passes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def check_static(module: Any, arguments: Arguments, x: Any, title: str) -> None:
 
     Raises:
         ConfigError: The message names the attribute, generator or line.
-        Exception: The module's own error, if it does not take such a batch.
+        Exception: The module's own error, if it rejects the batch.
     """
     with sandbox(module) as copy:
         run = partial(arguments.call, copy)
@@ -75,7 +75,9 @@ def check_static(module: Any, arguments: Arguments, x: Any, title: str) -> None:
         reason = f"no_grad, a tensor hook or an autograd function changes the gradients ({line})"
     if reason := reason or _compare_modes(training, evaluation):
         raise ConfigError(
-            f"it cannot be recorded as a fixed graph: {reason}", where=title, remedy=IN_PYTORCH
+            f"the module cannot be recorded as a fixed graph: {reason}",
+            where=title,
+            remedy=IN_PYTORCH,
         )
 
 

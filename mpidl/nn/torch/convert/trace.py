@@ -1,7 +1,7 @@
-"""What a module computes: its operations with their arguments, as PyTorch records them.
+"""Tracing of a module into a graph of calls.
 
-`torch.export` runs the module once without data. Layers, functions and methods of tensors all
-become the same operations, and sizes are numbers.
+`torch.export` runs the module once without data. Submodules, functions and tensor methods all
+become ATen operations with static shapes.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from mpidl.nn.torch.convert.static import check_static, check_views
 from mpidl.nn.verify.sandbox import sandbox
 
 Shape = tuple[int, ...]
-BATCH = 13  # samples of the recorded batch: a number that other sizes seldom have
+BATCH = 13  # batch size of the trace; an unusual number, so the batch axis can be recognized
 FRAME = re.compile(r'File "(.+?)", line (\d+)')
 LIKE = re.compile(r"^new_|_like$")  # operations that make another tensor of the same kind
-OWN = "inner."  # before the names of a module's tensors
+OWN = "inner."  # prefix that the `_Whole` wrapper adds to tensor names
 LIBRARY = str(Path(torch.__file__).parent)
-COUNTER = "num_batches_tracked"  # of batch norms, which only a momentum of None needs
+COUNTER = "num_batches_tracked"  # batch norm buffer that matters only with momentum=None
 VIEWS = "alias", "detach", "select", "slice", "view"
-REMEDY = "write it with operations that have a counterpart, or train the module in PyTorch"
+REMEDY = "use only supported operations, or train the module in PyTorch"
 
 
 @dataclass(frozen=True)
@@ -40,9 +40,9 @@ class Tensor:
 
     Attributes:
         name: Name in the `state_dict` of the module.
-        shape: Its shape, as operations get it.
-        turned: They get it transposed.
-        value: What a buffer has; None: it is a parameter.
+        shape: Shape of the tensor as the operation receives it.
+        turned: Whether the operation receives the tensor transposed.
+        value: The values of a buffer, or None for a parameter.
     """
 
     name: str
@@ -52,21 +52,21 @@ class Tensor:
 
     @property
     def transposed(self) -> Tensor:
-        """The same matrix, rows and columns exchanged."""
+        """The transpose of this matrix."""
         return replace(self, shape=self.shape[::-1], turned=not self.turned)
 
 
 @dataclass(eq=False)
 class TracedCall:
-    """An operation.
+    """One operation of a traced module.
 
     Attributes:
-        op: Its name in PyTorch, such as "conv2d"; "input" for what the module gets.
+        op: The PyTorch name of the operation, such as "conv2d", or "input" for the module's input.
         arguments: Arguments by name: other calls, tensors of the module, and constants.
-        size: Shape of the result with the batch; empty where there are several results.
-        where: The place in the module.
-        target: The function of PyTorch.
-        varies: Whether it depends on the samples.
+        size: Shape of the result including the batch axis. Empty if there are several results.
+        where: The submodule and source line, for error messages.
+        target: The PyTorch function.
+        varies: Whether the result depends on the module's input.
     """
 
     op: str
@@ -77,7 +77,7 @@ class TracedCall:
     varies: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.varies = self.op == "input" or any(one.varies for one in self.inputs)
+        self.varies = self.op == "input" or any(call.varies for call in self.inputs)
 
     def __getitem__(self, name: str) -> Any:
         return self.arguments[name]
@@ -86,36 +86,32 @@ class TracedCall:
     def shape(self) -> Shape:
         """Shape of a sample of the result."""
         if not self.size or self.size[0] != BATCH:
-            self.refuse("its result has no row for each sample")
+            self.refuse("the first axis of the result must be the batch axis")
         return self.size[1:]
 
     @property
     def rows(self) -> Shape:
-        """As `shape`; where samples and positions are merged, the positions are an axis again."""
+        """Like `shape`, but positions that were merged into the batch axis are an axis again."""
         if not self.size or self.size[0] % BATCH or self.size[0] == BATCH:
             return self.shape
         return self.size[0] // BATCH, *self.size[1:]
 
     @property
     def inputs(self) -> list[TracedCall]:
-        """The calls whose results it takes."""
-        return [one for one in flat(self.arguments.values()) if isinstance(one, TracedCall)]
+        """The calls among the arguments."""
+        return [item for item in flat(self.arguments.values()) if isinstance(item, TracedCall)]
 
     def tensor(self, name: str) -> Tensor:
-        """A parameter among the arguments."""
-        found = self.arguments[name]
-        if not isinstance(found, Tensor):
-            what = "is computed" if isinstance(found, TracedCall) else "is missing"
-            self.refuse(f"its {name} {what}, but has to be a parameter")
-        return found
+        """Return the argument `name`, which must be a parameter or buffer."""
+        argument = self.arguments[name]
+        if not isinstance(argument, Tensor):
+            what = "is computed" if isinstance(argument, TracedCall) else "is missing"
+            self.refuse(f"its {name} {what}, but must be a parameter")
+        return argument
 
     @contextmanager
     def understood(self) -> Iterator[None]:
-        """Refuse the operation where its arguments are of a kind that nobody has thought of.
-
-        Raises:
-            ConfigError: They are, or something else has no counterpart.
-        """
+        """Report unexpected exceptions in the block as a `ConfigError` about this operation."""
         try:
             yield
         except MpidlError:
@@ -124,16 +120,12 @@ class TracedCall:
             self.refuse(f"its arguments have an unknown form ({type(error).__name__}: {error})")
 
     def refuse(self, reason: str) -> NoReturn:
-        """Say why there is no counterpart.
-
-        Raises:
-            ConfigError: Always.
-        """
+        """Raise a `ConfigError` that explains why this operation cannot be converted."""
         raise ConfigError(f"{self.op}: {reason}", where=self.where, remedy=REMEDY)
 
 
 def flat(values: Any) -> Iterator[Any]:
-    """What is in nested lists and tuples."""
+    """Yield the leaves of nested lists and tuples."""
     for value in values:
         if isinstance(value, (list, tuple)):
             yield from flat(value)
@@ -142,7 +134,7 @@ def flat(values: Any) -> Iterator[Any]:
 
 
 class _Whole(torch.nn.Module):  # type: ignore[misc]
-    """A module that takes a batch as our models do: as one tensor."""
+    """Wraps a module so that it takes a batch as one tensor, as mpidl's models do."""
 
     def __init__(self, module: Any, arguments: Arguments) -> None:
         super().__init__()
@@ -155,7 +147,7 @@ class _Whole(torch.nn.Module):  # type: ignore[misc]
 
 @dataclass(frozen=True)
 class TracedModule:
-    """What a module computes.
+    """The graph of calls of a module.
 
     Attributes:
         first: The input.
@@ -171,15 +163,16 @@ class TracedModule:
 def trace_module(
     module: Any, batches: Iterable[tuple[Arguments, Any]], title: str, *, check: bool = True
 ) -> TracedModule:
-    """Record a training pass.
+    """Trace a training pass of a module.
 
     Args:
-        module: It is not changed.
-        batches: What it may get, (BATCH, ...), and how: the first that it takes is recorded.
+        module: The module; it is not changed.
+        batches: Candidate pairs of calling convention and input (BATCH, ...). The first pair that
+            the module accepts is traced.
         check: Reject a module whose other passes may differ from the recorded one.
 
     Raises:
-        ConfigError: It cannot be recorded, or changes itself in a pass.
+        ConfigError: The module cannot be traced, or a pass modifies it.
     """
     failure: Exception | None = None
     for arguments, x in batches:
@@ -201,15 +194,15 @@ def trace_module(
             return TracedModule(first, last, arguments)
     reason = str(failure).strip().partition("\n")[0]
     raise ConfigError(
-        f"its operations cannot be recorded: {reason}",
+        f"the module's operations cannot be recorded: {reason}",
         where=title,
-        remedy="let its sizes and branches not depend on the values of a batch",
+        remedy="make its shapes and control flow independent of the input values",
     ) from failure
 
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """No warnings, logs and listings of PyTorch about what an error says anyway."""
+    """Suppress PyTorch's warnings, logs and graph dumps, which only repeat the error."""
     before = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
@@ -223,7 +216,7 @@ def _quiet() -> Iterator[None]:
 def _read(program: Any, title: str) -> tuple[TracedCall, TracedCall]:
     signature = program.graph_signature
     if not program.call_spec.out_spec.is_leaf():
-        raise ConfigError("it does not return a single tensor", where=title, remedy=REMEDY)
+        raise ConfigError("the module must return a single tensor", where=title, remedy=REMEDY)
     known: dict[Any, Any] = {}
     first = last = TracedCall("input")
     for node in program.graph.nodes:
@@ -234,7 +227,7 @@ def _read(program: Any, title: str) -> tuple[TracedCall, TracedCall]:
             first = TracedCall("input", {}, size, title) if is_input else first
             known[node] = first if is_input else _tensor(program, node.name, size)
         elif node.op == "output":
-            position = [one.kind.name for one in signature.output_specs].index("USER_OUTPUT")
+            position = [spec.kind.name for spec in signature.output_specs].index("USER_OUTPUT")
             last = known[node.args[0][position]]
         else:
             place = _where(node, title)
@@ -250,20 +243,23 @@ def _read(program: Any, title: str) -> tuple[TracedCall, TracedCall]:
 
 
 def _passed_on(name: str, node: Any, arguments: dict[str, Any]) -> Any:
-    """What an operation gives back as it is; None: it does something."""
+    """Return the operand if an operation is a no-op, otherwise None."""
     if name == "to" and node.meta["val"].dtype == node.args[0].meta["val"].dtype:
         return arguments["self"]
-    if name == "cat":  # such as a cache of keys that is empty yet
+    if name == "cat":  # for example with a KV cache that is still empty
         sizes = [
-            one.size if isinstance(one, TracedCall) else one.shape for one in arguments["tensors"]
+            part.size if isinstance(part, TracedCall) else part.shape
+            for part in arguments["tensors"]
         ]
-        held = [one for one, size in zip(arguments["tensors"], sizes, strict=True) if 0 not in size]
-        return held[0] if len(held) == 1 else None
+        nonempty = [
+            part for part, size in zip(arguments["tensors"], sizes, strict=True) if 0 not in size
+        ]
+        return nonempty[0] if len(nonempty) == 1 else None
     return None
 
 
 def _forget(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Arguments of an operation for which only the shape and kind of a tensor count."""
+    """Replace the operand of a `*_like` or `new_*` operation by zeros; its values do not matter."""
     given = arguments.get("self")
     if not isinstance(given, TracedCall):
         return arguments
@@ -273,7 +269,7 @@ def _forget(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tensor(program: Any, placeholder: str, size: Shape) -> Tensor:
-    """A parameter, a buffer, or a tensor that the code has made without either."""
+    """Return the parameter, buffer or lifted constant of a placeholder."""
     signature = program.graph_signature
     if placeholder in signature.inputs_to_parameters:
         return Tensor(signature.inputs_to_parameters[placeholder].removeprefix(OWN), size)
@@ -284,11 +280,7 @@ def _tensor(program: Any, placeholder: str, size: Shape) -> Tensor:
 
 
 def _refuse_change(call: TracedCall) -> None:
-    """Refuse an operation in place that changes the module, as it would be lost.
-
-    Raises:
-        ConfigError: It does, and more than to count batches.
-    """
+    """Reject an in-place update of a module's tensor, except for the counter of a batch norm."""
     changed = call.arguments.get("self")
     while isinstance(changed, TracedCall) and changed.op in VIEWS:
         changed = changed["self"]
@@ -297,27 +289,27 @@ def _refuse_change(call: TracedCall) -> None:
 
 
 def _name(node: Any) -> str:
-    """The operation; whether it works in place does not matter."""
+    """Return the name of an operation, without the underscore of in-place variants."""
     name = getattr(node.target, "_opname", None) or getattr(node.target, "__name__", "operation")
     return str(name).strip("_")
 
 
 def _arguments(node: Any, known: dict[Any, Any]) -> dict[str, Any]:
-    """All arguments by name, with their defaults."""
+    """Return all arguments of a node by name, including defaults."""
     take = torch.fx.node.map_arg
     args, named = take(node.args, known.__getitem__), take(node.kwargs, known.__getitem__)
     schema = getattr(node.target, "_schema", None)
     if schema is None:
         return {str(index): value for index, value in enumerate(args)} | dict(named)
-    defaults = {one.name: one.default_value for one in schema.arguments if one.has_default_value()}
-    names = [one.name for one in schema.arguments]
+    defaults = {arg.name: arg.default_value for arg in schema.arguments if arg.has_default_value()}
+    names = [arg.name for arg in schema.arguments]
     return defaults | dict(zip(names, args, strict=False)) | dict(named)
 
 
 def _where(node: Any, title: str) -> str:
-    """Layer and line of an operation."""
-    path = [one[0] for one in (node.meta.get("nn_module_stack") or {}).values()][-1:]
+    """Return the submodule and source line of a node, for error messages."""
+    path = [entry[0] for entry in (node.meta.get("nn_module_stack") or {}).values()][-1:]
     frames = FRAME.findall(node.meta.get("stack_trace") or "")
     lines = [f"{Path(file).name}:{line}" for file, line in frames if not file.startswith(LIBRARY)]
-    path = [one.removeprefix("inner").removeprefix(".") for one in path]
+    path = [entry.removeprefix("inner").removeprefix(".") for entry in path]
     return ", ".join([title, *filter(None, path), *lines[-1:]])

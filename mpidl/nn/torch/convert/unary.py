@@ -1,4 +1,4 @@
-"""Operations with one input on vectors and sequences of them, and those on any samples."""
+"""Conversion of operations with one input: linear layers, norms, activations and reshapes."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from mpidl.nn.torch.convert.context import (
 )
 from mpidl.nn.torch.convert.weights import source
 
-AXES = 3  # of samples that a dense layer does not take
+AXES = 3  # samples with this many axes or more must be reshaped for `Dense`
 
 
 def linear(x: TracedOperation) -> Counterpart:
-    """linear; where a flatten is before it, its inputs have our order."""
+    """Convert linear. After a channels-last flatten, the weight's columns are permuted to match."""
     weight, shape, layout = x.call.tensor("weight"), x.rows("input"), x.layout("input")
     before = [] if layout.merged else x.arranged("input", plain)
     merged = layout.merged
@@ -49,15 +49,15 @@ def linear(x: TracedOperation) -> Counterpart:
     after = x.call.rows
     if len(shape) >= AXES:
         before.append(Reshape(math.prod(shape[:-1]), shape[-1]))
-    made = weighted(layer, sources, plain(after), before)
+    counterpart = weighted(layer, sources, plain(after), before)
     if len(shape) >= AXES:
-        made.layers.append(Reshape(*after))
-    return made
+        counterpart.layers.append(Reshape(*after))
+    return counterpart
 
 
 def row_norm(x: TracedOperation) -> Counterpart:
-    """layer_norm and rms_norm over the last axis."""
-    x.refuse_unless(len(x["normalized_shape"]) == 1, "it normalizes several axes")
+    """Convert layer_norm and rms_norm over the last axis."""
+    x.refuse_unless(len(x["normalized_shape"]) == 1, "normalizing several axes is not supported")
     x.refuse_unless(x["weight"] is not None, "elementwise_affine=False has no counterpart")
     eps = x["eps"]
     if x.call.op == "rms_norm":
@@ -71,13 +71,13 @@ def row_norm(x: TracedOperation) -> Counterpart:
 
 
 def activation(x: TracedOperation) -> Counterpart:
-    """A function of each element."""
+    """Convert an elementwise activation function."""
     name = x.call.op
     return Counterpart([ReLU() if name == "relu" else Activation(name)], x.layout("self"))
 
 
 def affine(x: TracedOperation) -> Counterpart:
-    """The same factor and shift for all elements."""
+    """Convert factor * x + shift with scalar constants."""
     factor, shift = x["factor"], x["shift"]
     return Counterpart(
         [Affine(factor, shift)] if (factor, shift) != (1, 0) else [], x.layout("self")
@@ -85,18 +85,18 @@ def affine(x: TracedOperation) -> Counterpart:
 
 
 def leaky_relu(x: TracedOperation) -> Counterpart:
-    """leaky_relu: a share of the input, and the rest where it is positive."""
+    """Convert leaky_relu as slope * x + (1 - slope) * relu(x)."""
     slope = x["negative_slope"]
     return Counterpart([Residual([ReLU(), Affine(1 - slope)], Affine(slope))], x.layout("self"))
 
 
 def clamp(x: TracedOperation) -> Counterpart:
-    """hardtanh and relu6."""
+    """Convert hardtanh and relu6."""
     return Counterpart([Clip(x["min_val"], x["max_val"])], x.layout("self"))
 
 
 def softmax(x: TracedOperation) -> Counterpart:
-    """softmax and log_softmax over one axis."""
+    """Convert softmax and log_softmax over one axis."""
     shape, axis = x.rows("self"), x.axis(x["dim"])
     layout = Axes((*(other for other in range(len(shape)) if other != axis), axis))
     layers = x.arranged("self", lambda _: layout)
@@ -104,7 +104,7 @@ def softmax(x: TracedOperation) -> Counterpart:
 
 
 def dropout(x: TracedOperation) -> Counterpart:
-    """dropout."""
+    """Convert dropout and feature_dropout."""
     name = "input" if "input" in x.call.arguments else "self"
     if not x["train"] or x["p"] == 0:
         return Counterpart([], x.layout(name))
@@ -116,26 +116,26 @@ def dropout(x: TracedOperation) -> Counterpart:
 
 
 def same(x: TracedOperation) -> Counterpart:
-    """What changes neither values nor shape."""
+    """Convert an operation that changes neither values nor shape."""
     return Counterpart([], x.layout("self" if "self" in x.call.arguments else "input"))
 
 
 def change_shape(x: TracedOperation) -> Counterpart:
-    """view, reshape, flatten, squeeze and the like."""
+    """Convert view, reshape, flatten, squeeze and similar operations."""
     layers, layout = reshape(x.layout("self"), x.rows("self"), x.call.rows)
     return Counterpart(layers, layout)
 
 
 def change_order(x: TracedOperation) -> Counterpart:
-    """permute and transpose: only the module's axes have other numbers then."""
+    """Convert permute and transpose, which only update the tracked layout."""
     shape, count = x.shape("self"), len(x.call.shape) + 1
     if x.call.op == "permute":
         order = [axis % count for axis in x["dims"]]
     else:
         order = list(range(count))
-        one, other = x["dim0"] % count, x["dim1"] % count
-        order[one], order[other] = order[other], order[one]
-    x.refuse_unless(order[0] == 0, "it moves the axis of the samples")
+        first, second = x["dim0"] % count, x["dim1"] % count
+        order[first], order[second] = order[second], order[first]
+    x.refuse_unless(order[0] == 0, "moving the batch axis is not supported")
     layout = x.layout("self")
     layers = arrange(layout, shape, plain(shape)) if layout.merged else []
     now = plain(shape) if layout.merged else layout
@@ -143,10 +143,10 @@ def change_order(x: TracedOperation) -> Counterpart:
 
 
 def embedding(x: TracedOperation) -> Counterpart:
-    """embedding."""
+    """Convert embedding."""
     weight = x.call.tensor("weight")
     x.refuse_unless(not x["scale_grad_by_freq"], "scale_grad_by_freq has no counterpart")
     padding = x["padding_idx"]
     layer = Embedding(*weight.shape, padding=padding if padding >= 0 else None)
-    layer.takes_ids = x.value("indices").op != "to"  # else from a row of real numbers
+    layer.takes_ids = x.value("indices").op != "to"  # otherwise cast from a float row
     return weighted(layer, {"weight": source(weight)}, plain(x.call.shape))

@@ -1,7 +1,7 @@
-"""Weights of a module in our layers, and back.
+"""Mapping between the tensors of a module and the parameters of its converted layers.
 
-Our parameters are those of the module in another order, so a way back follows from the way there:
-it is applied to the numbers of the elements.
+A converted parameter is a permutation of module tensors. The inverse mapping is found by applying
+the forward mapping to element indices.
 """
 
 from __future__ import annotations
@@ -28,37 +28,37 @@ Draw = Callable[["WeightOrigin", int], Values]
 
 @dataclass(frozen=True)
 class WeightOrigin:
-    """Where a parameter of ours comes from.
+    """The module tensors that a converted parameter consists of.
 
     Attributes:
-        tensors: Those of the module that it consists of.
-        arrange: Puts their elements into our order.
+        tensors: The tensors of the module.
+        arrange: Rearranges their values into the converted parameter.
     """
 
     tensors: tuple[Tensor, ...]
     arrange: Callable[..., Values]
 
     def take(self, state: Mapping[str, Values]) -> Values:
-        """Our parameter from the tensors of a module by name."""
-        return self.arrange(*(_as_used(one, state[one.name]) for one in self.tensors))
+        """Return the converted parameter, given the module's tensors by name."""
+        return self.arrange(*(_as_used(tensor, state[tensor.name]) for tensor in self.tensors))
 
     def give(self, value: Values) -> dict[str, Values]:
-        """The tensors of the module from our parameter."""
-        sizes = [int(np.prod(one.shape, dtype=np.int64)) for one in self.tensors]
+        """Return the module's tensors by name, given the converted parameter."""
+        sizes = [int(np.prod(tensor.shape, dtype=np.int64)) for tensor in self.tensors]
         ends = np.cumsum(sizes)
         numbers = [
-            np.arange(end - size, end).reshape(one.shape)
-            for one, size, end in zip(self.tensors, sizes, ends, strict=True)
+            np.arange(end - size, end).reshape(tensor.shape)
+            for tensor, size, end in zip(self.tensors, sizes, ends, strict=True)
         ]
         whole = np.empty(ends[-1], value.dtype)
         whole[self.arrange(*numbers).reshape(-1)] = value.reshape(-1)
         parts = np.split(whole, ends[:-1])
         pairs = zip(self.tensors, parts, strict=True)
-        return {one.name: _as_used(one, part.reshape(one.shape)) for one, part in pairs}
+        return {tensor.name: _as_used(tensor, part.reshape(tensor.shape)) for tensor, part in pairs}
 
 
 def _as_used(tensor: Tensor, value: Values) -> Values:
-    """From the state of a module to what its operations get, and back."""
+    """Transpose a value if the operation receives the tensor transposed."""
     return value.T if tensor.turned else value
 
 
@@ -66,12 +66,12 @@ Sources = dict[str, WeightOrigin]
 
 
 def source(tensor: Tensor, arrange: Callable[[Values], Values] = np.asarray) -> WeightOrigin:
-    """One of a single tensor."""
+    """Return the origin of a parameter that comes from a single tensor."""
     return WeightOrigin((tensor,), arrange)
 
 
 class Weighted:
-    """Lets the parameters of a layer begin with weights of a module."""
+    """Patches a layer's `declare` so that its parameters are initialized from a module."""
 
     def __init__(self, layer: Layer, sources: Sources) -> None:
         self.layer = layer
@@ -82,7 +82,7 @@ class Weighted:
         layer.declare = self.declare  # type: ignore[method-assign]
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        """As the layer does, with the initial values."""
+        """Return the layer's parameters with the module's initial values and names."""
         return [self._drawn(spec) for spec in self._declare(shape)]
 
     def _drawn(self, spec: ParameterSpec) -> ParameterSpec:
@@ -98,9 +98,11 @@ class Weighted:
 
 
 def by_name(weighted: Iterable[Weighted]) -> Sources:
-    """Sources of all parameters by their names in the model that has the layers."""
+    """Return the origins of all parameters, by their names in the model."""
     return {
-        f"{one.layer.name}.{name}": found for one in weighted for name, found in one.sources.items()
+        f"{entry.layer.name}.{name}": origin
+        for entry in weighted
+        for name, origin in entry.sources.items()
     }
 
 
@@ -118,9 +120,9 @@ class ConvertedWeights:
         origins: The origin of each parameter, by its name in the model.
 
     Attributes:
-        aliases: See `find_aliases`.
+        aliases: For each tensor name, all names that share the tensor.
         names: The names of the module's parameters.
-        verify: Compares layers and module on real inputs, if that is still to be done.
+        verify: Verifies the layers against the module on real inputs, if that is still pending.
     """
 
     def __init__(self, module: Any, arguments: Arguments, origins: Sources) -> None:
