@@ -1,7 +1,7 @@
 """Messages that refer to options and settings, so that each front end can use its own names.
 
 A `MessageText` is a string with the text for the command line. It also keeps the parts that it was
-built from, which `mpidl.api.rendering` renders with the argument names of the Python API.
+built from, which `mpidl.api.progress` renders with the argument names of the Python API.
 
 Example:
     >>> MessageText("fill the gaps, or add ", Option("--missing", "mean"))

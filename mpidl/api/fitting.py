@@ -16,8 +16,7 @@ from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.instance import NewFiles, store_instance
 from mpidl.api.lazy import choose_lazy_settings, has_custom_step, scan_training
-from mpidl.api.progress import show_messages
-from mpidl.api.rendering import python_errors
+from mpidl.api.progress import python_errors, show_messages
 from mpidl.api.saved import look_at
 from mpidl.api.settings import (
     WHERE,

@@ -4,15 +4,90 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from typing import Any
 
-from mpidl.api.rendering import render_note
+from mpidl.errors import MpidlError
 from mpidl.log import route_messages
+from mpidl.messages import Option, Phrase, Reference, SettingName, parts_of, render_references
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver
+
+# Reference -> its name in Python. A reference with a value uses the entry for that value, or else
+# the entry for "{}", which is formatted with the value. An empty text suppresses a note.
+ARGUMENTS: dict[Reference, str] = {
+    Option("--feature"): "the columns of x",
+    Option("--feature", "NAME"): "the columns of x",
+    Option("--label"): "y",
+    Option("--label", "NAME"): "y",
+    Option("--label", "{}"): 'y="{}"',
+    Option("--missing", "{}"): 'missing="{}"',
+    Option("--overwrite"): "overwrite=True",
+    Option("--ranks"): "mpirun -n",
+    Option("--real-labels"): 'task="regression"',
+    Option("--resume"): "resume=True",
+    Option("--resume-from", "{}"): 'mpidl.load("{}").fit(x, y)',
+    SettingName("train.epochs"): "epochs",
+    SettingName("train.global_batch"): "batch_size",
+    SettingName("train.output"): "output",
+    SettingName("train.seed"): "seed",
+}
+PHRASES = {
+    "shard": "try again",
+    "shard_again": "give the data again",
+    "regression_note": "",  # the caller has passed the float labels
+    "tensorboard_note": "",  # Run.plot draws the curves
+}
+
+
+def python_name(reference: Reference) -> str:
+    """Return the Python form of a reference, or its command-line form if it has none."""
+    if isinstance(reference, Phrase):
+        return PHRASES.get(reference.name, reference.text)
+    if reference in ARGUMENTS:
+        return ARGUMENTS[reference]
+    if isinstance(reference, Option) and (template := ARGUMENTS.get(Option(reference.name, "{}"))):
+        return template.format(reference.value or "...")
+    return str(reference)
+
+
+def render_note(text: str) -> str:
+    """Return a note with the argument names of Python, or "" if it must not be shown."""
+    parts = parts_of(text)
+    if any(isinstance(part, Phrase) and not python_name(part) for part in parts):
+        return ""
+    return render_references(text, python_name)
+
+
+def render_error(error: MpidlError, *, single_rank: bool) -> MpidlError:
+    """Return a copy of an error with the argument names of Python; its fields are unchanged.
+
+    Args:
+        single_rank: The job has one rank, so the message does not name it.
+    """
+    location = error.location
+    if location and location == error.setting:
+        location = python_name(SettingName(location))
+    elif location and location == error.option:
+        location = python_name(Option(location))
+    rendered = error.replace(
+        what=render_references(error.what, python_name),
+        where=location,
+        remedy=render_references(error.remedy, python_name),
+    )
+    return rendered.with_rank(None if single_rank else error.rank)
+
+
+@contextmanager
+def python_errors(*, single_rank: bool = False) -> Iterator[None]:
+    """Raise the errors of a block as `render_error` renders them, without mpidl's own traceback."""
+    try:
+        yield
+    except MpidlError as error:
+        raise render_error(error, single_rank=single_rank) from None
+
 
 SECONDS = 0.3  # between two changes of a notebook's output
 WIDTH = 20  # characters of the bar

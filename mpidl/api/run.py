@@ -10,12 +10,10 @@ from typing import TYPE_CHECKING, Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.api.copy_once import copy_run_once
 from mpidl.api.inputs.labels import LABEL
 from mpidl.api.inputs.samples import Pair
-from mpidl.api.progress import notebook
-from mpidl.api.rendering import python_errors
-from mpidl.api.saved import About, copy_run, look_at, read_records, wait_for_copy
+from mpidl.api.progress import notebook, python_errors
+from mpidl.api.saved import About, copy_run, copy_run_once, look_at, read_records, wait_for_copy
 from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records
 from mpidl.checkpoint.lock.file import check_unlocked

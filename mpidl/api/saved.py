@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import os
 import shutil
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,12 +15,43 @@ from mpidl import checkpoint as ckpt
 from mpidl.api.settings import Tree, essential, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
+from mpidl.checkpoint.lock.file import POLL_SECONDS, RunLockError, acquire_lock
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, write_file
 from mpidl.observe.metrics import read_metrics
 from mpidl.storage import is_sealed, signature_path
 from mpidl.train.observers.metrics import METRICS
+
+
+def copy_run_once(source: Path, target: Path, about: About, *, overwrite: bool) -> None:
+    """Copy a run unless another process has just made the same copy; see `copy_run`.
+
+    Without a common context the processes cannot know whether they have the same target, so each
+    of them is ready to write, and they take turns.
+    """
+    turn = target.absolute().with_name(f".{target.name}.saving")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    while True:
+        # The process before may remove the directory while this one locks it.
+        with suppress(RunLockError, FileNotFoundError):
+            lock = acquire_lock(turn, os.urandom(8).hex())
+            break
+        time.sleep(POLL_SECONDS)
+    try:
+        if not _is_copy(source, target):
+            copy_run(source, target, about, overwrite=overwrite)
+    finally:
+        lock.release()
+        with suppress(OSError):
+            turn.rmdir()
+
+
+def _is_copy(source: Path, target: Path) -> bool:
+    if not (target / MARK).is_file():
+        return False
+    return all(filecmp.cmp(find(source), find(target)) for find in (ckpt.find, newest))
+
 
 MARK = "saved.json"  # where a copy comes from
 PATIENCE = 120.0  # seconds that a rank waits for the copy that rank 0 writes

@@ -22,9 +22,8 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
-from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.raw import RawSamples
-from mpidl.inference.inputs.samples import SampleSource, as_trained, open_samples
+from mpidl.inference.inputs.samples import SampleSource, as_trained, follow_samples, open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec, InputSpec
 

@@ -106,8 +106,7 @@ def _open(
     """
     from mpidl.data.admission import open_signed
     from mpidl.inference.inputs.datasets import DatasetSamples
-    from mpidl.inference.inputs.grid import follow_samples
-    from mpidl.inference.inputs.samples import is_dataset, open_samples
+    from mpidl.inference.inputs.samples import follow_samples, is_dataset, open_samples
 
     folder, path, options = choice.name, Path(choice.name), args.reading.for_source()
     if not choice.is_custom:

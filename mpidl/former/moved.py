@@ -2,7 +2,9 @@
 
 # One row for each module: its deprecated path and its current path
 _ROWS = """
-mpidl.api.words mpidl.api.rendering
+mpidl.api.inputs.columns mpidl.api.inputs.arrays
+mpidl.api.inputs.ranks mpidl.api.inputs.storing
+mpidl.api.words mpidl.api.progress
 mpidl.assembly.divided_forward mpidl.assembly.model_parallel
 mpidl.assembly.own_rows mpidl.assembly.model_parallel
 mpidl.assembly.rank_samples mpidl.assembly.model_parallel
@@ -55,6 +57,7 @@ mpidl.checkpoint.code mpidl.checkpoint.origin
 mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
 mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
 mpidl.checkpoint.stores.complete mpidl.checkpoint.stores.partner
+mpidl.cli.plan_machine mpidl.cli.plan
 mpidl.cluster.mpirun mpidl.cluster.script
 mpidl.cluster.probe.folders mpidl.cluster.probe.facts
 mpidl.cluster.probe.login mpidl.cluster.probe.examine
@@ -195,6 +198,13 @@ mpidl.former.tables.optim mpidl.former.tables
 mpidl.former.tables.sync mpidl.former.tables
 mpidl.former.tables.task mpidl.former.tables
 mpidl.former.tables.testing mpidl.former.tables
+mpidl.inference.export.experts mpidl.inference.export.composite
+mpidl.inference.export.joined mpidl.inference.export.composite
+mpidl.inference.export.sequence mpidl.inference.export.composite
+mpidl.inference.export.spectral mpidl.inference.export.composite
+mpidl.inference.inputs.grid mpidl.inference.inputs.samples
+mpidl.inference.jobs.shares mpidl.inference.jobs.sharded
+mpidl.inference.quantization.int8 mpidl.inference.quantization.fold
 mpidl.migrations.data_set_3 mpidl.migrations
 mpidl.migrations.releases mpidl.migrations.opening
 mpidl.models.added mpidl.models.defaults

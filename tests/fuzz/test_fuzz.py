@@ -40,7 +40,7 @@ INSIDE = {
     "mpidl.serving.models.repository": "what a rank of the same server says of its model",
     "mpidl.serving.access.secured": "certificates, as mpidl.security.identity.certificates",
     "mpidl.cli.init": "a configuration that was just written",
-    "mpidl.cli.plan_machine": "a file of the same user's bench",
+    "mpidl.cli.plan": "a file of the same user's bench",
     "mpidl.data.storage.staged_copy": "what processes of the same user on this node have written",
     "mpidl.cluster.schedulers.flux": "what a command of the site prints",
     "mpidl.cluster.schedulers.pbs": "what a command of the site prints",

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.api.inputs.columns import is_frame
+from mpidl.api.inputs.arrays import is_frame
 from mpidl.api.inputs.given import (
     SHARE,
     GivenData,

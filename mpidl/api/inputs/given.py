@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpidl.api.inputs.columns import is_frame
+from mpidl.api.inputs.arrays import is_frame
 from mpidl.api.inputs.samples import (
     Pair,
     SampleOptions,

@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 from mpidl.api.inputs.arrays import (
     FEATURES,
     Features,
+    is_frame,
     read_features,
     to_numeric_array,
     with_channels_last,
 )
-from mpidl.api.inputs.columns import is_frame
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
 from mpidl.comm.context import Context
 from mpidl.comm.objects import largest

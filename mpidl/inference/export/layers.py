@@ -13,24 +13,22 @@ from typing import Any
 import numpy as np
 
 from mpidl.errors import ConfigError
-from mpidl.inference.export.experts import convert_experts
-from mpidl.inference.export.graph import OnnxGraph, Value, weights
-from mpidl.inference.export.joined import (
+from mpidl.inference.export.composite import (
     convert_affine,
     convert_along,
-    convert_constant,
-    convert_graph,
-)
-from mpidl.inference.export.sequence import (
     convert_attention,
     convert_class_token,
+    convert_constant,
     convert_coordinates,
     convert_embedding,
+    convert_experts,
+    convert_graph,
     convert_gru,
     convert_lstm,
     convert_positions,
+    convert_spectral,
 )
-from mpidl.inference.export.spectral import convert_spectral
+from mpidl.inference.export.graph import OnnxGraph, Value, weights
 from mpidl.nn import (
     GRU,
     LSTM,

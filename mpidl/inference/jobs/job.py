@@ -14,10 +14,10 @@ from mpidl.data.formats import choose_importers, open_tables
 from mpidl.errors import ConfigError
 from mpidl.files import partial_path, refuse_existing
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
-from mpidl.inference.inputs.grid import follow_samples
 from mpidl.inference.inputs.samples import (
     SampleSource,
     as_trained,
+    follow_samples,
     identify_samples,
     is_dataset,
     open_samples,

@@ -19,8 +19,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.assembly.python_state import load_python_state
 from mpidl.backend.contract.int8 import MOST_INPUTS, pack_int8, quantize_columns
 from mpidl.errors import CheckpointError
-from mpidl.inference.quantization.fold import join_convolutions
-from mpidl.inference.quantization.int8 import use_int8
+from mpidl.inference.quantization.fold import join_convolutions, use_int8
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
 
 FEWEST_INPUTS = 9  # of a matrix that is worth int8: those of a 3x3 convolution of gray images

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.api.rendering import ARGUMENTS, PHRASES, python_errors, python_name, render_note
+from mpidl.api.progress import ARGUMENTS, PHRASES, python_errors, python_name, render_note
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.messages import MessageText, Option, Phrase, SettingName
 from tests.paths import ROOT

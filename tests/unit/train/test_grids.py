@@ -12,7 +12,7 @@ from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
-from mpidl.inference.inputs.grid import follow_samples
+from mpidl.inference.inputs.samples import follow_samples
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
 from tests.raising import raises

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from pyarrow import csv, parquet
 
-from mpidl.api.inputs.columns import read_frame
+from mpidl.api.inputs.arrays import read_frame
 from mpidl.data.formats import open_source
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError

@@ -11,7 +11,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.inference.jobs.shares import ChunkCounter, how_many, join_neighbors
+from mpidl.inference.jobs.sharded import ChunkCounter, how_many, join_neighbors
 
 
 @given(st.integers(0, 300), st.lists(st.floats(0.5, 2), min_size=1, max_size=6), st.integers(1, 8))

@@ -1,0 +1,286 @@
+"""Attention, embeddings, coordinates and recurrent layers as ONNX operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.inference.export.graph import OnnxGraph, Value, weights
+from mpidl.nn import (
+    GRU,
+    LSTM,
+    Affine,
+    AlongAxis,
+    ClassToken,
+    Constant,
+    Coordinates,
+    Embedding,
+    Layer,
+    LayerGraph,
+    MixtureOfExperts,
+    PositionalEmbedding,
+    SelfAttention,
+    SpectralConv,
+)
+
+
+def convert_experts(graph: OnnxGraph, layer: MixtureOfExperts, x: Value) -> Value:
+    """All experts for every token; the shares of those that it does not pass are 0.
+
+    ONNX has no way to let each token pass a few only, without loops.
+    """
+    router, up, up_bias, down, down_bias = (
+        graph.constant(weights(layer, name))
+        for name in ("router.weight", "up.weight", "up.bias", "down.weight", "down.bias")
+    )
+    shares = graph.node("Softmax", [graph.node("MatMul", [x.name, router])], axis=-1)
+    best, _ = graph.nodes("TopK", [shares, graph.integers(layer.k)], 2, axis=-1)
+    least = graph.node("ReduceMin", [best, graph.integers(-1)], keepdims=1)
+    chosen = graph.node("GreaterOrEqual", [shares, least])
+    gates = graph.node("Mul", [shares, graph.cast(chosen, "float32")])
+    hidden = graph.node("Einsum", [x.name, up], equation="...w,ewh->...eh")
+    hidden = graph.node("Gelu", [graph.node("Add", [hidden, up_bias])], approximate="tanh")
+    outputs = graph.node("Einsum", [hidden, down], equation="...eh,ehw->...ew")
+    outputs = graph.node("Add", [outputs, down_bias])
+    return Value(graph.node("Einsum", [outputs, gates], equation="...ew,...e->...w"), x.shape)
+
+
+Matrix = NDArray[np.float64]
+
+
+def real_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
+    """The lowest modes of a real Fourier transform, and the way back.
+
+    Args:
+        size: Points of the axis.
+        modes: Kept, from 0 on.
+
+    Returns:
+        (2 * modes, size) real parts above imaginary ones, and (size, 2 * modes) as in irfft.
+    """
+    angle = 2 * np.pi / size * (np.outer(np.arange(modes), np.arange(size)) % size)
+    there = np.concatenate((np.cos(angle), -np.sin(angle)))
+    # a mode stands for its conjugate too, but for those that are their own
+    single = (np.arange(modes) == 0) | (2 * np.arange(modes) == size)
+    back = there.T * np.tile(np.where(single, 1.0, 2.0), 2) / size
+    return there, back
+
+
+def complex_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
+    """The lowest modes of a complex Fourier transform, positive then negative, and the way back.
+
+    Returns:
+        (4 * modes, 2 * size) and (2 * size, 4 * modes); real parts come before imaginary ones.
+    """
+    kept = np.concatenate((np.arange(modes), np.arange(size - modes, size)))
+    angle = 2 * np.pi / size * (np.outer(kept, np.arange(size)) % size)
+    cos, sin = np.cos(angle), np.sin(angle)
+    there = np.block([[cos, sin], [-sin, cos]])
+    return there, there.T / size
+
+
+def convert_spectral(graph: OnnxGraph, layer: SpectralConv, x: Value) -> Value:
+    """A spectral convolution over one or two axes."""
+    *outer, size, inputs = x.shape
+    modes, outputs = layer.modes, layer.channels
+    rows = outer[0] if outer else 1
+    kept = 2 * modes if outer else 1  # modes of the outer axis
+    there, back = real_modes(size, modes)
+    value = graph.node("MatMul", [graph.constant(there), x.name])  # (n, [rows,] 2 modes, c)
+    value = graph.reshape(value, -1, rows, 2, modes * inputs)
+    value = graph.transpose(value, 0, 2, 1, 3)
+    if outer:
+        outer_there, outer_back = complex_modes(rows, modes)
+        value = graph.reshape(value, -1, 2 * rows, modes * inputs)
+        value = graph.node("MatMul", [graph.constant(outer_there), value])
+    value = _mix(graph, layer, value, (kept, modes, inputs, outputs))
+    if outer:
+        value = graph.reshape(value, -1, 2 * kept, modes * outputs)
+        value = graph.node("MatMul", [graph.constant(outer_back), value])
+    value = graph.reshape(value, -1, 2, rows, modes, outputs)
+    value = graph.transpose(value, 0, 2, 1, 3, 4)
+    value = graph.reshape(value, -1, *outer, 2 * modes, outputs)
+    return Value(graph.node("MatMul", [graph.constant(back), value]), (*outer, size, outputs))
+
+
+def _mix(
+    graph: OnnxGraph, layer: SpectralConv, value: str, sizes: tuple[int, int, int, int]
+) -> str:
+    """The product of each mode with its complex matrix, of (n, 2, kept, modes, channels)."""
+    kept, modes, inputs, outputs = sizes
+    real, imaginary = weights(layer, "weight").reshape(2, kept * modes, inputs, outputs)
+    matrices = np.block([[real, imaginary], [-imaginary, real]])
+    value = graph.reshape(value, -1, 2, kept, modes, inputs)
+    value = graph.transpose(value, 2, 3, 0, 1, 4)
+    value = graph.reshape(value, kept * modes, -1, 2 * inputs)
+    value = graph.node("MatMul", [value, graph.constant(matrices)])
+    value = graph.reshape(value, kept, modes, -1, 2, outputs)
+    return graph.transpose(value, 2, 3, 0, 1, 4)
+
+
+Convert = Callable[[OnnxGraph, Layer, Value], Value]
+
+
+def convert_affine(graph: OnnxGraph, layer: Affine, x: Value) -> Value:
+    """One factor and one shift."""
+    scaled = graph.apply("Mul", x, graph.constant(np.array(layer.factor, np.float32)))
+    return graph.apply("Add", scaled, graph.constant(np.array(layer.shift, np.float32)))
+
+
+def convert_constant(graph: OnnxGraph, layer: Constant, x: Value) -> Value:
+    """The same for each sample of a batch."""
+    held = weights(layer, "weight") if layer.values is None else np.asarray(layer.values)
+    count = graph.node("Gather", [graph.node("Shape", [x.name]), graph.integers(0)], axis=0)
+    sizes = graph.node("Concat", [count, graph.integers(*layer.shape)], axis=0)
+    whole = graph.constant(held[None].astype(np.float32))
+    return Value(graph.node("Expand", [whole, sizes]), layer.shape)
+
+
+def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
+    """A choice of elements, or a product."""
+    matrix, shape = layer.matrix, layer.output_shape(x.shape)
+    if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
+        index = graph.integers(*matrix.argmax(axis=1).tolist())
+        return Value(graph.node("Gather", [x.name, index], axis=layer.axis + 1), shape)
+    order = list(range(len(shape) + 1))
+    order[-1], order[layer.axis + 1] = order[layer.axis + 1], order[-1]
+    product = [graph.transpose(x.name, *order), graph.constant(matrix.T.astype(np.float32))]
+    return Value(graph.transpose(graph.node("MatMul", product), *order), shape)
+
+
+def convert_graph(graph: OnnxGraph, layer: LayerGraph, x: Value, convert: Convert) -> Value:
+    """Each node with what joins its inputs.
+
+    Args:
+        graph: To add to.
+        convert: Adds the operations of a layer.
+    """
+    results = [x]
+    shapes = layer.input_shapes(x.shape)
+    for node, (_, part), shape in zip(layer.nodes, layer.children(), shapes, strict=True):
+        given = [results[index] for index in node.inputs]
+        joined = Value(_join(graph, node.join, given), shape) if node.join else given[0]
+        results.append(convert(graph, part, joined))
+    return results[-1]
+
+
+def _join(graph: OnnxGraph, how: str, parts: Sequence[Value]) -> str:
+    names = [part.name for part in parts]
+    if how == "concat":
+        return graph.node("Concat", names, axis=-1)
+    if how.endswith("attention"):
+        tokens, _, size = parts[0].shape
+        return attend(graph, names, tokens, size, causal=how.startswith("causal"))
+    found = names[0]
+    for name in names[1:]:
+        found = graph.node(
+            {"add": "Add", "matmul": "MatMul", "multiply": "Mul"}[how], [found, name]
+        )
+    return found
+
+
+# Order of the gates in ONNX, as numbers of ours
+LSTM_GATES = (0, 3, 1, 2)  # input, output, forget, cell; ours: input, forget, cell, output
+GRU_GATES = (1, 0, 2)  # update, reset, new; ours: reset, update, new
+
+
+def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
+    """Rows of a table, and the embedding of their positions."""
+    table = graph.table(layer, f"{layer.name}.weight")
+    ids = graph.cast(x.name, "int64")  # a converted module takes them from rows of floats
+    y = Value(graph.node("Gather", [table, ids], axis=0), layer.output_shape(x.shape))
+    if layer.positions:
+        y = graph.apply("Add", y, graph.constant(weights(layer, "positions")[: x.shape[0]]))
+    return y
+
+
+def convert_positions(graph: OnnxGraph, layer: PositionalEmbedding, x: Value) -> Value:
+    """The sum of samples and the embedding of their positions."""
+    return graph.apply("Add", x, graph.constant(weights(layer, "weight")))
+
+
+def convert_class_token(graph: OnnxGraph, layer: ClassToken, x: Value) -> Value:
+    """The token, as often as there are samples, before each sequence."""
+    first = graph.node("Gather", [x.name, graph.integers(0)], axis=1)
+    token = graph.constant(weights(layer, "weight"))
+    rows = graph.node("Add", [graph.node("Sub", [first, first]), token])
+    name = graph.node("Concat", [rows, x.name], axis=1)
+    return Value(name, layer.output_shape(x.shape))
+
+
+def convert_coordinates(graph: OnnxGraph, layer: Coordinates, x: Value) -> Value:
+    """The coordinates, as often as there are samples, behind the other channels."""
+    grid = layer.grid(x.shape[:-1]).astype(np.float32)
+    first = graph.node("Gather", [x.name, graph.integers(*[0] * grid.shape[-1])], axis=-1)
+    rows = graph.node("Add", [graph.node("Sub", [first, first]), graph.constant(grid)])
+    name = graph.node("Concat", [x.name, rows], axis=-1)
+    return Value(name, layer.output_shape(x.shape))
+
+
+def convert_attention(graph: OnnxGraph, layer: SelfAttention, x: Value) -> Value:
+    """Attention by matrix products and a softmax, which runtimes fuse."""
+    tokens, width = x.shape
+    dim = width // layer.heads
+
+    def project(name: str, value: str) -> str:
+        found = graph.node("MatMul", [value, graph.constant(weights(layer, f"{name}.weight"))])
+        if not layer.bias:
+            return found
+        return graph.node("Add", [found, graph.constant(weights(layer, f"{name}.bias"))])
+
+    packed = graph.reshape(project("qkv", x.name), -1, tokens, 3, layer.heads, dim)
+    parts = graph.nodes("Split", [packed], 3, axis=2, num_outputs=3)
+    arrays = [graph.node("Squeeze", [part, graph.integers(2)]) for part in parts]
+    mixed = attend(graph, arrays, tokens, dim, causal=layer.causal)
+    return Value(project("out", graph.reshape(mixed, -1, tokens, width)), x.shape)
+
+
+def attend(graph: OnnxGraph, arrays: Sequence[str], tokens: int, dim: int, *, causal: bool) -> str:
+    """Queries meet keys and values, all (n, tokens, heads, dim), as is the result."""
+    q, k, v = arrays
+    q = graph.node("Mul", [q, graph.constant(np.array(dim**-0.5))])
+    # (n, heads, t, dim) and (n, heads, dim, t)
+    scores = graph.node("MatMul", [graph.transpose(q, 0, 2, 1, 3), graph.transpose(k, 0, 2, 3, 1)])
+    if causal:
+        mask = np.triu(np.full((tokens, tokens), -np.inf, np.float32), 1)
+        scores = graph.node("Add", [scores, graph.constant(mask)])
+    shares = graph.node("Softmax", [scores], axis=-1)
+    mixed = graph.node("MatMul", [shares, graph.transpose(v, 0, 2, 1, 3)])
+    return graph.transpose(mixed, 0, 2, 1, 3)
+
+
+def convert_lstm(graph: OnnxGraph, layer: LSTM, x: Value) -> Value:
+    """The operator LSTM, from states of zero."""
+    return _recurrent(graph, layer, x, LSTM_GATES)
+
+
+def convert_gru(graph: OnnxGraph, layer: GRU, x: Value) -> Value:
+    """The operator GRU, which applies the reset gate after the recurrent product as we do."""
+    return _recurrent(graph, layer, x, GRU_GATES, linear_before_reset=1)
+
+
+def _recurrent(
+    graph: OnnxGraph, layer: LSTM | GRU, x: Value, order: tuple[int, ...], **attributes: int
+) -> Value:
+    """A recurrent operator; it takes inputs (t, n, c) and gives states (t, 1, n, units)."""
+
+    def gates(name: str) -> NDArray[np.float32]:
+        """(gates * units, ...) in the order of ONNX."""
+        found = np.split(weights(layer, name), len(order), axis=-1)
+        joined: NDArray[np.float32] = np.concatenate([found[i] for i in order], axis=-1).T
+        return joined
+
+    constants = [gates("x.weight"), gates("h.weight")]
+    if layer.bias:
+        constants.append(np.concatenate([gates("x.bias"), gates("h.bias")]))
+    inputs = [graph.transpose(x.name, 1, 0, 2), *(graph.constant(one[None]) for one in constants)]
+    operator = type(layer).__name__
+    states, last = graph.nodes(operator, inputs, 2, hidden_size=layer.units, **attributes)
+    shape = layer.output_shape(x.shape)
+    if not layer.sequences:
+        return Value(graph.node("Squeeze", [last, graph.integers(0)]), shape)
+    return Value(
+        graph.transpose(graph.node("Squeeze", [states, graph.integers(1)]), 1, 0, 2), shape
+    )
