@@ -12,7 +12,6 @@ from mpidl.errors import ShapeError
 from mpidl.former import with_former_arguments
 from mpidl.models import model
 from mpidl.nn import (
-    LSTM,
     Activation,
     BatchNorm,
     Concat,
@@ -30,14 +29,11 @@ from mpidl.nn import (
     Layer,
     LayerNorm,
     MaxPool2D,
-    MixtureOfExperts,
     PositionalEmbedding,
     Recompute,
     Reshape,
     Residual,
-    SelfAttention,
     Sequential,
-    SpectralConv,
 )
 from mpidl.options import Positive, Share
 
@@ -239,6 +235,8 @@ def fno(
     point = Conv1D if len(input_shape) == 2 else Conv2D
 
     def block(*, last: bool) -> Layer:
+        from mpidl.nn import SpectralConv
+
         both = Residual(SpectralConv(width, modes), point(width, 1))
         return both if last else Sequential([both, Activation("gelu")])
 
@@ -270,6 +268,8 @@ def lstm(
             series.
         dropout: Dropout rate of the output of each LSTM layer.
     """
+    from mpidl.nn import LSTM
+
     tokens = len(input_shape) == 1
     every = tokens if sequences is None else sequences
     layers: list[Layer] = [Embedding(outputs, embedding)] if tokens else []
@@ -286,6 +286,8 @@ def _blocks(
 
     The feed-forward network is four times wider.
     """
+    from mpidl.nn import SelfAttention
+
     layers: list[Layer] = []
 
     def drop() -> list[Layer]:
@@ -404,6 +406,8 @@ def gpt_moe(
         capacity: Capacity factor: an expert's token limit in training, as a multiple of an even
             share.
     """
+    from mpidl.nn import MixtureOfExperts, SelfAttention
+
     layers: list[Layer] = [Embedding(outputs, width, positions=True)]
     for block in range(depth):
         layers.append(Residual([LayerNorm(), SelfAttention(heads, causal=True)]))

@@ -7,8 +7,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from html import escape
 
-from mpidl.performance.machine import Machine
-from mpidl.performance.step import Work, plan_step
 from mpidl.report.charts import draw_bars
 from mpidl.report.facts import PARTS, STEP, Rank, RunFacts
 
@@ -66,6 +64,9 @@ def _efficiency(facts: RunFacts) -> str:
     if ranks < 2 or not step or not computing or not facts.parameters:
         return ""
     nodes = [rank.node for rank in facts.ranks]
+    from mpidl.performance.machine import Machine
+    from mpidl.performance.step import Work, plan_step
+
     machine = Machine(ranks_per_node=max(map(nodes.count, nodes)))
     planned = plan_step(machine, ranks, Work(4 * facts.parameters, computing))
     return (

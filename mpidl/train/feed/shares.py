@@ -24,7 +24,6 @@ from mpidl.data.loading.drawing import apportion
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import GradientsReady
-from mpidl.performance.slowness import NodeLoad
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.train.feed.batches import Feed
 from mpidl.train.observers.events import Observer
@@ -81,6 +80,8 @@ class Speedometer(Observer):
     """
 
     def __init__(self, strategy: AnyStrategy) -> None:
+        from mpidl.performance.slowness import NodeLoad
+
         self._samples: deque[float] = deque(maxlen=KEPT)
         self._steps = 0
         self._started = self._waited = 0.0
@@ -114,6 +115,8 @@ class Speedometer(Observer):
 
     def report(self) -> SpeedReport:
         """What the steps since the last report have taken."""
+        from mpidl.performance.slowness import NodeLoad
+
         seconds = float(np.median(self._samples)) if self._samples else math.nan
         self._samples.clear()
         signs, before = NodeLoad.read(), self._before

@@ -8,6 +8,7 @@ import pytest
 
 from mpidl.cli.main import main
 
+MAX_MODULES = 280
 OPTIONAL = (
     "cryptography",
     "torch",
@@ -61,3 +62,7 @@ def modules(tmp_path_factory):
 def test_optional_features_are_not_imported(modules):
     prefixes = tuple(f"{name}." for name in OPTIONAL)
     assert {name for name in modules if f"{name}.".startswith(prefixes)} <= SETTINGS
+
+
+def test_few_modules_are_imported(modules):
+    assert sum(name.partition(".")[0] == "mpidl" for name in modules) <= MAX_MODULES
