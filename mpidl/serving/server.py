@@ -17,7 +17,13 @@ from mpidl.serving.access.rules import AccessRules, OpenAccess
 from mpidl.serving.models.describe import describe_config, describe_metadata
 from mpidl.serving.models.repository import Repository, Version
 from mpidl.serving.models.table import Inputs
-from mpidl.serving.protocol.errors import InvalidRequest, ServingError, TooLarge, Unavailable
+from mpidl.serving.protocol.errors import (
+    InvalidRequest,
+    ServingError,
+    TooLarge,
+    Unavailable,
+    invalid_input,
+)
 from mpidl.serving.protocol.tensors import BYTES, TensorSpec
 from mpidl.serving.scheduling.batcher import Pending
 from mpidl.serving.scheduling.outliers import CLIENT
@@ -323,26 +329,19 @@ def _check_input(
     numbers = array.dtype.kind in kinds or (not tokens and array.dtype.name == "bfloat16")
     if array.dtype == object or not numbers:
         what = BYTES if array.dtype == object else array.dtype.name
-        raise InvalidRequest(
-            f"input {spec.name!r} of model {model!r} takes {spec.datatype}, which {what} cannot be "
-            "converted to",
-            remedy=remedy,
-            column=spec.name,
+        raise invalid_input(
+            spec.name, f"of model {model!r} takes {spec.datatype}, not {what}", remedy
         )
     if tokens and array.size and not (int(array.min()) >= 0 and int(array.max()) < tokens):
-        raise InvalidRequest(
-            f"input {spec.name!r} of model {model!r} takes tokens from 0 to {tokens - 1}",
-            column=spec.name,
-        )
+        raise invalid_input(spec.name, f"of model {model!r} takes tokens from 0 to {tokens - 1}")
     array = _convert(spec, array, model)
     if spec.missing and np.isnan(array).any():
         array = np.where(np.isnan(array), np.array(spec.missing, array.dtype), array)
     if not tokens and not np.isfinite(array).all():
-        raise InvalidRequest(
-            f"input {spec.name!r} of model {model!r} has values that are not finite in "
-            f"{spec.datatype}",
-            remedy="correct them, or omit these samples",
-            column=spec.name,
+        raise invalid_input(
+            spec.name,
+            f"of model {model!r} is not finite in {spec.datatype}",
+            "correct them, or omit these samples",
         )
     return array
 
@@ -352,8 +351,7 @@ def _convert(spec: TensorSpec, array: NDArray[Any], model: str) -> NDArray[Any]:
     with np.errstate(over="ignore", invalid="ignore"):
         converted = array.astype(spec.dtype, copy=False)
     if converted is not array and spec.dtype.kind != "f" and (converted != array).any():
-        raise InvalidRequest(
-            f"input {spec.name!r} of model {model!r} has values that {spec.datatype} cannot hold",
-            column=spec.name,
+        raise invalid_input(
+            spec.name, f"of model {model!r} has values that {spec.datatype} cannot hold"
         )
     return converted

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -204,33 +205,22 @@ def _expand_paths(model: ModelSettings, section: str, folder: Path) -> ModelSett
 def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
     """Validate a parsed models.toml. Raises ConfigError for an unknown or invalid setting."""
     place = Place(origin=lambda name: str(path))
+    invalid = partial(ConfigError, where=str(path), file=path)
     if unknown := [key for key in tree if key not in ("server", "security", "models")]:
         remedy = "write [server], [security] and [models.NAME]"
-        raise ConfigError(
-            f"unknown section {unknown[0]!r}",
-            where=str(path),
-            file=path,
-            remedy=remedy,
-            setting=unknown[0],
-        )
+        raise invalid(f"unknown section {unknown[0]!r}", remedy=remedy, setting=unknown[0])
     given, server = tree.get("models", {}), tree.get("server", {})
     security = tree.get("security", {})
     others = isinstance(server, Mapping) and isinstance(security, Mapping)
     if not isinstance(given, Mapping) or not given or not others:
         remedy = "write [models.NAME], and below it path = ..."
-        raise ConfigError(
-            "there is no model", where=str(path), file=path, remedy=remedy, setting="models"
-        )
+        raise invalid("there is no model", remedy=remedy, setting="models")
     models = {}
     for name, section in given.items():
         if not NAME.fullmatch(name) or not isinstance(section, Mapping):
             remedy = "use letters, digits, '_', '-' and '.'"
-            raise ConfigError(
-                f"{name!r} is not a valid model name",
-                where=str(path),
-                file=path,
-                remedy=remedy,
-                setting=f"models.{name}",
+            raise invalid(
+                f"{name!r} is not a valid model name", remedy=remedy, setting=f"models.{name}"
             )
         model = ModelSettings.read(section, place.inside("models").inside(name))
         models[name] = _expand_paths(model, f"models.{name}", path.parent)

@@ -9,8 +9,8 @@ import math
 import os
 import secrets
 import socket
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from threading import Lock
@@ -36,23 +36,15 @@ from mpidl.security.audit.chain import (
 from mpidl.security.signing.signer import Signer, user
 
 
-class writing_log:
-    """A context manager that converts OSError to DataError."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OSError):
-            code = error.errno or 0
-            raise DataError(
-                f"the audit log cannot be written: {strerror(code)}",
-                file=self._path,
-                remedy=os_remedy(code),
-            ) from error
+@contextmanager
+def writing_log(path: Path) -> Iterator[None]:
+    """Convert an OSError in the block to DataError."""
+    try:
+        yield
+    except OSError as error:
+        code = error.errno or 0
+        what = f"the audit log cannot be written: {strerror(code)}"
+        raise DataError(what, file=path, remedy=os_remedy(code)) from error
 
 
 class Lines:

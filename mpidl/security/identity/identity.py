@@ -122,19 +122,15 @@ class SiteTrust:
             )
         chain = load_chain(keystore.read_public(path, MOST_BYTES), str(path))
         check_root(chain[0])
-        revocations = cls._load_list(folder, chain[0])
+        crl = folder / "revoked.crl"
+        content = keystore.read_public(crl, revocation.MOST_BYTES)
+        revocations = revocation.load_list(content, chain[0], str(crl))
         trust = cls(chain[0], revocations, load_former(folder, chain[0], revocations))
         trust.seen.check("roots after it", 0, str(path))
         if trust.former is not None:
             trust.seen_of(trust.former).check("roots after it", 1, str(path))
-        trust.seen.check("revoked", trust.revocations.number, str(folder / "revoked.crl"))
+        trust.seen.check("revoked", trust.revocations.number, str(crl))
         return trust
-
-    @staticmethod
-    def _load_list(folder: Path, root: x509.Certificate) -> revocation.Revocations:
-        path = folder / "revoked.crl"
-        content = keystore.read_public(path, revocation.MOST_BYTES)
-        return revocation.load_list(content, root, str(path))
 
     @property
     def roots(self) -> tuple[x509.Certificate, ...]:

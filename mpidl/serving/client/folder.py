@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from mpidl.data.sources.source import unusable
 from mpidl.errors import UNDECODABLE, ConfigError, DataError, PlatformError
 from mpidl.files import reading, write_atomically, writing
-from mpidl.serving.client.query import DAMAGED
+from mpidl.serving.client.query import DAMAGED, read_npz
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE
 
@@ -73,8 +73,7 @@ class FolderClient:
                 )
                 raise ConfigError(what, file=self.where)
             try:
-                with np.load(answer, allow_pickle=False) as archive:
-                    return {output: archive[output] for output in archive.files}
+                return read_npz(answer)
             except DAMAGED as error:
                 raise unusable(error, answer, "send the request again") from error
         finally:

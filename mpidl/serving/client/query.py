@@ -50,7 +50,8 @@ def _read_npy(path: Path) -> Arrays:
     return {"": np.lib.format.open_memmap(path, mode="r")}
 
 
-def _read_npz(path: Path) -> Arrays:
+def read_npz(path: Path) -> Arrays:
+    """Read all arrays of an .npz file, without unpickling. Raises one of `DAMAGED`."""
     archive = np.load(path, allow_pickle=False)
     if not isinstance(archive, np.lib.npyio.NpzFile):
         raise ValueError("it is a single array, not an archive")
@@ -63,7 +64,7 @@ def _read_raw(path: Path) -> Arrays:
     return {"": source.read_field("features", 0, source.samples)}
 
 
-READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": _read_npz}
+READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": read_npz}
 
 
 def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:

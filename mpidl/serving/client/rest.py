@@ -8,7 +8,6 @@ from __future__ import annotations
 import http.client
 import time
 from collections.abc import Mapping
-from types import TracebackType
 from typing import Annotated, Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -161,12 +160,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def is_ready(self) -> bool:

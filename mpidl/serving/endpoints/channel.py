@@ -23,7 +23,7 @@ from mpidl.errors import DataError, wrap
 from mpidl.files import write_atomically, write_file, writing
 from mpidl.log import logger
 from mpidl.serving.client.folder import MODELS
-from mpidl.serving.client.query import DAMAGED, Arrays, convert_input, fit_inputs
+from mpidl.serving.client.query import DAMAGED, Arrays, convert_input, fit_inputs, read_npz
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.errors import ServingError, TooLarge, Unavailable
 from mpidl.serving.server import InferRequest, Server
@@ -228,8 +228,7 @@ def check_archive(path: Path, most: int) -> int:
 
 def _read(path: Path) -> Arrays:
     try:
-        with np.load(path, allow_pickle=False) as archive:
-            return {name: archive[name] for name in archive.files}
+        return read_npz(path)
     except DAMAGED as error:
         raise _malformed(path, error) from error
 

@@ -16,11 +16,16 @@ from typing import Annotated, Any
 
 import msgspec
 
-from mpidl.errors import UNDECODABLE, ConfigError
+from mpidl.errors import ConfigError
 from mpidl.generation import Sampling
 from mpidl.generation.text import Coder, Stream
 from mpidl.serving.models.repository import Version
-from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable
+from mpidl.serving.protocol.errors import (
+    InvalidRequest,
+    ServingError,
+    Unavailable,
+    parsing_json,
+)
 from mpidl.serving.protocol.messages import TextStart
 from mpidl.serving.server import Server, counted
 
@@ -207,10 +212,8 @@ def parse_text(body: bytes | bytearray, model: str, version: str) -> TextRequest
     Raises:
         InvalidRequest: The body is malformed, or a parameter is out of range.
     """
-    try:
+    with parsing_json():
         request = _decode(body)
-    except UNDECODABLE as error:
-        raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
     given = request.parameters
     seed = secrets.randbits(32) if given.seed is None else given.seed
     try:

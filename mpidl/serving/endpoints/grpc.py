@@ -13,7 +13,12 @@ from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
 from mpidl.serving.endpoints.json_body import check_input_count, check_parameters, whole_number
 from mpidl.serving.models.describe import schema_as_strings
-from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable
+from mpidl.serving.protocol.errors import (
+    InvalidRequest,
+    ServingError,
+    Unavailable,
+    invalid_input,
+)
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, encode_raw
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
@@ -152,16 +157,13 @@ def _read_contents(tensor: Any, shape: list[int]) -> Any:
     """Decode a tensor from its typed `contents` field."""
     field = CONTENTS.get(tensor.datatype)
     if field is None:
-        raise InvalidRequest(
-            f"input {tensor.name[:80]!r}: {tensor.datatype[:20]!r} has no typed contents",
-            remedy="use raw_input_contents",
-            column=tensor.name[:80],
+        raise invalid_input(
+            tensor.name,
+            f"is {tensor.datatype[:20]!r}, which has no typed contents",
+            "use raw_input_contents",
         )
     if any(descriptor.name != field for descriptor, _ in tensor.contents.ListFields()):
-        raise InvalidRequest(
-            f"input {tensor.name[:80]!r} is {tensor.datatype}, so only {field} may be set",
-            column=tensor.name[:80],
-        )
+        raise invalid_input(tensor.name, f"is {tensor.datatype}, so only {field} may be set")
     numbers = getattr(tensor.contents, field)
     return convert_numbers(tensor.name, tensor.datatype, shape, numbers)
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from mpidl.errors import UNDECODABLE, wrap
+from mpidl.errors import wrap
 from mpidl.serving.access.rules import sees
 from mpidl.serving.endpoints.generate import (
     collect_text,
@@ -22,6 +22,7 @@ from mpidl.serving.endpoints.http_access import admit, check_host, check_origin,
 from mpidl.serving.endpoints.http_answer import HEADER_LENGTH, JSON, Answer, AnswerSender, Send
 from mpidl.serving.endpoints.json_body import check_json, format_response, parse_infer
 from mpidl.serving.endpoints.metrics import format_metrics
+from mpidl.serving.models.repository import Version
 from mpidl.serving.page import HEADERS, read_page_file
 from mpidl.serving.protocol.errors import (
     InvalidRequest,
@@ -29,6 +30,7 @@ from mpidl.serving.protocol.errors import (
     ServingError,
     TooLarge,
     Unavailable,
+    parsing_json,
 )
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import Server, max_inputs
@@ -39,6 +41,7 @@ EVENTS = b"text/event-stream; charset=utf-8"
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
 LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
+ACTIONS = ("infer", "generate", "generate_stream")
 CODINGS = {b"gzip": 31, b"deflate": 15}  # window bits for zlib
 
 
@@ -108,21 +111,10 @@ class Application:
             raise NotFound(f"there is no {method[:20]} {scope['path'][:200]}")
         check_origin(access, allowed, scope)
         match parts:
-            case ["v2", "models", name, "infer"]:
-                return await self._infer(name, "", scope, receive, reservation)
-            case ["v2", "models", name, "versions", version, "infer"]:
-                return await self._infer(name, version, scope, receive, reservation)
-            case ["v2", "models", name, ("generate" | "generate_stream") as what]:
-                return await self._write(name, "", what, scope, receive, reservation)
-            case [
-                "v2",
-                "models",
-                name,
-                "versions",
-                version,
-                ("generate" | "generate_stream") as what,
-            ]:
-                return await self._write(name, version, what, scope, receive, reservation)
+            case ["v2", "models", name, "versions", version, what] if what in ACTIONS:
+                return await self._run(name, version, what, scope, receive, reservation)
+            case ["v2", "models", name, what] if what in ACTIONS:
+                return await self._run(name, "", what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
                 body = await reservation.read(scope, receive)
                 models = self.server.repository.index(ready=_options(body).get("ready") is True)
@@ -169,17 +161,10 @@ class Application:
         raise NotFound(f"a model has no {'/'.join(rest)[:200]!r}")
 
     async def _infer(
-        self,
-        name: str,
-        version: str,
-        scope: dict[str, Any],
-        receive: Receive,
-        reservation: _Reservation,
+        self, served: Version, version: str, body: bytearray, header: int | None, receive: Receive
     ) -> Answer:
-        served = self.server.repository.find(name, version)  # before anything is read
-        body, header = await reservation.read(scope, receive), _header_size(scope)
         check_json(served, len(body) if header is None else header)
-        request, form = parse_infer(body, header, name, version, max_inputs(served))
+        request, form = parse_infer(body, header, served.model, version, max_inputs(served))
         response = await until_gone(receive, self.server.infer(request))
         if sum(array.size for _, array in response.outputs) < LARGE:
             text, json_size = format_response(response, form)
@@ -188,7 +173,7 @@ class Application:
         kind = JSON if json_size is None else b"application/octet-stream"
         return Answer(text, kind=kind, json_size=json_size)
 
-    async def _write(
+    async def _run(
         self,
         name: str,
         version: str,
@@ -197,9 +182,12 @@ class Application:
         receive: Receive,
         reservation: _Reservation,
     ) -> Answer:
-        """Handle a generation request, streaming the result if `what` is "generate_stream"."""
-        self.server.repository.find(name, version)  # before anything is read
-        request = parse_text(await reservation.read(scope, receive), name, version)
+        """Handle an inference or generation request; `what` is one of `ACTIONS`."""
+        served = self.server.repository.find(name, version)  # before anything is read
+        body = await reservation.read(scope, receive)
+        if what == "infer":
+            return await self._infer(served, version, body, _header_size(scope), receive)
+        request = parse_text(body, name, version)
         pieces = write(self.server, request)
         if what == "generate":
             whole = await until_gone(receive, collect_text(pieces))
@@ -316,10 +304,8 @@ def _options(body: bytearray) -> dict[str, Any]:
     """Parse the optional JSON body of a repository request."""
     if not body.strip():
         return {}
-    try:
+    with parsing_json():
         return msgspec.json.decode(body, type=dict[str, Any])
-    except UNDECODABLE as error:
-        raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
 
 
 def _page(path: str) -> Answer:

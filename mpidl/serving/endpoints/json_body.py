@@ -16,7 +16,13 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE
 from mpidl.serving.models.repository import Version
-from mpidl.serving.protocol.errors import InvalidRequest, TooLarge, Unsupported
+from mpidl.serving.protocol.errors import (
+    InvalidRequest,
+    TooLarge,
+    Unsupported,
+    invalid_input,
+    parsing_json,
+)
 from mpidl.serving.protocol.tensors import (
     BYTES,
     MOST_AXES,
@@ -145,10 +151,8 @@ def parse_infer(
     if header is not None and not 0 <= header <= len(view):
         raise InvalidRequest(f"Inference-Header-Content-Length is {header} of {len(view)} bytes")
     size = len(view) if header is None else header
-    try:
+    with parsing_json():
         parsed = _BODY.decode(view[:size])
-    except UNDECODABLE as error:
-        raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error
     check_input_count(len(parsed.inputs), max_inputs)
     check_parameters(parsed.parameters)
     inputs, rest = [], view[size:]
@@ -182,15 +186,10 @@ def _read_input(tensor: _Input, rest: memoryview) -> tuple[NDArray[Any], memoryv
         return _read_numbers(tensor), rest
     size = whole_number(tensor.parameters, "binary_data_size")
     if tensor.has_data:
-        raise InvalidRequest(
-            f"input {tensor.name[:80]!r} has both data and binary_data_size",
-            column=tensor.name[:80],
-        )
+        raise invalid_input(tensor.name, "has both data and binary_data_size")
     if not 0 <= size <= len(rest):
-        raise InvalidRequest(
-            f"input {tensor.name[:80]!r} has a binary_data_size of {size}, but {len(rest)} bytes "
-            "are left",
-            column=tensor.name[:80],
+        raise invalid_input(
+            tensor.name, f"has a binary_data_size of {size}, but {len(rest)} bytes are left"
         )
     return decode_raw(tensor.name, tensor.datatype, tensor.shape, rest[:size]), rest[size:]
 
@@ -199,7 +198,7 @@ def _read_numbers(tensor: _Input) -> NDArray[Any]:
     """Decode a JSON tensor, given as a flat list or as nested lists that match its shape."""
     check_datatype(tensor.name, tensor.datatype)
     if not tensor.has_data:
-        raise InvalidRequest(f"input {tensor.name[:80]!r} has no data", column=tensor.name[:80])
+        raise invalid_input(tensor.name, "has no data")
     error: Exception | None = None
     for depth in dict.fromkeys((1, max(1, len(tensor.shape)))):
         try:
@@ -211,17 +210,14 @@ def _read_numbers(tensor: _Input) -> NDArray[Any]:
         if tensor.datatype == BYTES:
             numbers = [(text or "").encode() for text in numbers]
         return convert_numbers(tensor.name, tensor.datatype, tensor.shape, numbers)
-    what = f"input {tensor.name[:80]!r}: invalid {tensor.datatype} data: {str(error)[:200]}"
-    raise InvalidRequest(what, column=tensor.name[:80])
+    raise invalid_input(tensor.name, f"has invalid {tensor.datatype} data: {str(error)[:200]}")
 
 
 def _flatten(tensor: _Input, numbers: list[Any], depth: int) -> list[Any]:
     """Flatten nested lists, checking each length against the tensor's shape."""
     for size in tensor.shape[1:depth]:
         if any(len(inner) != size for inner in numbers):
-            raise InvalidRequest(
-                f"input {tensor.name[:80]!r}: its lists have another shape", column=tensor.name[:80]
-            )
+            raise invalid_input(tensor.name, "has nested lists of another shape")
         numbers = [element for inner in numbers for element in inner]
     return numbers
 

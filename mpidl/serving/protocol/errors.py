@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import ClassVar
 
-from mpidl.errors import MpidlError
+from mpidl.errors import UNDECODABLE, MpidlError
 
 
 class ServingError(MpidlError):
@@ -71,3 +73,17 @@ class TooMany(ServingError):
     """The client exceeded a rate limit or is locked out."""
 
     status, code = 429, "RESOURCE_EXHAUSTED"
+
+
+def invalid_input(name: str, problem: str, remedy: str = "") -> InvalidRequest:
+    """Return the error for an input tensor, truncating its untrusted name."""
+    return InvalidRequest(f"input {name[:80]!r} {problem}", remedy=remedy, column=name[:80])
+
+
+@contextmanager
+def parsing_json() -> Iterator[None]:
+    """Convert decoding errors in the block to InvalidRequest."""
+    try:
+        yield
+    except UNDECODABLE as error:
+        raise InvalidRequest(f"failed to parse the request JSON: {str(error)[:300]}") from error

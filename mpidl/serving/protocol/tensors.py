@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.serving.protocol.errors import InvalidRequest
+from mpidl.serving.protocol.errors import invalid_input
 
 BYTES = "BYTES"
 DTYPES: dict[str, np.dtype[Any]] = {
@@ -68,10 +68,8 @@ class TensorSpec(msgspec.Struct, frozen=True):
 def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
     """Return the NumPy dtype for a protocol datatype. Raises InvalidRequest if it is unknown."""
     if datatype not in DTYPES:
-        raise InvalidRequest(
-            f"input {name[:80]!r} has the datatype {datatype[:20]!r}, which is not in the "
-            f"protocol: {', '.join(DTYPES)}",
-            column=name[:80],
+        raise invalid_input(
+            name, f"has the datatype {datatype[:20]!r}, expected one of {', '.join(DTYPES)}"
         )
     return DTYPES[datatype]
 
@@ -79,14 +77,10 @@ def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
 def count_elements(name: str, shape: Sequence[int]) -> int:
     """Return the number of elements in a shape. Raises InvalidRequest for an invalid shape."""
     if len(shape) > MOST_AXES or any(size < 0 for size in shape):
-        raise InvalidRequest(
-            f"input {name[:80]!r} has an impossible shape {list(shape)[:20]}", column=name[:80]
-        )
+        raise invalid_input(name, f"has an impossible shape {list(shape)[:20]}")
     # Treat 0 as 1: NumPy rejects even an empty array if its other axes are huge.
     if math.prod(max(size, 1) for size in shape) > MOST_ELEMENTS:
-        raise InvalidRequest(
-            f"input {name[:80]!r} has too many elements, {list(shape)}", column=name[:80]
-        )
+        raise invalid_input(name, f"has too many elements, {list(shape)}")
     return math.prod(shape)
 
 
@@ -103,10 +97,8 @@ def decode_raw(
         return _decode_bytes(name, count, data).reshape(shape)
     wanted = count * dtype.itemsize
     if len(data) != wanted:
-        raise InvalidRequest(
-            f"input {name[:80]!r} has {len(data)} bytes, but {datatype} of shape {list(shape)} "
-            f"takes {wanted}",
-            column=name[:80],
+        raise invalid_input(
+            name, f"has {len(data)} bytes, but {datatype} of shape {list(shape)} takes {wanted}"
         )
     if datatype == "BOOL":
         return np.not_equal(np.frombuffer(data, np.uint8), 0).reshape(shape)
@@ -122,16 +114,14 @@ def _decode_bytes(name: str, count: int, data: bytes | memoryview) -> NDArray[An
         (length,) = _LENGTH.unpack_from(data, place)
         place += _LENGTH.size
         if length > len(data) - place:
-            raise InvalidRequest(
-                f"input {name[:80]!r}: an element of BYTES is cut off", column=name[:80]
-            )
+            raise invalid_input(name, "has an element of BYTES that is cut off")
         elements.append(bytes(data[place : place + length]))
         place += length
     if place != len(data) or len(elements) != count:
-        raise InvalidRequest(
-            f"input {name[:80]!r} has {len(elements)} elements of BYTES in {len(data)} bytes, but "
+        raise invalid_input(
+            name,
+            f"has {len(elements)} elements of BYTES in {len(data)} bytes, but "
             f"its shape takes {count}",
-            column=name[:80],
         )
     array = np.empty(count, np.object_)
     array[:] = elements
@@ -148,10 +138,8 @@ def convert_numbers(
     """
     dtype, count = check_datatype(name, datatype), count_elements(name, shape)
     if len(numbers) != count:
-        raise InvalidRequest(
-            f"input {name[:80]!r} has {len(numbers)} elements, but its shape {list(shape)} takes "
-            f"{count}",
-            column=name[:80],
+        raise invalid_input(
+            name, f"has {len(numbers)} elements, but its shape {list(shape)} takes {count}"
         )
     if datatype == BYTES:
         array = np.empty(count, np.object_)
@@ -166,8 +154,7 @@ def convert_numbers(
         else:
             converted = np.asarray(np.array(numbers, np.float64), dtype)
     except (OverflowError, ValueError, TypeError) as error:
-        what = f"input {name[:80]!r} has elements that are not valid {datatype}"
-        raise InvalidRequest(what, column=name[:80]) from error
+        raise invalid_input(name, f"has elements that are not valid {datatype}") from error
     return converted.reshape(shape)
 
 

@@ -6,7 +6,7 @@ import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 # Bucket bounds in nanoseconds, 100 us to 52 s. They grow by 41 %, which bounds percentile errors.
@@ -56,20 +56,12 @@ class Duration:
         self.count += count
         self.ns += nanoseconds
 
-    def to_dict(self) -> dict[str, int]:
-        return {"count": self.count, "ns": self.ns}
-
 
 PARTS = ("compute_input", "compute_infer", "compute_output")
 
 
-@dataclass
-class BatchTimes:
-    """The time spent in each of `PARTS`, for batches of one size."""
-
-    parts: tuple[Duration, Duration, Duration] = field(
-        default_factory=lambda: (Duration(), Duration(), Duration())
-    )
+def _part_durations() -> list[Duration]:
+    return [Duration() for _ in PARTS]
 
 
 @dataclass
@@ -85,7 +77,7 @@ class ModelStatistics:
         inferences: Number of samples processed.
         executions: Number of batches executed.
         last: Time of the last request, in Unix milliseconds.
-        batches: Timings by batch size.
+        batches: Time spent in each of `PARTS`, by batch size.
         reasons: Number of failed requests by gRPC status code.
         latency: Latency histogram of successful requests.
         tokens: Number of generated tokens.
@@ -95,14 +87,12 @@ class ModelStatistics:
     success: Duration = field(default_factory=Duration)
     fail: Duration = field(default_factory=Duration)
     queue: Duration = field(default_factory=Duration)
-    parts: tuple[Duration, Duration, Duration] = field(
-        default_factory=lambda: (Duration(), Duration(), Duration())
-    )
+    parts: list[Duration] = field(default_factory=_part_durations)
     cancel: int = 0
     inferences: int = 0
     executions: int = 0
     last: int = 0
-    batches: dict[int, BatchTimes] = field(default_factory=dict)
+    batches: dict[int, list[Duration]] = field(default_factory=dict)
     reasons: Counter[str] = field(default_factory=Counter)
     latency: Histogram = field(default_factory=Histogram)
     tokens: int = 0
@@ -119,8 +109,8 @@ class ModelStatistics:
         self.inferences += rows
         self.last = time.time_ns() // 1_000_000
         self.queue.add(sum(waited), len(waited))
-        by_size = self.batches.setdefault(rows, BatchTimes())
-        for total, batch, spent in zip(self.parts, by_size.parts, times, strict=True):
+        by_size = self.batches.setdefault(rows, _part_durations())
+        for total, batch, spent in zip(self.parts, by_size, times, strict=True):
             total.add(spent * len(waited), len(waited))
             batch.add(spent)
 
@@ -149,8 +139,8 @@ class ModelStatistics:
 
     def to_dict(self, name: str, version: str, size: int) -> dict[str, Any]:
         """Return the statistics in Triton's format. `size` is the parameter bytes on each rank."""
-        none = Duration().to_dict()
-        durations = {part: total.to_dict() for part, total in zip(PARTS, self.parts, strict=True)}
+        none = asdict(Duration())
+        durations = {part: asdict(total) for part, total in zip(PARTS, self.parts, strict=True)}
         return {
             "name": name,
             "version": version,
@@ -158,9 +148,9 @@ class ModelStatistics:
             "inference_count": self.inferences,
             "execution_count": self.executions,
             "inference_stats": {
-                "success": self.success.to_dict(),
-                "fail": self.fail.to_dict(),
-                "queue": self.queue.to_dict(),
+                "success": asdict(self.success),
+                "fail": asdict(self.fail),
+                "queue": asdict(self.queue),
                 **durations,
                 "cache_hit": none,
                 "cache_miss": none,
@@ -168,7 +158,7 @@ class ModelStatistics:
             "response_stats": {},
             "batch_stats": [
                 {"batch_size": rows}
-                | {part: spent.to_dict() for part, spent in zip(PARTS, times.parts, strict=True)}
+                | {part: asdict(spent) for part, spent in zip(PARTS, times, strict=True)}
                 for rows, times in sorted(self.batches.items())
             ],
             "memory_usage": [{"type": "CPU", "id": 0, "byte_size": size}],
