@@ -133,7 +133,7 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
     browser.wait("!!document.querySelector('#inputs textarea')")
-    for text, message in (("1, 2", "has 100"), ("<b>x</b>", "no numbers")):
+    for text, message in (("1, 2", "has 100"), ("<b>x</b>", "expected numbers")):
         browser.run(f"document.querySelector('#inputs textarea').value = {json.dumps(text)}")
         browser.run("document.getElementById('send').click()")
         browser.wait(f"document.getElementById('took').innerText.includes({json.dumps(message)})")

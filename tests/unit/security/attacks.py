@@ -183,7 +183,7 @@ ATTACKS: dict[str, tuple[Callable[[Site], list[x509.Certificate]], str, str]] = 
         "login",
         "unknown extension",
     ),
-    "valid mpidl name": (
+    "no name": (
         lambda site: by_root(site, drop=[x509.SubjectAlternativeName]),
         "login",
         "valid mpidl name",

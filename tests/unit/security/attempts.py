@@ -288,7 +288,7 @@ OTHERS: dict[str, Attempt] = {
         "train",
     ),
     "a list of another root of that name": (stranger, "revocation list", "train"),
-    "revocation list": (no_list, "not exist", "train"),
+    "no list": (no_list, "not exist", "train"),
     "a certificate in place of the root": (other_root, "this site", "train"),
     "a key that the group can read": (mode, "can read", "sign"),
     "a key behind a link": (link, "symbolic link", "sign"),

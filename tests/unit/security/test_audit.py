@@ -153,13 +153,13 @@ ATTACKS: dict[str, tuple[Any, int, str]] = {
     "removed": (
         lambda lines: lines.__delitem__(5),
         6,
-        "6 .*5.*removed",
+        "5.* 6.*removed",
     ),
     "removed and chained": (remove_and_rewrite, 8, "head 2"),
     "reordered": (
         lambda lines: lines.__setitem__(slice(4, 6), [lines[5], lines[4]]),
         5,
-        "5 .*4",
+        "4.* 5",
     ),
     "repeated": (
         lambda lines: lines.insert(5, lines[4]),
@@ -179,7 +179,7 @@ ATTACKS: dict[str, tuple[Any, int, str]] = {
         12,
         "^1 .*not signed",
     ),
-    "no json": (lambda lines: lines.__setitem__(3, b"{}\n"), 4, "no record"),
+    "no json": (lambda lines: lines.__setitem__(3, b"{}\n"), 4, "audit record"),
 }
 
 
@@ -315,7 +315,7 @@ def test_a_killed_job_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]
 
 def test_nothing_is_added_to_a_broken_log(folder: Path) -> None:
     change(folder / "a.jsonl", lambda lines: lines.__delitem__(3))
-    with raises(SecurityError, match=r"line 4: .*4 .*3", file=folder / "a.jsonl"):
+    with raises(SecurityError, match=r"line 4: .*3.* 4", file=folder / "a.jsonl"):
         write(folder, "a")
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.utils import CryptographyDeprecationWarning
+from jwt.utils import base64url_decode, base64url_encode
 
 from mpidl.errors import MpidlError
 from mpidl.security.authority import requests
@@ -58,8 +59,9 @@ def parsers(site: Site) -> dict[str, tuple[bytes, Parser]]:
         return verifier.verify(signed, now()).name
 
     def header(content: bytes) -> Any:
-        signed = jws._encode(content) + "." + body
-        return verifier.verify(f"{signed}.{jws._encode(portal.key.sign(signed.encode()))}", now())
+        signed = base64url_encode(content).decode() + "." + body
+        signature = base64url_encode(portal.key.sign(signed.encode())).decode()
+        return verifier.verify(f"{signed}.{signature}", now())
 
     return {
         "certificates": (dump_chain(ada.chain), chain),
@@ -73,8 +75,8 @@ def parsers(site: Site) -> dict[str, tuple[bytes, Parser]]:
             lambda der: load_list(pem("X509 CRL", der), root, "file"),
         ),
         "token": (text.encode(), lambda content: verifier.verify(content, now())),
-        "header": (jws._decode(head.encode()), header),
-        "claims": (jws._decode(body.encode()), claims),
+        "header": (base64url_decode(head.encode()), header),
+        "claims": (base64url_decode(body.encode()), claims),
         "request": (request.encode(), lambda content: requests.read_request(content, "file")),
         "policy": (POLICY.encode(), lambda content: parse_policy(content, "file")),
     }

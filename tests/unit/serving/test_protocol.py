@@ -301,11 +301,11 @@ def test_the_example_of_the_docs() -> None:
     ("tree", "text"),
     [
         ({}, "no model"),
-        ({"models": {"../a": {"path": "x"}}}, "no name"),
+        ({"models": {"../a": {"path": "x"}}}, "model name"),
         ({"models": {"a": {}}}, "or versions"),
         ({"models": {"a": {"path": "x", "max_batch_size": 0}}}, "max_batch_size"),
         ({"models": {"a": {"path": "x", "max_batch": 3}}}, "unknown key"),
-        ({"models": {"a": {"versions": {"01": "x"}}}}, "no version"),
+        ({"models": {"a": {"versions": {"01": "x"}}}}, "version number"),
         ({"models": {"a": {"path": "x", "preferred_batch_size": [64]}}}, "above max_batch_size"),
         ({"models": {"a": {"path": "x", "default_priority_level": 2}}}, "default_priority_level"),
         ({"models": {"a": {"path": "x", "weight": float("nan")}}}, "finite"),
