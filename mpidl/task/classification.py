@@ -86,7 +86,7 @@ class Classification(ClassTask):
         return output_shape == (self.classes,)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        return arrays[self.spec.target.fields[0].name].astype(np.int64)
+        return np.array(arrays[self.spec.target.fields[0].name], np.int64)
 
     def make_metrics(self) -> list[Metric]:
         metrics: list[Metric] = [Accuracy()]
@@ -369,7 +369,7 @@ class Segmentation(ClassTask):
         )
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        mask = arrays[self.spec.target.fields[0].name].astype(np.int64)
+        mask = np.array(arrays[self.spec.target.fields[0].name], np.int64)
         if self.options.ignore >= 0:
             mask[mask == self.options.ignore] = -1
         if (highest := int(mask.max(initial=-1))) >= self.classes:  # out of bounds on a GPU

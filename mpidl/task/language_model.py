@@ -169,7 +169,7 @@ class LanguageModel(Task):
         return [tokens[:, :-1]]
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        return arrays[self.spec.features[0].name][:, 1:].astype(np.int64)
+        return np.array(arrays[self.spec.features[0].name][:, 1:], np.int64)
 
     def make_metrics(self) -> list[Metric]:
         return [TextMetrics(self.vocabulary)]

@@ -171,7 +171,7 @@ class Regression(Task):
         """Return the unnormalized targets, (n, *shape)."""
         fields = self.spec.target.fields
         if len(fields) == 1:
-            return arrays[fields[0].name].astype(dtype).reshape(-1, *self.shape)
+            return np.array(arrays[fields[0].name], dtype).reshape(-1, *self.shape)
         axes = self.shape[:-1]
         parts = [arrays[field.name].astype(dtype) for field in fields]
         return np.concatenate([part.reshape(len(part), *axes, -1) for part in parts], axis=-1)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from math import prod
+from typing import Any, cast
 
 import numpy as np
 
@@ -423,7 +424,7 @@ class FieldBatch:
             part = rows[:, start : start + flat.shape[1]]
             part[...] = flat
             start += flat.shape[1]
-            if flat.dtype.kind == "i" and bool((part.astype(flat.dtype) != flat).any()):
+            if flat.dtype.kind == "i" and bool(cast(Any, part.astype(flat.dtype) != flat).any()):
                 raise DataError(
                     f"mpidl's layers take {name!r} as {rows.dtype}, which rounds its integers",
                     column=name,

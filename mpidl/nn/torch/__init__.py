@@ -1,1 +1,1 @@
-"""PyTorch modules as layers. Imported only where a model is made of one."""
+"""PyTorch modules as layers. Imported only if a model uses one."""

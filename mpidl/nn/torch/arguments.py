@@ -1,4 +1,4 @@
-"""How a module gets a batch: as one tensor, or as a tensor for each field."""
+"""Calling conventions of modules: a batch is passed as one tensor, or as one tensor per field."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ DTYPES = {
 
 @dataclass(frozen=True)
 class Arguments:
-    """How a module gets a batch.
+    """The calling convention of a module.
 
     Attributes:
-        fields: Shapes of the fields of a sample, channels last; none: a sample is one tensor.
-        names: The argument of `forward` for each field; none: it takes a dictionary.
+        fields: Shapes of the fields of a sample, channels last. Empty if a sample is one tensor.
+        names: The argument of `forward` for each field. Empty if `forward` takes a dictionary.
         dtypes: A key of `DTYPES` for each field that is not "float".
     """
 
@@ -40,7 +40,7 @@ class Arguments:
     dtypes: Mapping[str, str] = field(default_factory=dict)
 
     def choices(self) -> Iterator[Arguments]:
-        """Yield the first dtype of every field, then another for one field, for two, and so on."""
+        """Yield the dtype combinations to try, starting with the fewest non-default dtypes."""
         options = {}
         for name, shape in self.fields.items():
             kind = self.dtypes.get(name, FLOAT)
@@ -59,7 +59,7 @@ class Arguments:
         *,
         copy: bool = False,
     ) -> Any:
-        """Return a batch as `call` takes it; tensors share its memory unless they are converted.
+        """Convert a batch to the input of `call`, sharing memory unless the dtype changes.
 
         Args:
             x: A batch with its channels last.

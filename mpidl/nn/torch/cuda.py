@@ -1,7 +1,7 @@
-"""PyTorch on the GPU of this rank: the stream, the memory and the arrays of CuPy.
+"""Interoperation of PyTorch and CuPy on this rank's GPU: one stream, one allocator, shared arrays.
 
-This is all of mpidl that calls `torch.cuda`. The tests without a GPU put `tests/standin/torch_gpu`
-in its place.
+No other module calls `torch.cuda`. Tests without a GPU replace this module with
+`tests/standin/torch_gpu`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from mpidl.nn.torch.device import TorchDevice
 
 
 class TorchGpu(TorchDevice):
-    """The current GPU of CuPy."""
+    """The GPU that is CuPy's current device."""
 
     kind = "cuda"
 
@@ -29,15 +29,15 @@ class TorchGpu(TorchDevice):
 
     @property
     def generators(self) -> tuple[Any, ...]:
-        """Also that of the processors, where a module may draw too."""
+        """Return the CPU and GPU generators, since a module may draw from both."""
         return torch.default_generator, torch.cuda.default_generators[self._number]
 
     @contextmanager
     def working(self) -> Iterator[None]:
-        """PyTorch queues its work on CuPy's current stream.
+        """Make PyTorch enqueue its work on CuPy's current stream.
 
-        Autograd has a thread for each GPU. It stays in this one here: hooks send gradients, and
-        streams of CuPy and what MPI allows are a thread's own.
+        Autograd's per-GPU threads are disabled: hooks send gradients, and both CuPy's current
+        stream and the right to call MPI are tied to the calling thread.
         """
         pointer = cp.cuda.get_current_stream().ptr
         stream = (
@@ -53,20 +53,20 @@ class TorchGpu(TorchDevice):
             yield
 
     def tensor(self, array: Array) -> Any:
-        """By DLPack, which has nothing to wait for on one stream."""
+        """Wrap an array through DLPack, which needs no synchronization on a shared stream."""
         return torch.from_dlpack(array)
 
     def array(self, tensor: Any) -> Array:
-        """Likewise."""
-        found: Array = cp.from_dlpack(tensor)
-        return found
+        """Wrap a tensor as a CuPy array through DLPack."""
+        array: Array = cp.from_dlpack(tensor)
+        return array
 
 
 def open_gpu() -> TorchGpu:
-    """Let PyTorch use the current GPU of CuPy, and both the same memory.
+    """Set up PyTorch on CuPy's current GPU, with a shared memory allocator.
 
     Raises:
-        BackendError: This PyTorch computes on processors only.
+        BackendError: PyTorch has no CUDA support or finds no GPU.
     """
     if not torch.cuda.is_available():
         raise BackendError(
@@ -82,14 +82,14 @@ def open_gpu() -> TorchGpu:
 
 @cache
 def _share_memory() -> None:
-    """Let CuPy take its memory from PyTorch: free blocks of one would be lost to the other."""
+    """Make CuPy allocate from PyTorch's pool, so that both can reuse freed blocks."""
     allocator = cp.cuda.memory.PythonFunctionAllocator(_allocate, _free)
     cp.get_default_memory_pool().free_all_blocks()
     cp.cuda.set_allocator(allocator.malloc)
 
 
 def _allocate(size: int, device: int) -> int:
-    """Memory for work on CuPy's current stream.
+    """Allocate memory on CuPy's current stream, and return its address.
 
     Raises:
         MemoryError: The GPU is full.

@@ -1,4 +1,4 @@
-"""Where PyTorch computes for a backend: on the same processors or GPU, on the same memory."""
+"""The PyTorch device of a backend, zero-copy array exchange, and seeding of global generators."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ _NUMPY: Any = np.random  # its type stubs omit the functions that exchange the b
 
 
 class TorchDevice:
-    """The processors.
+    """The CPU as a PyTorch device. `TorchGpu` overrides it for GPUs.
 
     Attributes:
-        kind: What PyTorch calls it.
+        kind: The PyTorch device type.
     """
 
     kind = "cpu"
 
     @property
     def generators(self) -> tuple[Any, ...]:
-        """What gives random numbers to a module that computes there."""
+        """Return the global generators from which a module on this device draws."""
         return (torch.default_generator,)
 
     def working(self) -> AbstractContextManager[None]:
-        """A block in which PyTorch works in the order of the backend's own work."""
+        """Return a context in which PyTorch's work is ordered with the backend's work."""
         return nullcontext()
 
     def tensor(self, array: Array) -> Any:
-        """A tensor on the memory of an array."""
-        # a tensor could change what must not be
+        """Return a tensor that shares the memory of an array."""
+        # Tensors are always writable, so a read-only array is copied.
         return torch.from_numpy(array if array.flags.writeable else array.copy())
 
     def array(self, tensor: Any) -> Array:
-        """An array on the memory of a tensor."""
-        found: Array = tensor.numpy()
-        return found
+        """Return an array that shares the memory of a tensor."""
+        array: Array = tensor.numpy()
+        return array
 
     def seeded(self, *key: int, exact: bool = False) -> Seeding:
         """Return a block in which the global generators are seeded from a key; see `Seeding`."""
@@ -91,10 +91,10 @@ class Seeding:
             random.seed(self.seed)
         self._legacy = np.random.get_state(legacy=False) if self._exact else None  # noqa: NPY002
         self._numpy = _NUMPY.get_bit_generator()
-        self._own = self._unused.pop() if self._unused else np.random.MT19937(0)
+        self._seeded_bits = self._unused.pop() if self._unused else np.random.MT19937(0)
         for generator in self._generators:
             generator.manual_seed(self.seed)
-        _NUMPY.set_bit_generator(self._own)
+        _NUMPY.set_bit_generator(self._seeded_bits)
         np.random.seed(self.seed >> 31)  # noqa: NPY002  (other bits than PyTorch's MT19937 uses)
 
     def __exit__(self, *error: object) -> None:
@@ -105,17 +105,17 @@ class Seeding:
         _NUMPY.set_bit_generator(self._numpy)
         if self._legacy is not None:
             np.random.set_state(self._legacy)  # noqa: NPY002
-        self._unused.append(self._own)
+        self._unused.append(self._seeded_bits)
 
 
 PROCESSORS = TorchDevice()
 
 
 def device_of(ops: Ops) -> TorchDevice:
-    """Where the arrays of a backend lie.
+    """Return the PyTorch device on which the arrays of a backend are stored.
 
     Raises:
-        BackendError: On a GPU that PyTorch cannot use.
+        BackendError: The backend uses a GPU that PyTorch cannot use.
     """
     if ops.xp is np:
         return PROCESSORS

@@ -1,4 +1,8 @@
-"""Writes the source of a function that constructs a module like an existing one."""
+"""Generation of the source of a function that reconstructs an existing module.
+
+The `amend_*` functions emit statements that repeat changes made after construction, such as weight
+tying and pruning.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +148,7 @@ def _spell(value: Any, place: str, definitions: Definitions) -> str:
         return ""
     if hasattr(value, "__func__"):  # a bound method belongs to this instance
         return ""
-    # A name of its own, which a failed attempt cannot leave undefined for other code
+    # Use a unique alias, so that a failed attempt cannot leave another name undefined.
     alias = f"{name}_{zlib.crc32(place.encode()):08x}"
     try:
         definitions.add(alias, value)
@@ -154,7 +158,7 @@ def _spell(value: Any, place: str, definitions: Definitions) -> str:
 
 
 MAKER = "make"
-# Makes a module of its parts, where nobody knows the arguments of its class any more
+# Rebuilds a module from its attributes if the constructor arguments cannot be recovered
 RESTORE = """
 def restore(kind, values, parameters, buffers, parts):
     module = kind.__new__(kind)
@@ -172,40 +176,41 @@ def restore(kind, values, parameters, buffers, parts):
 
 
 def write_module(module: Any) -> str:
-    """The text of a file whose function `make` returns a module like this one.
+    """Return the source of a file whose function `make` constructs a module like this one.
 
     Args:
-        module: Made by its class from arguments that it keeps as attributes, or of plain parts.
+        module: A module that keeps its constructor arguments as attributes, or whose attributes are
+            plain constants and submodules.
 
     Raises:
-        ConfigError: What is made would differ.
+        ConfigError: The module cannot be reconstructed exactly.
     """
     reason: Exception | None = None
     with sandbox(module) as copy:
         for alone, whole in product((True, False), repeat=2):
             try:
-                return _Maker(alone=alone, whole=whole).write(copy)
+                return _SourceWriter(alone=alone, whole=whole).write(copy)
             except Unwritable as error:
                 reason = error
     kind = type(module).__name__
     raise ConfigError(
-        f"the model is an object of the class {kind}, and cannot be made again: {reason}",
+        f"the model is an object of the class {kind}, and cannot be reconstructed: {reason}",
         where="mpidl.fit",
-        remedy="write a function that returns it, def net(): return ..., and say model=net; or "
-        f'name the class, model={kind}, or model={{"name": {kind}, ...}} with its arguments',
+        remedy="write a function that returns it, def net(): return ..., and pass model=net; or "
+        f'pass the class, model={kind}, or model={{"name": {kind}, ...}} with its arguments',
     ) from reason
 
 
-class _Maker:
-    """Writes what makes a module.
+class _SourceWriter:
+    """Writes the source that constructs a module.
 
     Args:
-        alone: The file needs no other one of the program.
-        whole: Classes make their objects from arguments; else these are made of their parts.
+        alone: Make the file self-contained, without imports of the user's other files.
+        whole: Call constructors. Otherwise modules are rebuilt from their attributes by `restore`.
     """
 
     def __init__(self, *, alone: bool, whole: bool) -> None:
-        self._found = Definitions(whole=alone)
+        self._definitions = Definitions(whole=alone)
         self._whole = whole
 
     def write(self, module: Any) -> str:
@@ -214,12 +219,12 @@ class _Maker:
         Raises:
             Unwritable: The module that it constructs has other layers or tensors.
         """
-        self._found.add("torch", torch)
+        self._definitions.add("torch", torch)
         if not self._whole:
-            self._found.write(RESTORE)
+            self._definitions.write(RESTORE)
         lines = [f"module = {self._expression(module)}"]
         new = _construct(self._text(module, lines))
-        attributes = partial(amend_attributes, definitions=self._found)
+        attributes = partial(amend_attributes, definitions=self._definitions)
         for amend in (amend_layers, amend_tensors, attributes):
             if amendments := list(amend(module, new)):
                 lines += amendments
@@ -228,12 +233,14 @@ class _Maker:
         return self._text(module, lines)
 
     def _text(self, module: Any, lines: list[str]) -> str:
-        head = f"def {MAKER}() -> {_class_of(module).__name__}:"  # says what `forward` takes
-        return self._found.text() + "\n" + "\n    ".join([head, *lines, "return module"]) + "\n"
+        head = f"def {MAKER}() -> {_class_of(module).__name__}:"  # for `FieldArguments.of`
+        return (
+            self._definitions.text() + "\n" + "\n    ".join([head, *lines, "return module"]) + "\n"
+        )
 
     def _expression(self, module: Any) -> str:
         kind = _class_of(module)
-        self._found.add(kind.__name__, kind)
+        self._definitions.add(kind.__name__, kind)
         parts = {name: part for name, part in module._modules.items() if part is not None}
         if parametrize.is_parametrized(module):
             del parts["parametrizations"]
@@ -247,15 +254,15 @@ class _Maker:
         return f"{'' if self._whole else 'restore'}{arguments}"
 
     def _sequence(self, parts: dict[str, Any]) -> str:
-        made = {name: self._expression(part) for name, part in parts.items()}
-        if list(made) == [str(index) for index in range(len(made))]:
-            return f"Sequential({', '.join(made.values())})"
-        self._found.add("OrderedDict", OrderedDict)
-        pairs = ", ".join(f"({name!r}, {text})" for name, text in made.items())
+        sources = {name: self._expression(part) for name, part in parts.items()}
+        if list(sources) == [str(index) for index in range(len(sources))]:
+            return f"Sequential({', '.join(sources.values())})"
+        self._definitions.add("OrderedDict", OrderedDict)
+        pairs = ", ".join(f"({name!r}, {text})" for name, text in sources.items())
         return f"Sequential(OrderedDict([{pairs}]))"
 
     def _arguments(self, module: Any, parts: dict[str, Any]) -> str:
-        """A call of its class with what it keeps of the arguments."""
+        """Return a constructor call with the arguments that the module has kept."""
         given = []
         hyperparameters = vars(module).get("_hparams_initial")  # of a LightningModule
         kept = vars(module) | (hyperparameters if isinstance(hyperparameters, dict) else {})
@@ -269,7 +276,7 @@ class _Maker:
         return f"{_class_of(module).__name__}({', '.join(given)})"
 
     def _parts(self, module: Any, parts: dict[str, Any]) -> str:
-        """A call of `restore`."""
+        """Return the argument list of a `restore` call for the module."""
         tensors = (*module._parameters.values(), *module._buffers.values())
         if parametrize.is_parametrized(module) or any(map(is_lazy, tensors)):
             raise Unwritable(f"{type(module).__name__} has parametrized or lazy tensors")
@@ -281,16 +288,16 @@ class _Maker:
             for name, tensor in module._buffers.items()
         }
         inner = [f"{name!r}: {self._expression(part)}" for name, part in parts.items()]
-        made = f"{{{', '.join(values)}}}, {sizes}, {buffers}, {{{', '.join(inner)}}}"
-        return f"({type(module).__name__}, {made})"
+        arguments = f"{{{', '.join(values)}}}, {sizes}, {buffers}, {{{', '.join(inner)}}}"
+        return f"({type(module).__name__}, {arguments})"
 
     def _value(self, name: str, value: Any) -> str:
-        """An attribute: a constant, or a function or class."""
+        """Return the source of an attribute: a constant, a function or a class."""
         if is_plain(value):
             return repr(value)
         if not isinstance(getattr(value, "__name__", None), str):
             raise Unwritable(f"its attribute {name!r} is not a plain constant")
-        self._found.add(value.__name__, value)
+        self._definitions.add(value.__name__, value)
         return str(value.__name__)
 
 

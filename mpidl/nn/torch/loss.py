@@ -1,4 +1,4 @@
-"""A function of tensors as a loss: autograd gives its gradient."""
+"""PyTorch functions and modules as losses, differentiated by autograd."""
 
 from __future__ import annotations
 
@@ -37,31 +37,31 @@ FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)
 
 
 class _Reduced(NamedTuple):
-    """What a loss has returned for a micro-batch, as a `(sum, count)` term.
+    """The result of a loss for a micro-batch, as a `(sum, count)` term.
 
     Attributes:
-        factor: Turns `value` into the sum.
-        count: None for a mean over the samples, `SUM` for a sum that nothing divides.
+        factor: Multiplier that turns `value` into the sum.
+        denominator: The count. None for a mean over the samples, and `SUM` for an undivided sum.
     """
 
     value: Any
     factor: float = 1.0
-    count: float | None = None
+    denominator: float | None = None
 
 
 class TorchLoss(Loss, PythonState):
-    """The loss that a function of (outputs, targets) returns: a mean, or a pair (sum, count).
+    """A loss computed by a function of (outputs, targets) that returns a mean or (sum, count).
 
     Args:
         function: The function, or an object of a loss class.
-        title: Its name in messages.
+        title: Name of the loss in messages.
         renew: Constructs another object of the loss class, for the trial.
 
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
     """
 
-    targets = "values"  # of whatever kind the data have: nothing asks
+    targets = "values"  # unused: any kind of targets is accepted
     capturable = False
     is_own = True
 
@@ -127,7 +127,7 @@ class TorchLoss(Loss, PythonState):
                 target.copy_(torch.tensor(values[name]))
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
-        """The function decides."""
+        """Accept any shapes; the function validates them itself."""
 
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
         return accumulator(np.dtype(dtype))  # of frames; `__call__` keeps that of the targets
@@ -153,7 +153,7 @@ class TorchLoss(Loss, PythonState):
                 if count is SUM:  # counts add up to 1 in the global batch
                     count = samples * scale / self.gradient_scale
                 slope = self._differentiate(value, x, factor * scale)
-            # rows as of other losses, for metrics that add some of them up
+            # Expand to one loss per row, like other losses, for metrics that sum rows.
             divisor = samples if count is None else count
             mean = value.detach() * (factor / divisor) if divisor else x.new_zeros(())
             losses = mean.to(x.dtype).repeat(samples * positions)
@@ -179,10 +179,10 @@ class TorchLoss(Loss, PythonState):
         with reductions or nullcontext():
             result = self.function(x, targets)
         if isinstance(result, tuple) and len(result) == 2:
-            value, count = self._check_pair(*result)
+            value, pair_count = self._check_pair(*result)
             if self.has_weights:
-                return _Reduced(value, 1 / self._unit, count / self._unit)
-            return _Reduced(value, len(x) / count if count else 0.0)
+                return _Reduced(value, 1 / self._unit, pair_count / self._unit)
+            return _Reduced(value, len(x) / pair_count if pair_count else 0.0)
         value = self._check_value(result)
         count = reductions.denominator_of(result) if reductions else None
         if count is None:
@@ -359,8 +359,8 @@ def _leaves(value: Any) -> Iterator[Any]:
 
 
 def _correct(outputs: Any, targets: Any) -> Array | None:
-    """Which classes are right, where outputs are scores of classes."""
+    """Return a mask of correct predictions if the outputs are class scores, otherwise None."""
     if squeeze(outputs.shape[:-1]) != squeeze(targets.shape):
         return None
-    found: Array = (outputs.argmax(-1).reshape(-1) == targets.reshape(-1)).astype(np.uint8)
-    return found
+    mask: Array = (outputs.argmax(-1).reshape(-1) == targets.reshape(-1)).astype(np.uint8)
+    return mask

@@ -1,7 +1,7 @@
-"""Lets this process keep the memory that PyTorch frees: the next step takes as much again.
+"""Tuning of glibc's malloc, so that memory freed by PyTorch is reused in the next step.
 
-glibc gives large blocks back to the system, which hands them out anew page by page, filled with
-zeros: for a small GPT thousands of page faults a step.
+By default glibc returns large blocks to the operating system. Allocating them again costs thousands
+of page faults per step, even for a small GPT.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def keep_memory(limit: int = KEPT) -> bool:
     """Keep freed blocks of up to `limit` bytes, unless the environment configures malloc.
 
     Returns:
-        Whether the C library could be told.
+        Whether the thresholds were set.
     """
     if any(name in os.environ for name in _CHOSEN):
         return False

@@ -1,7 +1,7 @@
-"""A PyTorch module as a layer: autograd does its backward pass, everything else is as usual.
+"""A PyTorch module wrapped as a layer, with autograd as its backward pass.
 
-Its parameters are views of the flat buffer, and its gradients arrive there one by one, so that they
-can leave while autograd computes the next ones.
+Its parameters are views of the flat buffer. Gradients are written there one by one, so that their
+all-reduce overlaps with the rest of the backward pass.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.own.python_state import Export, PythonState, list_names
 
 PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
-COMPANY = 2  # samples of a pass for which this rank has none: batch norm needs more than one
+COMPANY = 2  # dummy samples for a rank without data; batch norm needs more than one
 
 
 @dataclass(eq=False)
@@ -56,7 +56,7 @@ class ModulePass:
 
     Attributes:
         where: Names the module and the position in messages.
-        absent: This rank has no samples, and runs made-up ones for the collectives of the others.
+        absent: This rank has no samples, and runs dummy samples to take part in collectives.
         result: What the user's code returned.
     """
 
@@ -71,17 +71,17 @@ class ModulePass:
 
 
 class TorchModule(Layer, PythonState):
-    """A PyTorch module.
+    """A layer that runs a PyTorch module.
 
     Args:
         make: Returns a new module. Its random initial parameters follow from the seed of the run.
-        arguments: How it takes a batch.
-        synchronized: Let batch norms take their statistics over the batches of all ranks.
-        compile: Compile it (torch.compile).
+        arguments: The calling convention of the module.
+        synchronized: Use synchronized batch norm, with statistics over all ranks.
+        compile: Compile the module with torch.compile.
 
     Attributes:
-        unused: Its parameters that have no part in its outputs.
-        input_dtype: The dtype in which it takes a batch.
+        unused: Parameters that do not affect the outputs.
+        input_dtype: The dtype in which the module takes a batch.
     """
 
     kind = "torch"
@@ -117,12 +117,12 @@ class TorchModule(Layer, PythonState):
 
     @property
     def module(self) -> Any:
-        """The module. Initializing or loading the model may replace it with a new instance."""
+        """Return the module. Initializing or loading the model may replace the instance."""
         return self._blueprint.module
 
     @property
     def arguments(self) -> Arguments:
-        """How the module takes a batch."""
+        """Return the calling convention of the module."""
         return self._blueprint.arguments
 
     def new_module(self, *, other_seed: bool = False) -> Any:
@@ -139,10 +139,10 @@ class TorchModule(Layer, PythonState):
         return defines(module, "configure_optimizers") and not defines(module, "training_step")
 
     def configure_optimizers(self) -> Any:
-        """Return what the module's method of this name returns."""
+        """Call the module's `configure_optimizers`."""
         return self.module.configure_optimizers()
 
-    # --- what it is ---
+    # --- shapes and parameters ---
     def output_shape(self, shape: Shape) -> Shape:
         return self._try(shape).output
 
@@ -195,7 +195,7 @@ class TorchModule(Layer, PythonState):
 
     @cached_property
     def _sharding_obstacle(self) -> str | None:
-        """Why ZeRO stage 3 gathers the whole module: "" if it does not, None if that is moot."""
+        """Return why ZeRO stage 3 cannot shard the module, "" if it can, None if not needed."""
         pager = self._blueprint.factory.pager
         if pager is None or not pager.is_large(self.module):
             return None
@@ -291,7 +291,7 @@ class TorchModule(Layer, PythonState):
         return self._state.stored_ids() | {id(p) for n, p in named if f"{self.name}.{n}" in slots}
 
     def _compiled(self) -> Any:
-        """The module, which PyTorch compiles in its first passes.
+        """Return the module wrapped by torch.compile, which compiles during the first passes.
 
         Raises:
             ConfigError: There is no compiler.
@@ -299,11 +299,10 @@ class TorchModule(Layer, PythonState):
         names = filter(None, (os.environ.get("CXX"), "g++", "clang++", "c++"))
         if not any(map(shutil.which, names)):
             raise ConfigError(
-                "model.compile needs a C++ compiler, and there is none",
+                "model.compile needs a C++ compiler, but none was found",
                 setting="model.compile",
                 where=self.title,
-                remedy="load one (such as 'module load gcc'), name it in CXX, or leave out "
-                "model.compile",
+                remedy="load one (such as 'module load gcc'), set CXX, or remove model.compile",
             )
         return torch.compile(self.module)
 
@@ -373,7 +372,10 @@ class TorchModule(Layer, PythonState):
         )
         with self._device.working(), self._binding.gathering():
             # A module that keeps its input would see the next batch in the same memory.
-            batch, copy = self._company(x) if this.absent else x, self._trial.effects.has_changes
+            batch, copy = (
+                self._dummy_batch(x) if this.absent else x,
+                self._trial.effects.has_changes,
+            )
             inputs = self.arguments.tensors(batch, self.input_dtype, self._device, copy=copy)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
@@ -488,10 +490,10 @@ class TorchModule(Layer, PythonState):
         self._binding.before_collective()
         self.runtime.reduce(self._device.array(statistics))
 
-    def _company(self, x: Any) -> Any:
-        """Some samples for a pass in which this rank has none, but others need it."""
+    def _dummy_batch(self, x: Any) -> Any:
+        """Return dummy samples for a rank without data that must join the collectives."""
         if isinstance(x, FieldBatch):
-            return FieldBatch({name: self._company(array) for name, array in x.arrays.items()})
+            return FieldBatch({name: self._dummy_batch(array) for name, array in x.arrays.items()})
         shape = (COMPANY, *x.shape[1:])
         if x.dtype.kind != "f":
             return self.ops.to_device(np.zeros(shape, x.dtype))
@@ -499,7 +501,7 @@ class TorchModule(Layer, PythonState):
 
 
 def _follow_threads() -> None:
-    """Compute with as many threads as the BLAS of NumPy, which those of the rank are."""
+    """Set PyTorch's thread count to the rank's, which NumPy's BLAS already uses."""
     from threadpoolctl import threadpool_info
 
     pools = [pool for pool in threadpool_info() if pool["user_api"] == "blas"]

@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.torch.device import TorchDevice
 
-BITS = 22  # of a part: float32 holds whole numbers up to 2^24, also sums over a few ranks
+BITS = 22  # per part: float32 is exact up to 2^24, which leaves room for sums over a few ranks
 
 
 def parts_of(tensor: Any) -> Any:
-    """Whole numbers as (parts, ...) real ones."""
+    """Split integers into floating-point parts of `BITS` bits, (parts, ...)."""
     numbers = tensor.long()
     last = -(-8 * tensor.element_size() // BITS) - 1
     rest = [(numbers >> (BITS * index)) & ((1 << BITS) - 1) for index in range(last)]
@@ -29,12 +29,12 @@ def parts_of(tensor: Any) -> Any:
 
 
 def joined(parts: Any) -> Any:
-    """The whole numbers that `parts_of` has taken apart."""
+    """Reassemble the integers that `parts_of` has split."""
     whole = parts.double().round().long()
-    found = whole[-1]
+    numbers = whole[-1]
     for part in reversed(whole[:-1]):
-        found = (found << BITS) + part
-    return found
+        numbers = (numbers << BITS) + part
+    return numbers
 
 
 def as_real(tensor: Any) -> Any:
@@ -203,7 +203,7 @@ class BufferState:
         return {name for name, buffer in self.buffers.items() if buffer.is_rounded}
 
     def reclaim(self) -> None:
-        """Give the buffers that have left the flat state their original form again."""
+        """Restore the original shape and dtype of buffers that have left the flat state."""
         for buffer in self.buffers.values():
             if not buffer.fits and buffer.view is not None:
                 buffer.bind(buffer.renew())

@@ -1,4 +1,4 @@
-"""The tensors of a `state_dict` as NumPy arrays, and the names that share a tensor."""
+"""Conversion of `state_dict` tensors to and from NumPy, and detection of tied tensors."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ SETTING = "model.name"
 
 @dataclass(frozen=True)
 class TrialInput:
-    """A way to call a module.
+    """A candidate input shape, calling convention and dtype for a module.
 
     Attributes:
         shape: Shape of a sample, channels last.
@@ -52,7 +52,7 @@ class TrialInput:
         draw, arguments = np.random.default_rng(number).random, self.arguments
         shapes = arguments.fields or {"": self.shape}
         # By truncation integers are 0, the only index that is always valid; booleans are True.
-        arrays = {name: draw((samples, *shape), np.float32) for name, shape in shapes.items()}
+        arrays: dict[str, Any] = {n: draw((samples, *s), np.float32) for n, s in shapes.items()}
         batch = FieldBatch(arrays) if arguments.fields else arrays[""].astype(self.dtype)
         return arguments.call(module, arguments.tensors(batch, getattr(torch, self.dtype)))
 
@@ -76,14 +76,14 @@ class ModuleTrial:
     Attributes:
         input: How the module takes a batch.
         output: Shape of an output sample, channels last.
-        unused: Trainable parameters that had no part in the outputs.
-        has_batch_statistics: Whether it normalized by the statistics of the batch.
-        needs_autograd: Whether it differentiates in evaluation mode too.
-        draws_in_backward: Whether its backward pass used Python's `random`.
+        unused: Trainable parameters that did not affect the outputs.
+        has_batch_statistics: Whether the module normalized with statistics of the batch.
+        needs_autograd: Whether the module also differentiates in evaluation mode.
+        draws_in_backward: Whether the backward pass used Python's `random`.
         kept: Elements that autograd keeps for a sample.
         flops: Floating-point operations of the forward pass for a sample.
-        effects: What the passes did to its state.
-        evaluation_error: Why it failed in evaluation mode, which only matters to some runs.
+        effects: How the passes changed the module's state.
+        evaluation_error: The error in evaluation mode, if any. Only runs that evaluate raise it.
         is_repeatable: False if equal passes gave different outputs without a change of state.
     """
 
@@ -105,10 +105,10 @@ def try_module(module: Any, shape: Shape, arguments: Arguments, where: str) -> M
 
     Args:
         module: An instance that is discarded afterwards.
-        arguments: How it takes a batch; the trial finds the dtypes.
+        arguments: The calling convention; the trial determines the dtypes.
 
     Raises:
-        ConfigError: It fails, or returns no tensor with a row for each sample.
+        ConfigError: The module fails, or does not return a tensor whose first axis is the batch.
     """
     attempts: list[tuple[TrialInput, Exception]] = []
     for candidate in _candidates(module, shape, arguments):
@@ -145,7 +145,7 @@ def _candidates(module: Any, shape: Shape, arguments: Arguments) -> Iterator[Tri
 
 
 class _Trial:
-    """The passes of one attempt."""
+    """Runs the trial passes for one candidate input."""
 
     def __init__(self, module: Any, candidate: TrialInput, where: str) -> None:
         self._module = module

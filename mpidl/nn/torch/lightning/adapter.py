@@ -30,7 +30,8 @@ def attach_trainer(module: Any) -> None:
     """Give a newly constructed LightningModule, and those inside it, `trainer` and `log`."""
     view = TrainerView()
     for part in module.modules():
-        if lightning_bases(type(part)):
+        cls: type = type(part)
+        if lightning_bases(cls):
             vars(part).update(_trainer=view, log=_Log(part))
         elif vars(part).get("_enable_compute_groups") is True:
             # A MetricCollection merges the metrics that agree on its first batch, which would be

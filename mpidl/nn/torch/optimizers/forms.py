@@ -101,7 +101,7 @@ def _check_optimizer(optimizer: Any) -> Any:
 def _read_scheduler(entry: Any, monitor: Any, optimizers: list[Any]) -> SchedulerConfig:
     config = entry if isinstance(entry, Mapping) else {"scheduler": entry}
     _check_keys(config, _SCHEDULER_KEYS)
-    scheduler = config.get("scheduler")
+    scheduler: Any = config.get("scheduler")
     name = type(scheduler).__name__
     methods = ("optimizer", "step", "state_dict", "load_state_dict")
     if not all(hasattr(scheduler, method) for method in methods):

@@ -244,8 +244,8 @@ class StepModule(TorchModule):
             if not roots or not inputs:
                 return [None] * len(inputs)
             with _repeatable_backward() if self._compile else nullcontext():
-                return torch.autograd.grad(
-                    roots, inputs, slopes, retain_graph=True, allow_unused=True
+                return list(
+                    torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
                 )
 
     def backward(

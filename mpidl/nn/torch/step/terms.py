@@ -42,7 +42,7 @@ class Term(NamedTuple):
     value: Any
     weight: float
     total: float
-    count: float
+    count: float  # type: ignore[assignment]  # hides tuple.count
 
 
 @dataclass
