@@ -31,7 +31,7 @@ from mpidl.api.settings import (
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
 from mpidl.assembly.own_model import is_module
 from mpidl.comm.context import Context, init
-from mpidl.config.moved import make_relative
+from mpidl.config.inputs import make_relative
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError

@@ -15,8 +15,7 @@ from msgspec.structs import asdict
 from mpidl.assembly.own_model import is_module, name_model
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, OptimConfig, build_config
-from mpidl.config.beside import EXPANDED
-from mpidl.config.moved import WRITER
+from mpidl.config.inputs import EXPANDED, WRITER
 from mpidl.config.suggest import Block, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting

@@ -17,7 +17,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import BackendError, ConfigError
 from mpidl.nn import Forward, Loss, Model, ModelBackward, RelativeL2Loss
 from mpidl.nn.layer import Shape
-from mpidl.parallel.losses.relative_l2 import DividedRelativeL2
+from mpidl.parallel.loss import DividedRelativeL2
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS
 from mpidl.parallel.pipeline.schedule import gpipe
 from mpidl.parallel.ranks import Division

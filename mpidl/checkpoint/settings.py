@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.checkpoint.file.format import Meta
+from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
-from mpidl.config.moved import locate_inputs, run_directory
 from mpidl.own.allowed import distrust, offer_copies
 
 

@@ -110,8 +110,7 @@ def _run_engine(
 ) -> tuple[Completions, float]:
     """Return this rank's completions by a built-in model, and the seconds that they took."""
     from mpidl.generation import Engine
-    from mpidl.generation.eos import model_eos_tokens
-    from mpidl.generation.text import Coder
+    from mpidl.generation.text import Coder, model_eos_tokens
 
     with context.fail_together("reading the prompts"):
         spec = predictor.spec

@@ -118,8 +118,7 @@ def _write_custom(args: InitCommand) -> JsonObject:
     from mpidl.assembly.custom.build import build_step_model, is_custom, step_layer
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
-    from mpidl.config.suggest import write_toml
-    from mpidl.config.suggest.custom import suggest_custom
+    from mpidl.config.suggest import suggest_custom, write_toml
 
     data, ranks = _name_data(args), args.ranks or 2
     config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")

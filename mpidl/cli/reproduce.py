@@ -111,7 +111,7 @@ def _configure(
 def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     """The configuration of then, up to its step; the site's security holds, not that of then."""
     from mpidl.config import build_config
-    from mpidl.config.beside import EXPANDED
+    from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
     from mpidl.own.allowed import distrust
     from mpidl.paths import expand_settings

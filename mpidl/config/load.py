@@ -16,9 +16,8 @@ from msgspec.structs import replace
 
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
-from mpidl.config.beside import EXPANDED, check_input_paths, find_beside
-from mpidl.config.moved import WRITER as WRITER
-from mpidl.config.moved import follow_run_settings
+from mpidl.config.inputs import EXPANDED, check_input_paths, find_beside, follow_run_settings
+from mpidl.config.inputs import WRITER as WRITER
 from mpidl.config.sections import (
     BackendConfig,
     CheckpointConfig,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.former.warning import warn
+from mpidl.former.names import warn
 from mpidl.migrations import settings_1
 
 CHOOSING = {"mode", "transport"}  # they chose among several strategies of one name

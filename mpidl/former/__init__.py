@@ -6,8 +6,12 @@ at the end of a module. Nothing here runs in programs that use present names onl
 around calls whose arguments have changed.
 """
 
-from mpidl.former.calls import with_former_arguments
-from mpidl.former.names import provide_former_names, provide_submodule_names, with_former_names
+from mpidl.former.names import (
+    provide_former_names,
+    provide_submodule_names,
+    with_former_arguments,
+    with_former_names,
+)
 
 __all__ = [
     "provide_former_names",

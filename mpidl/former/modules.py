@@ -11,9 +11,9 @@ from types import ModuleType
 from typing import Any
 
 from mpidl.former.moved import MOVED_IN_FOURTH
+from mpidl.former.names import warn
 from mpidl.former.rows import FOURTH, SECOND, THIRD, find
 from mpidl.former.tables import names_of
-from mpidl.former.warning import warn
 
 Table = tuple[tuple[str, str, str], ...]
 

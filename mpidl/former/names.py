@@ -2,17 +2,124 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import sys
+import warnings
+from collections.abc import Callable, Mapping
+from functools import wraps
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
-from types import FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType
 from typing import Any, TypeVar
 
-from mpidl.former.calls import accept
+from mpidl.environment import RANK_VARIABLES
 from mpidl.former.rows import THIRD, Call, Name, Value, Variable, find, package_of
 from mpidl.former.tables import calls_of, names_of
-from mpidl.former.warning import warn
+
+OWN = ("mpidl", "importlib", "_frozen_importlib")  # whose lines are no program's
+
+
+def warn(text: str) -> None:
+    """Show a DeprecationWarning where the program calls mpidl.
+
+    Rank 0 speaks for all ranks, unless warnings are errors.
+    """
+    if _is_other_rank() and not _is_error(text):
+        return
+    frame = _caller()
+    if frame is None:
+        warnings.warn(text, DeprecationWarning, stacklevel=2)
+        return
+    names = frame.f_globals
+    warnings.warn_explicit(
+        text,
+        DeprecationWarning,
+        frame.f_code.co_filename,
+        frame.f_lineno,
+        names.get("__name__", "__main__"),
+        names.setdefault("__warningregistry__", {}),
+    )
+
+
+def _is_other_rank() -> bool:
+    ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
+    return bool(ranks) and ranks[0] != "0"
+
+
+def _is_error(text: str) -> bool:
+    """What the program wants of such a warning: the first filter that fits says so."""
+    for action, words, kind, *_ in warnings.filters:
+        if issubclass(DeprecationWarning, kind) and (words is None or words.match(text)):
+            return action == "error"
+    return False
+
+
+def _caller() -> FrameType | None:
+    """The innermost frame that is not of mpidl."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in OWN:
+        frame = frame.f_back
+    return frame
+
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def with_former_arguments(function: F) -> F:
+    """Let a function also take its former arguments, as the tables say."""
+    return accept(function, calls_of(package_of(function.__module__))[function.__name__])
+
+
+def accept(function: F, row: Call) -> F:
+    """Call `function` in the former way where the arguments do not fit the present one."""
+    name = f"{package_of(function.__module__)}.{function.__qualname__}".removesuffix(".__init__")
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if row.when is None or not row.when(*args, **kwargs):
+            try:
+                return function(*args, **kwargs)
+            except TypeError as error:
+                # one of the function itself has its frame; without, the arguments did not fit
+                inside = error.__traceback__ is None or error.__traceback__.tb_next is not None
+                if inside or not fits(row, function, args, kwargs):
+                    raise
+        return _call_formerly(row, function, name, args, kwargs)
+
+    call.former = row  # type: ignore[attr-defined]
+    return call  # type: ignore[return-value]
+
+
+def fits(
+    row: Call, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> bool:
+    """Whether the arguments are those of the former signature."""
+    if not row.by:
+        return not row.names.keys().isdisjoint(kwargs)
+    try:
+        inspect.signature(find(row.by)).bind(function, *args, **kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+def _call_formerly(
+    row: Call,
+    function: Callable[..., Any],
+    name: str,
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+) -> Any:
+    if row.by:
+        warn(f"these arguments of {name} are outdated since mpidl {row.since}: use {row.new}")
+        return find(row.by)(function, *args, **kwargs)
+    for old in row.names.keys() & kwargs.keys():
+        new = row.names[old]
+        warn(f"argument {old!r} of {name} is outdated since mpidl {row.since}: use {new!r}")
+    return function(*args, **{row.names.get(key, key): value for key, value in kwargs.items()})
+
 
 T = TypeVar("T", bound=type[Any])
 

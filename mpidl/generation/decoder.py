@@ -32,9 +32,13 @@ from mpidl.nn import (
     SelfAttention,
     Sequential,
 )
-from mpidl.parallel.layers.heads import DividedHeads
-from mpidl.parallel.layers.linear import ColumnParallel, Gathered, RowParallel
-from mpidl.parallel.layers.vocabulary import DividedVocabulary
+from mpidl.parallel.layers.sharded import (
+    ColumnParallel,
+    DividedHeads,
+    DividedVocabulary,
+    Gathered,
+    RowParallel,
+)
 
 ROWS = 16
 CacheKind = Literal["float", "int8"]

@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
 from mpidl.former import with_former_names
-from mpidl.former.warning import warn
+from mpidl.former.names import warn
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, layers_of
 from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.nn.tied import TiedCopy, Ties

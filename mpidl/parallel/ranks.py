@@ -22,9 +22,8 @@ from mpidl.parallel.layers.experts import divide_experts
 from mpidl.parallel.mesh import Mesh, MeshCoordinates
 from mpidl.parallel.pipeline.cut import cut_at, cut_layers, measure_layers
 from mpidl.parallel.pipeline.lending import TiedCopies
-from mpidl.parallel.pipeline.neighbors import Neighbors
+from mpidl.parallel.pipeline.neighbors import WIRES, Neighbors
 from mpidl.parallel.pipeline.schedule import SCHEDULES, Schedule
-from mpidl.parallel.pipeline.wire import WIRES
 from mpidl.parallel.section import ParallelConfig
 from mpidl.parallel.sequence import DividedSamples, divide_samples
 from mpidl.parallel.tensor import divide_tensors

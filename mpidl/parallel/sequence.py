@@ -50,8 +50,7 @@ from mpidl.parallel.layers.fields import (
     WholeSamples,
 )
 from mpidl.parallel.layers.ring import RingAttention
-from mpidl.parallel.layers.vocabulary import DividedVocabulary
-from mpidl.parallel.layers.wrapper import Wrapper
+from mpidl.parallel.layers.sharded import DividedVocabulary, Wrapper
 from mpidl.parallel.samples import SETTING, RankInGroup, SampleParts
 
 # Layers that treat each position on its own

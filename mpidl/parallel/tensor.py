@@ -30,15 +30,15 @@ from mpidl.nn import (
 from mpidl.nn.layer import Shape
 from mpidl.nn.layers.containers import Composite
 from mpidl.nn.model import declare_layers
-from mpidl.parallel.layers.heads import DividedHeads
-from mpidl.parallel.layers.linear import (
+from mpidl.parallel.layers.sharded import (
     ColumnParallel,
+    DividedHeads,
+    DividedVocabulary,
     Gathered,
     RowParallel,
     is_linear,
     outputs_of,
 )
-from mpidl.parallel.layers.vocabulary import DividedVocabulary
 
 WORTH_GATHERING = 1 << 16  # parameters: below, the messages cost more than they save
 # Layers that treat each channel on its own, so that a rank may have some of the channels

@@ -17,9 +17,9 @@ from mpidl.collectives.algorithms import ALL_GATHER, exchange_pairs
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.former import provide_former_names
 from mpidl.parallel.mesh import Mesh
+from mpidl.parallel.pipeline.neighbors import WIRES
 from mpidl.parallel.pipeline.schedule import SCHEDULES
 from mpidl.parallel.pipeline.simulate import Timeline, simulate
-from mpidl.parallel.pipeline.wire import WIRES
 from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
 from mpidl.performance.stages import Blueprint, Divider, Kind, LayerMessage, Stage

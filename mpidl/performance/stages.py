@@ -25,11 +25,15 @@ from mpidl.parallel.layers.fields import (
     MeanOverParts,
     WholeSamples,
 )
-from mpidl.parallel.layers.heads import DividedHeads
-from mpidl.parallel.layers.linear import ColumnParallel, Gathered, RowParallel
 from mpidl.parallel.layers.ring import RingAttention
-from mpidl.parallel.layers.vocabulary import DividedVocabulary
-from mpidl.parallel.layers.wrapper import Wrapper
+from mpidl.parallel.layers.sharded import (
+    ColumnParallel,
+    DividedHeads,
+    DividedVocabulary,
+    Gathered,
+    RowParallel,
+    Wrapper,
+)
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.cut import cut_at, cut_layers
 from mpidl.parallel.ranks import Division

@@ -10,8 +10,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from mpidl.config.inputs import locate_inputs
 from mpidl.config.load import WRITER
-from mpidl.config.moved import locate_inputs
 from mpidl.errors import DataError
 from mpidl.observe.metrics import read_metrics
 from mpidl.options import full_names

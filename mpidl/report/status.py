@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mpidl.config.moved import WRITER
+from mpidl.config.inputs import WRITER
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import MpidlError
 from mpidl.fault import flight

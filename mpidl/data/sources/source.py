@@ -24,7 +24,7 @@ from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan
 from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.reference import Reference
 from mpidl.errors import DataError, errno_of, unreadable
-from mpidl.former.warning import warn
+from mpidl.former.names import warn
 from mpidl.options import Section
 from mpidl.registry import NoOptions
 

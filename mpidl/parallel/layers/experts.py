@@ -12,7 +12,7 @@ from mpidl.errors import ConfigError
 from mpidl.nn import Layer, MixtureOfExperts, ParameterSpec
 from mpidl.nn.layer import Shape
 from mpidl.nn.layers.containers import Composite
-from mpidl.parallel.layers.linear import cut_parameter
+from mpidl.parallel.layers.sharded import cut_parameter
 
 
 class DividedExperts(MixtureOfExperts):

@@ -18,9 +18,8 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.errors import ConfigError
 from mpidl.nn import BatchNorm, GroupNorm, Layer, Reshape, SpectralConv
 from mpidl.nn.layer import Backward, Shape
-from mpidl.parallel.exchange import ArrayExchange
-from mpidl.parallel.layers.wrapper import Wrapper
-from mpidl.parallel.samples import SETTING, SampleParts
+from mpidl.parallel.layers.sharded import Wrapper
+from mpidl.parallel.samples import SETTING, ArrayExchange, SampleParts
 
 
 class Halo(Wrapper, base=True):

@@ -13,7 +13,7 @@ from typing import Any
 from mpidl.backend import Array, Ops
 from mpidl.collectives import Group
 from mpidl.nn.layers.attention import Attention, Heads
-from mpidl.parallel.exchange import ArrayExchange
+from mpidl.parallel.samples import ArrayExchange
 
 
 class RingAttention(Attention):

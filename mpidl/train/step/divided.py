@@ -15,7 +15,7 @@ from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.nn import Loss, LossResult, Model, ModelBackward
 from mpidl.optim import Optimizer
-from mpidl.parallel.losses.cross_entropy import divide_loss
+from mpidl.parallel.loss import divide_loss
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS, GRADIENTS
 from mpidl.parallel.pipeline.schedule import Action, check_plan, most_in_flight, plan_passes
 from mpidl.parallel.ranks import Division

@@ -18,7 +18,7 @@ from mpidl.log import route_messages
 from mpidl.nn import BatchNorm, CrossEntropy, Model
 from mpidl.optim import Adam, LossScaler
 from mpidl.options import Place
-from mpidl.parallel.losses.cross_entropy import DividedCrossEntropy
+from mpidl.parallel.loss import DividedCrossEntropy
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 from mpidl.sync import AllReduce

@@ -13,10 +13,13 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.models import build_layers
 from mpidl.nn import Conv2D, Model
 from mpidl.parallel import samples
-from mpidl.parallel.exchange import ArrayExchange
-from mpidl.parallel.layers import experts, fields, heads, linear, ring, wrapper
+from mpidl.parallel.layers import experts, fields, ring
+from mpidl.parallel.layers import sharded as heads
+from mpidl.parallel.layers import sharded as linear
+from mpidl.parallel.layers import sharded as wrapper
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
+from mpidl.parallel.samples import ArrayExchange
 from mpidl.parallel.section import ParallelConfig
 from mpidl.performance.stages import Blueprint, Divider
 from tests.ranks.divided.test_divided import CASES, Case

@@ -11,7 +11,7 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 from mpidl.config import load_config
-from mpidl.config.moved import locate_inputs
+from mpidl.config.inputs import locate_inputs
 from mpidl.errors import ConfigError
 from mpidl.paths import expand_path
 from mpidl.report.facts import read_facts

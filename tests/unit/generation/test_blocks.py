@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given, settings
 
-from mpidl.generation.blocks import ROOT, BlockPool
+from mpidl.generation.engine import ROOT, BlockPool
 
 BLOCK = 3
 

@@ -15,7 +15,7 @@ from mpidl.models import build_layers
 from mpidl.models.custom import as_stored
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model, SelfAttention
-from mpidl.parallel.layers.heads import DividedHeads
+from mpidl.parallel.layers.sharded import DividedHeads
 from mpidl.parallel.samples import RankInGroup
 
 pytest.importorskip("torch")

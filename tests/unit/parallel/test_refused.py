@@ -10,7 +10,7 @@ from mpidl.errors import ConfigError
 from mpidl.models import build_layers
 from mpidl.nn import Dense, MixtureOfExperts
 from mpidl.parallel.layers.experts import divide_experts
-from mpidl.parallel.layers.heads import DividedHeads
+from mpidl.parallel.layers.sharded import DividedHeads
 from mpidl.parallel.ranks import reject_torch_module
 from mpidl.parallel.samples import RankInGroup, SampleParts
 from mpidl.parallel.section import ParallelConfig

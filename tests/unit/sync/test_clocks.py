@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mpidl.sync.asynchronous.parameter_server.clocks import Clocks
+from mpidl.sync.asynchronous.parameter_server.protocol import Clocks
 
 EVENTS = st.lists(
     st.tuples(st.sampled_from(["go", "go", "go", "lose", "back", "again"]), st.integers(0, 4)),

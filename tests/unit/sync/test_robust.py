@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
 from mpidl.sync import Robust, RunInfo
+from mpidl.sync.synchronous.robust import Screening
 from mpidl.sync.synchronous.robust.aggregators import (
     AGGREGATORS,
     RankGradients,
@@ -18,7 +19,6 @@ from mpidl.sync.synchronous.robust.aggregators import (
     pairwise_distances,
     sort_columns,
 )
-from mpidl.sync.synchronous.robust.screening import Screening
 
 
 def gradients(rows: Any, bad: int = 0, weights: Any = None) -> RankGradients:

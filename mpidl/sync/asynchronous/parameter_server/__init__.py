@@ -1,6 +1,350 @@
 """Parameter servers: some ranks hold the parameters, the others compute gradients."""
 
-from mpidl.sync.asynchronous.parameter_server.one_sided import OneSidedParameterServer
-from mpidl.sync.asynchronous.parameter_server.strategy import ParameterServer
+from __future__ import annotations
+
+import time
+from typing import Any, Literal
+
+import numpy as np
+
+from mpidl.backend import Array
+from mpidl.collectives import all_reduce, broadcast
+from mpidl.collectives.api import Window
+from mpidl.collectives.schedule import block_range
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError
+from mpidl.nn import FlatParameters
+from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
+from mpidl.sync.asynchronous.parameter_server.protocol import GradientWorker, ShardServer
+from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
+from mpidl.sync.asynchronous.tickets import Tickets
+from mpidl.sync.strategy import RunInfo, StepScalars
+
+
+class ServerOptions(Section, frozen=True):
+    """Options of parameter servers.
+
+    Attributes:
+        servers: How many ranks only hold parameters: the last ones.
+        staleness: Steps that a worker may be ahead of the slowest.
+    """
+
+    servers: Positive = 1
+    staleness: NotNegative | Literal["unbounded"] = "unbounded"
+
+    @property
+    def bound(self) -> int | None:
+        """The staleness; None: any number of steps."""
+        return None if isinstance(self.staleness, str) else self.staleness
+
+
+class ServerStrategy(AsynchronousStrategy):
+    """The flat buffer is divided among the last ranks, the servers.
+
+    Attributes:
+        serves: Whether this rank is a server.
+        ranges: Elements [start, stop) of the flat buffer that each server holds.
+        own: The range that this rank holds; empty on a worker.
+    """
+
+    options: ServerOptions
+
+    @classmethod
+    def training_ranks(cls, options: Any, ranks: int) -> int:
+        """All but the servers."""
+        return int(ranks - options.servers)
+
+    @classmethod
+    def check(cls, options: Any, run: RunInfo) -> None:
+        """Also refuse servers that leave no worker."""
+        super().check(options, run)
+        if run.ranks and options.servers >= run.ranks:
+            remedy = f"set servers to at most {run.ranks - 1}"
+            raise ConfigError(
+                f"{options.servers} parameter server(s) among {run.ranks} rank(s) leave no worker",
+                setting="sync.servers",
+                remedy=remedy if run.ranks > 1 else "start 2 ranks or more",
+            )
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        context: Context,
+        options: Section | None = None,
+        run: RunInfo | None = None,
+    ) -> None:
+        super().__init__(parameters, context, options, run)
+        servers = self.options.servers
+        self.ranges = [block_range(index, servers, parameters.length) for index in range(servers)]
+        self.serves = context.rank >= self.workers
+        self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
+
+    def has_identical_parameters(self, synchronized: bool) -> bool:
+        """Return whether the ranks have just been given one model."""
+        return synchronized
+
+
+class ParameterServer(ServerStrategy):
+    """Workers send gradients to servers, which hold the parameters and their optimizer.
+
+    A worker gets the parameters back when the rules of `Clocks` let it go on: with staleness 0 all
+    gradients of a round are averaged and used once, else each is used when it comes, at the
+    learning rate divided by the number of workers. A gradient that comes late can be corrected for
+    how far the parameters have moved meanwhile (DC-ASGD: Zheng et al., 2017).
+
+    Attributes:
+        server: This rank's part, if it serves.
+        worker: This rank's part, if it trains.
+    """
+
+    class Options(ServerOptions, frozen=True):
+        """Options of parameter_server.
+
+        Attributes:
+            servers: How many ranks only hold parameters: the last ones.
+            staleness: Steps that a worker may be ahead of the slowest: 0 synchronous,
+                "unbounded" asynchronous.
+            delay_compensation: How much gradients that come late are corrected (DC-ASGD).
+        """
+
+        delay_compensation: NotNegativeNumber = 0.0
+
+    options: Options
+    host_only = False
+
+    @classmethod
+    def check(cls, options: Any, run: RunInfo) -> None:
+        """Also refuse several servers for an optimizer that looks at whole tensors."""
+        super().check(options, run)
+        if run.changes_momentum:
+            raise ConfigError(
+                "workers tell the servers the learning rate of a step, but not its momentum",
+                setting="optim.one_cycle",
+                remedy="set optim.one_cycle.cycle_momentum = false, or another sync.strategy",
+            )
+        if options.servers > 1 and run.per_tensor:
+            raise ConfigError(
+                f"{run.optimizer} looks at whole tensors, but several servers hold parts of them",
+                setting="sync.servers",
+                remedy='set servers = 1, strategy = "one_sided_server", or another optimizer',
+            )
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        context: Context,
+        options: Section | None = None,
+        run: RunInfo | None = None,
+    ) -> None:
+        super().__init__(parameters, context, options, run)
+        shard = parameters.make_shard([self.own])
+        self.shard = shard
+        self.server: ShardServer | None = None
+        self.worker: GradientWorker | None = None
+        if self.serves:
+            bound, factor = self.options.bound, self.options.delay_compensation
+            self.server = ShardServer(shard, self.group, self.workers, bound, factor)
+            self.staleness = self.server.staleness
+        else:
+            self.worker = GradientWorker(parameters, self.group, self.workers, self.ranges)
+
+    def load_values(self, whole: Any) -> None:
+        self.parameters.values[...] = whole
+        self.shard.values[...] = whole[slice(*self.own)]
+
+    # --- an epoch ---
+    def begin_epoch(self, budget: int) -> None:
+        if self.server is not None:
+            self.server.begin_epoch(budget)
+        if self.worker is not None:
+            self.worker.begin_epoch()
+
+    def serve(self) -> None:
+        if self.server is not None:
+            assert self.optimizer is not None, "set before the first epoch"
+            self.server.serve(self.optimizer)
+
+    def next_step(self) -> int | None:
+        return self.worker.next_step() if self.worker is not None else None
+
+    def apply_gradients(self, lr: float, update: Update) -> None:
+        if self.worker is not None:
+            self.worker.push(lr)
+
+    def end_epoch(self) -> None:
+        if self.worker is not None:
+            self.worker.end_epoch()
+
+    def pause(self) -> None:
+        """Nobody waits for this worker until it takes its next step."""
+        if self.worker is not None:
+            self.worker.pause()
+
+    # --- consistency ---
+    def synchronize(self) -> StepScalars:
+        """All ranks get what the servers hold."""
+        self.parameters.values[...] = self.gather_full(self.shard.values)
+        return StepScalars()
+
+    def gather_full(self, array: Array) -> Array:
+        full: Array = self.parameters.ops.xp.zeros(self.parameters.length, self.parameters.dtype)
+        full[slice(*self.own)] = array
+        for root, (start, stop) in enumerate(self.ranges, self.workers):
+            broadcast(full[start:stop], comm=self.group, root=root, name="parameters")
+        return full
+
+    def load_shard(self, whole: Any, array: Array) -> None:
+        array[...] = self.parameters.ops.to_device(np.ascontiguousarray(whole[slice(*self.own)]))
+
+    # --- figures ---
+    def report_sent(self) -> int:
+        return (self.server or self.worker).sent  # type: ignore[union-attr]
+
+    def report(self) -> dict[str, Any]:
+        applied = sum(self.server.clocks.applied.values()) if self.server is not None else 0
+        everyone = self.context.allgather_object(
+            (dict(self.staleness), applied, self.report_sent()), tuple[dict[int, int], int, int]
+        )
+        staleness, applied, _ = everyone[self.workers]  # every server sees the same gradients
+        return {
+            "sent_bytes": max(sent for _, _, sent in everyone),
+            "staleness": dict(sorted(staleness.items())),
+            "applied": applied,
+        }
+
+
+FINISHED = 1 << 40  # on the clock of a worker that has finished the epoch
+POLL = 0.0002  # seconds between looks
+
+
+class OneSidedParameterServer(ServerStrategy):
+    """Servers only lend their memory; they compute nothing.
+
+    A worker's optimizer takes its step on the parameters it has read, and the difference is added
+    on the servers, each element atomically. So the state of an optimizer is the worker's own, and
+    the learning rate is divided by the number of workers. The bound on staleness is kept by the
+    workers themselves: their clocks lie in the first server's memory, and who is too far ahead
+    waits.
+    """
+
+    uses_windows = True
+    updates_in_step = True
+
+    class Options(ServerOptions, frozen=True):
+        """Options of one_sided_server.
+
+        Attributes:
+            servers: How many ranks only hold parameters: the last ones.
+            staleness: Steps that a worker may be ahead of the slowest: 1 or more, or
+                "unbounded" asynchronous.
+        """
+
+        staleness: Positive | Literal["unbounded"] = "unbounded"  # type: ignore[assignment]
+
+    options: Options
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        context: Context,
+        options: Section | None = None,
+        run: RunInfo | None = None,
+    ) -> None:
+        super().__init__(parameters, context, options, run)
+        if self.serves:
+            self.shard = parameters.make_shard([])  # no optimizer here
+        start, stop = self.own
+        self._memory = Window(self.group.comm, stop - start, parameters.dtype)
+        self.tickets = Tickets(self.group.comm, self.workers, workers=self.workers)
+        self._before = np.empty_like(parameters.values)
+        self._clock = 0
+        self._seen = 0
+
+    def load_values(self, whole: Any) -> None:
+        self.parameters.values[...] = whole
+        self.context.barrier()
+        if self.serves:
+            self._memory.replace(self.context.rank, whole[slice(*self.own)])
+        self.context.barrier()
+
+    def _read(self) -> None:
+        """Get the parameters from all servers."""
+        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
+        for server, (start, stop) in enumerate(self.ranges, self.workers):
+            self._memory.get(server, values[start:stop])
+
+    # --- an epoch ---
+    def begin_epoch(self, budget: int) -> None:
+        self._clock = 0
+        self.tickets.open(budget)
+
+    def serve(self) -> None:
+        """Keep MPI going until all workers have finished."""
+        if self.serves:
+            self._wait_for_all()
+
+    def end_epoch(self) -> None:
+        if not self.serves:
+            self.tickets.advance(FINISHED)
+            self._wait_for_all()
+
+    def _wait_for_all(self) -> None:
+        done = self.group.comm.Ibarrier()
+        while not done.Test():
+            time.sleep(POLL)
+
+    def next_step(self) -> int | None:
+        if self.serves:
+            return None
+        self._keep_the_bound()
+        number = self.tickets.take()
+        if number >= self.tickets.budget:
+            return None
+        self._seen = self.tickets.updates()
+        self._read()
+        self._before[...] = self.parameters.values
+        return number
+
+    def _keep_the_bound(self) -> None:
+        """Wait while too far ahead of the slowest worker that has not finished."""
+        bound = self.options.bound
+        if bound is None:
+            return
+        with self.group.during("a slower worker", name="clocks"):
+            while self._clock - self.tickets.slowest() > bound:
+                time.sleep(POLL)
+
+    def apply_gradients(self, lr: float, update: Update) -> None:
+        update(lr / self.workers)
+        self._before -= self.parameters.values
+        self._before *= -1
+        for server, (start, stop) in enumerate(self.ranges, self.workers):
+            self._memory.accumulate(server, self._before[start:stop])
+            self.sent += 2 * (stop - start) * self._before.itemsize
+        self._clock += 1
+        self.tickets.advance()
+        self.staleness[self.tickets.count_update() - self._seen] += 1
+
+    # --- consistency ---
+    def synchronize(self) -> StepScalars:
+        self.context.barrier()
+        self._read()
+        self.context.barrier()
+        return StepScalars()
+
+    def gather_full(self, array: Array) -> Array:
+        """The mean of the workers' optimizers."""
+        full = np.zeros(self.parameters.length, self.parameters.dtype)
+        if not self.serves:
+            full += array / self.workers
+        all_reduce(full, comm=self.group, name="optimizer state")
+        if not self.serves:
+            array[...] = full  # as after a resume
+        return full
+
+    def load_shard(self, whole: Any, array: Array) -> None:
+        if not self.serves:
+            array[...] = whole
+
 
 __all__ = ["OneSidedParameterServer", "ParameterServer"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mpidl.parallel.pipeline.wire import WIRES
+from mpidl.parallel.pipeline.neighbors import WIRES
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,4 @@
-"""Layers that multiply with a matrix, divided among ranks by their inputs or their outputs.
-
-Two layers in a row are divided at the values between them: the first has some of its outputs on
-each rank, the second the weights of these inputs. So ranks exchange activations once in a forward
-pass, and once in a backward pass (Shoeybi et al., 2019, Megatron-LM).
-"""
+"""Self-attention whose heads are divided among ranks."""
 
 from __future__ import annotations
 
@@ -12,8 +7,10 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from mpidl.backend import Array
-from mpidl.collectives import Group, all_gather
+from numpy.typing import DTypeLike
+
+from mpidl.backend import Array, Ops
+from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import ConfigError
 from mpidl.nn import (
@@ -22,13 +19,71 @@ from mpidl.nn import (
     Conv3D,
     ConvTranspose2D,
     Dense,
+    Embedding,
+    FlatParameters,
     Layer,
     ParameterSpec,
+    Runtime,
+    SelfAttention,
     SpectralConv,
 )
 from mpidl.nn.layer import Backward, Shape
 from mpidl.nn.specs import ParameterPart
-from mpidl.parallel.layers.wrapper import Wrapper
+
+
+class Wrapper(Layer, base=True):
+    """Takes the place, the name and the parameters of a layer.
+
+    Args:
+        inner: The layer, which computes on what this rank has.
+    """
+
+    def __init__(self, inner: Layer, group: Group) -> None:
+        self.kind = inner.kind
+        super().__init__()
+        self.inner = inner
+        self.group = group
+        self.has_relu = inner.has_relu
+        self.takes_ids = inner.takes_ids
+        self.needs_collective = inner.needs_collective
+        self.defers_gradients = inner.defers_gradients
+
+    def children(self) -> list[tuple[str, Layer]]:
+        return self.inner.children()
+
+    def output_shape(self, shape: Shape) -> Shape:
+        self.inner.name = self.name
+        return self.inner.output_shape(shape)
+
+    def declare(self, shape: Shape) -> list[ParameterSpec]:
+        return self.inner.declare(shape)
+
+    def flops(self, shape: Shape) -> float:
+        return self.inner.flops(shape)
+
+    def activation_elements(self, shape: Shape) -> int:
+        return self.inner.activation_elements(shape)
+
+    def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
+        super().bind(ops, parameters, runtime)
+        self.inner.name = self.name
+        self.inner.number = self.number
+        self.inner.needs_input_gradient = self.needs_input_gradient
+        self.inner.bind(ops, parameters, runtime)
+
+    def pass_inside(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        """The forward pass of the inner layer."""
+        self.inner.workspace_name = self.workspace_name  # it may be shared by several layers
+        return self.inner.forward(x, train=train)
+
+    def space(self, name: str, shape: Shape, dtype: DTypeLike) -> Array:
+        """Memory for this pass, apart from that of the inner layer."""
+        return self.workspace.get(f"{type(self).__name__} {name}", shape, dtype)
+
+    def sum(self, array: Array) -> None:
+        """Sum an array of any shape over the ranks, in place."""
+        all_reduce(array.reshape(-1), comm=self.group, name=self.name)
+
 
 # The attribute with the number of outputs, and the axes of the weight with inputs and outputs
 LINEAR: dict[type[Layer], tuple[str, int, int]] = {
@@ -133,7 +188,7 @@ class Gathered(ColumnParallel, base=True):
 
     Attributes:
         leaves_apart: The others are not wanted in training passes: the loss takes the outputs as
-            they are (`mpidl.parallel.losses.cross_entropy`).
+            they are (`mpidl.parallel.loss`).
     """
 
     leaves_apart = False
@@ -238,3 +293,123 @@ class RowParallel(_Divided, base=True):
             return step(dy)
 
         return y, backward
+
+
+class DividedVocabulary(Wrapper, base=True):
+    """Has some rows of an embedding; tokens of other ranks are zero here, and the sum has all.
+
+    Attributes:
+        rows: Number of rows on all ranks together.
+    """
+
+    def __init__(self, layer: Embedding, group: Group) -> None:
+        self.part = block_range(group.rank, group.size, layer.rows)
+        own = Embedding(self.part[1] - self.part[0], layer.width)
+        super().__init__(own, group)
+        self.layer = layer
+        self.rows = layer.rows
+
+    def declare(self, shape: Shape) -> list[ParameterSpec]:
+        table, *positions = self.layer.declare(shape)
+        return [cut_parameter(table, 0, self.part), *positions]
+
+    def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
+        super().bind(ops, parameters, runtime)
+        self.layer.name = self.name
+        self.layer.bind(ops, parameters, runtime)  # adds the positions
+
+    def look_up(self, x: Any, *, train: bool) -> tuple[Array, Backward]:
+        """The rows of tokens, of any shape, without their positions."""
+        start, stop = self.part
+        foreign = (x < start) | (x >= stop)
+        y, step = self.pass_inside(self.ops.xp.where(foreign, 0, x - start), train=train)
+        y[foreign] = 0
+        self.sum(y)
+
+        def backward(dy: Array) -> Array | None:
+            own = dy.reshape(y.shape).copy()
+            own[foreign] = 0
+            return step(own)
+
+        return y, backward
+
+    def forward(self, x: Any, *, train: bool) -> tuple[Array, Backward]:
+        y, step = self.look_up(x, train=train)
+        if not self.layer.positions:
+            return y, step
+        self.layer.add_positions("positions", y, y)
+
+        def backward(dy: Array) -> Array | None:
+            self.compute_gradients(lambda: self.layer.sum_positions("positions", dy))
+            return step(dy)
+
+        return y, backward
+
+
+class DividedHeads(SelfAttention):
+    """Has some heads of an attention, and the weights that belong to them.
+
+    Ranks exchange activations once in a forward pass, and once in a backward pass.
+
+    Raises:
+        ConfigError: Its heads cannot be divided equally.
+    """
+
+    def __init__(self, layer: SelfAttention, group: Group) -> None:
+        super().__init__(layer.heads, causal=layer.causal, bias=layer.bias)
+        self.group = group
+        self.attention = layer.attention
+        self._declare_whole = layer.declare
+        if self.heads % group.size:
+            sizes = [size for size in range(1, self.heads + 1) if self.heads % size == 0]
+            raise ConfigError(
+                f"{self.heads} heads cannot be divided equally among {group.size} ranks",
+                setting="parallel.tensor",
+                remedy=f"set parallel.tensor to one of {sizes}, or choose another number of heads",
+                agreed=True,
+            )
+
+    def declare(self, shape: Shape) -> list[ParameterSpec]:
+        width, every = shape[1], self.heads
+        dim, own = width // every, every // self.group.size
+        part = self.group.rank * own, (self.group.rank + 1) * own
+        views: dict[str, tuple[Shape, Shape, int]] = {
+            "qkv.weight": ((width, 3 * own * dim), (width, 3, every, dim), 2),
+            "qkv.bias": ((3 * own * dim,), (3, every, dim), 1),
+            "out.weight": ((own * dim, width), (every, dim, width), 0),
+        }
+        specs = []
+        for spec in self._declare_whole(shape):
+            if spec.name in views:
+                own_shape, view, axis = views[spec.name]
+                spec = replace(
+                    spec, shape=own_shape, slab=ParameterPart(spec.shape, view, axis, *part)
+                )
+            specs.append(spec)
+        return specs
+
+    def flops(self, shape: Shape) -> float:
+        return super().flops(shape) / self.group.size
+
+    def activation_elements(self, shape: Shape) -> int:
+        whole = super().activation_elements(shape)
+        return shape[0] * shape[1] + (whole - shape[0] * shape[1]) // self.group.size
+
+    @property
+    def own_heads(self) -> int:
+        return self.heads // self.group.size
+
+    def project(self, name: str, x: Array) -> Array:
+        y = super().project(name, x)
+        if name == "out":
+            all_reduce(y.reshape(-1), comm=self.group, name=self.name)
+        return y
+
+    def _bias(self, name: str) -> Array | None:
+        # what is added to the sum of all ranks is added by one of them
+        return super()._bias(name) if name == "qkv" or self.group.rank == 0 else None
+
+    def _project_back(self, name: str, x: Array, dy: Array, dx: Array | None) -> None:
+        super()._project_back(name, x, dy, dx)
+        if name == "qkv" and dx is not None:
+            all_reduce(dx.reshape(-1), comm=self.group, name=self.name)

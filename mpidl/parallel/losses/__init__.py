@@ -1,1 +1,0 @@
-"""Losses of outputs that several ranks have together."""

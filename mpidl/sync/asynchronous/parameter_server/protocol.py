@@ -1,0 +1,363 @@
+"""A worker: sends its gradients to all servers, and gets parameters back."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.collectives import Group
+from mpidl.comm import mpi
+from mpidl.comm.transport import host_view
+from mpidl.nn import FlatParameters, ParameterShard
+from mpidl.optim import Optimizer
+
+TAG = 1  # of MPI
+HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
+
+
+class RequestKind(IntEnum):
+    """What a worker says."""
+
+    PUSH = 0  # a gradient: number, learning rate
+    ASK = 1  # wants parameters, without a gradient: its first step of an epoch
+    DONE = 2  # takes no more steps in this epoch
+    PAUSE = 3  # takes none until it asks again
+
+
+class ServerMessage:
+    """A message of words of 8 bytes, since MPI counts elements in 32 bits.
+
+    Args:
+        count: Elements of the body.
+
+    Attributes:
+        words: All of it, to be sent.
+        head: (HEAD,) float64.
+        body: (count,), a view.
+    """
+
+    def __init__(self, count: int, dtype: np.dtype[Any]) -> None:
+        self.words = np.zeros(HEAD + -(-count * dtype.itemsize // 8), np.float64)
+        self.head: NDArray[np.float64] = self.words[:HEAD]
+        self.body: NDArray[Any] = self.words[HEAD:].view(dtype)[:count]
+
+    # --- from a worker ---
+    def say(self, kind: RequestKind, number: int, lr: float) -> None:
+        """Fill the head: what it is, the gradient's number and its learning rate."""
+        self.head[:] = kind, number, lr
+
+    @property
+    def kind(self) -> RequestKind:
+        """What the worker says."""
+        return RequestKind(int(self.head[0]))
+
+    @property
+    def number(self) -> int:
+        """The number that the worker has given the gradient."""
+        return int(self.head[1])
+
+    @property
+    def lr(self) -> float:
+        """The learning rate."""
+        return float(self.head[2])
+
+    # --- from a server ---
+    @property
+    def step(self) -> int | None:
+        """The number of the step that the worker may take; None: the epoch is over."""
+        return None if self.head[0] < 0 else int(self.head[0])
+
+    @step.setter
+    def step(self, number: int | None) -> None:
+        self.head[0] = -1 if number is None else number
+
+
+@dataclass
+class Clocks:
+    """The clocks of the workers: how many gradients of each have been used.
+
+    A worker may begin a step if its clock is at most `staleness` ahead of the slowest of those
+    present (Ho et al., 2013): 0 is bulk-synchronous, None asynchronous. Gradients carry numbers;
+    one that comes a second time, from a worker that was cut off before it heard of the first, is
+    not used again.
+
+    Attributes:
+        clocks: The steps that each present worker has finished.
+        used: The number of the last gradient used, of all workers that ever were.
+        waiting: Workers that want to go on.
+        applied: Gradients used, by worker.
+    """
+
+    staleness: int | None
+    clocks: dict[int, int] = field(default_factory=dict)
+    used: dict[int, int] = field(default_factory=dict)
+    waiting: set[int] = field(default_factory=set)
+    applied: Counter[int] = field(default_factory=Counter)
+
+    def restart(self, workers: Iterable[int]) -> None:
+        """A new epoch: these workers are present, at equal clocks."""
+        self.clocks.clear()
+        self.waiting.clear()
+        for worker in workers:
+            self.join(worker)
+
+    def join(self, worker: int) -> int:
+        """A worker joins, or comes back, with the clock of the slowest.
+
+        Returns:
+            The number of its last gradient that was used.
+        """
+        self.clocks[worker] = min(self.clocks.values(), default=0)
+        self.waiting.discard(worker)
+        return self.used.setdefault(worker, 0)
+
+    def leave(self, worker: int) -> None:
+        """A worker leaves, or is lost; nobody waits for it any more."""
+        self.clocks.pop(worker, None)
+        self.waiting.discard(worker)
+
+    def accept(self, worker: int, number: int) -> bool:
+        """Gradient `number` of a worker has come. The worker then waits to go on.
+
+        Returns:
+            Whether the gradient is to be used.
+        """
+        self.ask(worker)
+        if number <= self.used.get(worker, 0):
+            return False
+        self.used[worker] = number
+        self.applied[worker] += 1
+        self.clocks[worker] += 1
+        return True
+
+    def ask(self, worker: int) -> None:
+        """A worker wants to go on, without a gradient: its first step."""
+        if worker not in self.clocks:
+            self.join(worker)
+        self.waiting.add(worker)
+
+    def release(self) -> list[int]:
+        """The waiting workers that may go on now, in ascending order; they wait no longer."""
+        slowest = min(self.clocks.values(), default=0)
+        free = [
+            worker
+            for worker in sorted(self.waiting)
+            if self.staleness is None or self.clocks[worker] - slowest <= self.staleness
+        ]
+        self.waiting.difference_update(free)
+        return free
+
+    @property
+    def complete(self) -> bool:
+        """Whether all that are present have equal clocks: with staleness 0, a round is over."""
+        return len(set(self.clocks.values())) <= 1
+
+
+class ShardServer:
+    """One rank that holds parameters.
+
+    Args:
+        group: All ranks; the first `workers` of them are workers.
+        workers: See group.
+        staleness: Steps that a worker may be ahead of the slowest; None: any number.
+        delay_compensation: Factor of the correction of late gradients (DC-ASGD); 0: none.
+
+    Attributes:
+        clocks: Who may go on, and which gradients count.
+        staleness: Updates between a worker's reading the parameters and its own, counted.
+        sent: Bytes that this rank has put on the wire.
+    """
+
+    def __init__(
+        self,
+        shard: ParameterShard,
+        group: Group,
+        workers: int,
+        staleness: int | None,
+        delay_compensation: float,
+    ) -> None:
+        self.shard = shard
+        self.group = group
+        self.workers = workers
+        self.delay_compensation = delay_compensation
+        self.clocks = Clocks(staleness)
+        self.staleness: Counter[int] = Counter()
+        self.sent = 0
+        self._version = 0  # updates so far
+        # version and, for compensation, parameters that each worker has
+        self._pulled: dict[int, tuple[int, NDArray[Any] | None]] = {}
+        self._sum = np.zeros(shard.length, shard.dtype)  # of the gradients of a round
+        self._summed = 0  # gradients in it
+        self._lr = 0.0  # of the round
+        self._budget = 0  # steps of the epoch
+        self._taken = 0
+        self._incoming = ServerMessage(shard.length, shard.dtype)
+        self._outgoing = ServerMessage(shard.length, shard.dtype)
+
+    def begin_epoch(self, budget: int) -> None:
+        """All workers begin at equal clocks."""
+        self._budget = budget
+        self._taken = 0
+        self.clocks.restart(range(self.workers))
+
+    def serve(self, optimizer: Optimizer) -> None:
+        """Until all workers are done with the epoch."""
+        MPI = mpi.load()
+        status = MPI.Status()
+        left = set(range(self.workers))
+        message = self._incoming
+        while left:
+            with self.group.during("gradients from the workers"):
+                self.group.comm.Recv(message.words, MPI.ANY_SOURCE, TAG, status)
+            worker = status.Get_source()
+            if message.kind is RequestKind.PUSH:
+                self._use(worker, message, optimizer)
+            elif message.kind is RequestKind.ASK:
+                self.clocks.ask(worker)
+            else:
+                self.clocks.leave(worker)
+                if message.kind is RequestKind.DONE:
+                    left.discard(worker)
+            self._finish_round(optimizer)
+            for free in self.clocks.release():
+                self._answer(free)
+
+    def _use(self, worker: int, message: ServerMessage, optimizer: Optimizer) -> None:
+        """Use a gradient, unless it was used before."""
+        if not self.clocks.accept(worker, message.number):
+            return
+        gradient = message.body
+        version, then = self._pulled.get(worker, (self._version, None))
+        self.staleness[self._version - version] += 1
+        if self.clocks.staleness == 0:
+            self._sum += gradient
+            self._summed += 1
+            self._lr = message.lr
+            return
+        if then is not None:
+            moved = self.shard.ops.to_host(self.shard.values) - then
+            gradient += gradient.dtype.type(self.delay_compensation) * gradient * gradient * moved
+        self._update(gradient, message.lr / self.workers, optimizer)
+
+    def _finish_round(self, optimizer: Optimizer) -> None:
+        """Staleness 0: use the mean of a round's gradients, once all workers have sent theirs."""
+        if self._summed and self.clocks.complete:
+            self._sum *= self._sum.dtype.type(1 / self._summed)
+            self._update(self._sum, self._lr, optimizer)
+            self._sum[...] = 0
+            self._summed = 0
+
+    def _update(self, gradient: NDArray[Any], lr: float, optimizer: Optimizer) -> None:
+        self.shard.gradients[...] = self.shard.ops.to_device(gradient)
+        optimizer.step(lr)
+        self._version += 1
+
+    def _answer(self, worker: int) -> None:
+        """Parameters, with the number of the next step or the end of the epoch."""
+        answer = self._outgoing
+        answer.step = self._taken if self._taken < self._budget else None
+        self._taken += 1
+        values = self.shard.ops.to_host(self.shard.values)
+        answer.body[...] = values
+        self._pulled[worker] = (self._version, values.copy() if self.delay_compensation else None)
+        with self.group.during(f"worker {worker} to take its parameters"):
+            self.group.comm.Send(answer.words, dest=worker, tag=TAG)
+        self.sent += answer.words.nbytes
+
+
+class GradientWorker:
+    """One rank that computes gradients.
+
+    Args:
+        parameters: The model's parameters; a step changes their values.
+        group: All ranks; those from `first` on are the servers.
+        first: See group.
+        ranges: Elements [start, stop) that each server holds.
+
+    Attributes:
+        sent: Bytes that this rank has put on the wire.
+    """
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        group: Group,
+        first: int,
+        ranges: Sequence[tuple[int, int]],
+    ) -> None:
+        self.parameters = parameters
+        self.group = group
+        self.first = first
+        self.ranges = ranges
+        self.sent = 0
+        self._outbox = [ServerMessage(stop - start, parameters.dtype) for start, stop in ranges]
+        self._inbox = [ServerMessage(stop - start, parameters.dtype) for start, stop in ranges]
+        self._gradients = 0  # sent so far: their numbers
+        self._asked = False  # for parameters, in this epoch
+        self._expects_answer = False
+
+    def begin_epoch(self) -> None:
+        """The next step is the first of an epoch."""
+        self._asked = False
+
+    def next_step(self) -> int | None:
+        """Wait until the servers let this worker go on; fills the parameters."""
+        if not self._asked:
+            self._asked = True
+            self._send(RequestKind.ASK)
+        return self._receive()
+
+    def push(self, lr: float) -> None:
+        """Send the gradients, to be used at the learning rate `lr`."""
+        self._gradients += 1
+        self._send(RequestKind.PUSH, lr)
+
+    def end_epoch(self) -> None:
+        """Tell the servers not to wait for this worker."""
+        if self._expects_answer:  # it was asked to stop: the servers must get rid of their answers
+            self._receive()
+        self._send(RequestKind.DONE)
+
+    def pause(self) -> None:
+        """Tell the servers that nobody is to wait for this worker until its next step."""
+        if self._expects_answer:
+            self._receive()
+        self._send(RequestKind.PAUSE)
+        self._asked = False
+
+    def _send(self, kind: RequestKind, lr: float = 0.0) -> None:
+        """To all servers; a gradient goes with a push."""
+        requests = []
+        self._expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK)
+        with host_view(self.parameters.gradients) as gradients:
+            for index, (start, stop) in enumerate(self.ranges):
+                message = self._outbox[index]
+                message.say(kind, self._gradients, lr)
+                if kind is RequestKind.PUSH:
+                    message.body[...] = gradients[start:stop]
+                outgoing = message.words if kind is RequestKind.PUSH else message.head
+                requests.append(self.group.comm.Isend(outgoing, dest=self.first + index, tag=TAG))
+                self.sent += outgoing.nbytes
+            for request in requests:
+                request.Wait()
+
+    def _receive(self) -> int | None:
+        """The answers of all servers: parameters, and the number of the step."""
+        self._expects_answer = False
+        comm = self.group.comm
+        with self.group.during("parameters from the servers"):
+            requests = [
+                comm.Irecv(message.words, source=self.first + index, tag=TAG)
+                for index, message in enumerate(self._inbox)
+            ]
+            for request in requests:
+                request.Wait()
+        for message, (start, stop) in zip(self._inbox, self.ranges, strict=True):
+            self.parameters.values[start:stop] = self.parameters.ops.to_device(message.body)
+        return self._inbox[0].step  # every server answers in an order of its own
