@@ -24,37 +24,60 @@ not_in_nav: /decisions/
 
 nav:
   - Contents: index.md
-  - Start:
+  - Getting started:
       - Install: start/installation.md
       - First run: start/first-run.md
       - Your own data: start/own-data.md
-  - How to:
-      - Clusters: how-to/clusters.md
-      - Resume, and survive failures: how-to/resuming.md
-      - PyTorch models: how-to/pytorch.md
+  - Running jobs:
       - Check a job: how-to/check.md
-      - Python, and loops of your own: how-to/python.md
-      - Predict: how-to/prediction.md
-      - Serve: how-to/serving.md
-      - Protect data, models and jobs: how-to/protection.md
+      - Clusters: how-to/clusters.md
+      - Multi-GPU training: how-to/multi-gpu.md
+      - Checkpoints and fault tolerance: how-to/resuming.md
+  - Your model:
+      - PyTorch modules: how-to/pytorch.md
+      - Custom steps and datasets: how-to/custom-training.md
+      - Fine-tuning: how-to/fine-tuning.md
       - Large models: how-to/large-models.md
-      - When it is slow: how-to/slow.md
-      - When a run does not learn: how-to/not-learning.md
+      - Python API: how-to/python.md
+  - Your training loop:
+      - PyTorch, Horovod, DDP: how-to/loops/pytorch.md
+      - mpidl.fleet: how-to/loops/fleet.md
+      - In situ training: how-to/loops/in-situ.md
+      - Collectives: how-to/loops/collectives.md
+      - PaddlePaddle: how-to/loops/paddle.md
+  - Inference:
+      - Predict, generate, export, quantize: how-to/prediction.md
+      - Serve: how-to/serving.md
+  - Security:
+      - Overview: how-to/protection.md
+      - Encrypted files: how-to/security/encrypted-files.md
+      - Encrypted MPI traffic: how-to/security/encrypted-mpi.md
+      - Signatures: how-to/security/signatures.md
+      - Audit log: how-to/security/audit-log.md
+      - Differential privacy: how-to/security/differential-privacy.md
+      - Keys and certificates: how-to/security/keys.md
+      - Access policy: how-to/security/policy.md
+  - Troubleshooting:
+      - The run does not learn: how-to/not-learning.md
+      - The run is slow: how-to/slow.md
   - Reference:
       - Commands: reference/commands.md
       - Settings: reference/settings.md
       - Formats: reference/formats.md
       - Tasks, metrics, models, losses: reference/models.md
+      - Custom steps: reference/custom-steps.md
+      - Custom datasets: reference/datasets.md
+      - Optimizers: reference/optimization.md
       - Strategies: reference/strategies.md
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md
       - Compatibility: reference/compatibility.md
-  - Why it works:
+  - Design:
       - The flat buffer: why/flat-buffer.md
-      - Schedules of collectives: why/schedules.md
+      - Collective schedules: why/schedules.md
       - Kernels: why/kernels.md
-      - Promises: why/promises.md
-  - Evidence:
+      - Guarantees: why/promises.md
+  - Measurements:
       - Performance: evidence/performance.md
       - Reliability: evidence/reliability.md
   - Architecture: architecture.md

@@ -176,7 +176,8 @@ CODE = Variable(
     "MPIDL_CODE",
     "",
     "files with the code of models, or `code` folders of runs, separated by colons, that may run "
-    "if a checkpoint names them, see [pytorch.md](../how-to/pytorch.md#predictions)",
+    "if a checkpoint names them, see "
+    "[pytorch.md](../how-to/pytorch.md#inference-and-trusted-code)",
 )
 
 VARIABLES = (

@@ -1,9 +1,9 @@
-"""Makes solutions of Burgers' equation on a circle, as HDF5.
+"""Generate solutions of Burgers' equation on a periodic domain, as HDF5.
 
     python examples/burgers/make_data.py data/burgers --samples 1024 --test-samples 128
 
 u_t + u u_x = v u_xx, v = 0.02: from the state at time 0 to the state at time 1 (Li et al., 2021).
-A Fourier method with an integrating factor and Runge-Kutta steps. Writes train.h5 and test.h5 with
+The solver is spectral, with integrating-factor Runge-Kutta steps. Writes train.h5 and test.h5 with
 "start" (samples, points, 2), the smooth random states and their positions, and "end" (samples,
 points, 1), both float32.
 """
@@ -21,7 +21,7 @@ VISCOSITY, FINE, STEPS = 0.02, 256, 400
 
 
 def solve(start: Any) -> Any:
-    """The states (n, FINE) at time 1 of states at time 0."""
+    """Integrate states of shape (n, FINE) from time 0 to time 1."""
     waves = np.fft.rfftfreq(FINE, 1 / FINE) * 2 * np.pi
     kept, dt = waves < 2 * np.pi * FINE / 3, 1.0 / STEPS
     half = np.exp(-VISCOSITY * waves**2 * dt / 2)
@@ -42,7 +42,7 @@ def solve(start: Any) -> Any:
 
 
 def make(count: int, points: int, seed: int) -> tuple[Any, Any]:
-    """States with their positions (count, points, 2), and the states at time 1."""
+    """Return initial states with coordinates (count, points, 2), and the states at time 1."""
     rng = np.random.default_rng(seed)
     waves = np.arange(1, 7)
     amplitudes = rng.standard_normal((2, count, len(waves))) / waves

@@ -1,10 +1,10 @@
-"""The diabetes data of scikit-learn: ten numbers of 442 patients, and the disease a year later.
+"""Export scikit-learn's diabetes dataset: ten features of 442 patients, and disease progression.
 
     python examples/diabetes/make_data.py diabetes.npz
 
 The archive has `features` (442, 10) float32 in their own units, and `target` (442, 1) float32, a
-measure of the progression of the disease (Efron et al., 2004). The targets are whole numbers, which
-a table would make classes of.
+measure of the progression of the disease (Efron et al., 2004). The targets are stored as floats
+because integer targets would be read as classes.
 """
 
 from __future__ import annotations

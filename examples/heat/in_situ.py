@@ -1,10 +1,9 @@
-"""The ranks of a simulation train a model of it on the samples that they produce, without files.
+"""Train a surrogate model in situ, on the samples that the ranks of a simulation produce.
 
     mpirun -n 4 python examples/heat/in_situ.py --out runs/heat
 
-Each rank solves heat equations, u_t = k u_xx + q sin(pi x), for parameters (k, q) of its own; all
-learn one model from (k, q) to the temperature at the end. docs/how-to/python.md explains the
-program.
+Each rank solves heat equations, u_t = k u_xx + q sin(pi x), for its own parameters (k, q). All
+ranks train one model that maps (k, q) to the final temperature. See docs/how-to/loops/in-situ.md.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from mpidl.models import build_layers
 from mpidl.nn import Model, MSELoss
 from mpidl.optim import Adam
 
-POINTS, BATCH, STEPS = 32, 16, 20  # of a rod; samples of a rank in a step; steps after each cycle
-END = 0.1  # time that is simulated
+POINTS, BATCH, STEPS = 32, 16, 20  # grid points; batch size per rank; training steps per cycle
+END = 0.1  # simulated time
 
 
 def simulate(k: float, q: float) -> Any:
-    """The temperature of a rod at the end, (POINTS,); larger k needs more steps in time."""
+    """Return the final temperature of a rod, (POINTS,). A larger k needs more time steps."""
     u, h = np.zeros(POINTS), 1 / (POINTS - 1)
     source = q * np.sin(np.pi * np.linspace(0, 1, POINTS))
     steps = int(np.ceil(END * k / (0.4 * h**2)))
@@ -35,7 +34,7 @@ def simulate(k: float, q: float) -> Any:
 
 
 class Memory:
-    """Some of the samples of this rank: each one so far is in it with equal probability."""
+    """A replay buffer of this rank's samples, filled by reservoir sampling."""
 
     def __init__(self, size: int, rng: np.random.Generator) -> None:
         self.inputs = np.zeros((size, 2), np.float32)
@@ -50,13 +49,13 @@ class Memory:
         self.seen += 1
 
     def draw(self, count: int) -> tuple[Any, Any]:
-        """A batch, which is smaller as long as there are fewer samples, and may be empty."""
+        """Draw a batch, which is smaller or empty while the buffer has too few samples."""
         known = min(self.seen, len(self.inputs))
         chosen = self.rng.choice(known, min(count, known), replace=False)
         return self.inputs[chosen], self.targets[chosen]
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint, with the random numbers that come next."""
+        """Return the state to checkpoint, including the random generator state."""
         own = {"x": self.inputs, "y": self.targets, "seen": self.seen}
         return own | {"rng": self.rng.bit_generator.state}
 
@@ -66,14 +65,14 @@ class Memory:
 
 
 def produce(memory: Memory) -> None:
-    """Go on with the simulation: not as far on all ranks, and on some not at all."""
+    """Advance the simulation. Ranks produce different numbers of samples, possibly none."""
     for _ in range(memory.rng.integers(0, 8)):
         k, q = memory.rng.uniform(0.2, 1, 2)
         memory.add((k, q), simulate(k, 10 * q))
 
 
 def learn(optimizer: fleet.DistributedOptimizer, loss: Any, memory: Memory) -> float:
-    """As many steps on all ranks, whatever they have simulated; the mean loss of the last one."""
+    """Take the same number of training steps on every rank, and return the last mean loss."""
     for _ in range(STEPS):
         inputs, targets = memory.draw(BATCH)
         outputs, backward = optimizer.model.forward(inputs, train=True)
@@ -90,14 +89,14 @@ def main() -> int:
     parser.add_argument("--memory", type=int, default=1000, help="samples that a rank keeps")
     args = parser.parse_args()
 
-    fleet.init()  # a part of the ranks: fleet.init(comm=part)
+    fleet.init()  # to train on a subset of the ranks: fleet.init(comm=part)
     memory, first = Memory(args.memory, np.random.default_rng(fleet.worker_index())), 0
     model = Model(build_layers("mlp", (2,), POINTS, {"hidden": (64, 64)}), (2,), fleet.create_ops())
     loss = MSELoss(model.ops)
     optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model, loss=loss)
     if found := optimizer.resume(args.out):  # None in the first job
         first = found.step
-        if "own" in found.values:  # not on another number of ranks: they simulate anew
+        if "own" in found.values:  # absent if the number of ranks has changed
             memory.load(found.values["own"])
 
     for cycle in range(first + 1, args.cycles + 1):
@@ -105,7 +104,7 @@ def main() -> int:
         error = learn(optimizer, loss, memory)
         if fleet.is_first_worker() and cycle % 10 == 0:
             print(f"cycle {cycle}: mean squared error {error:.2e}", flush=True)
-        stop = fleet.should_stop()  # the batch system has sent a signal before its time limit
+        stop = fleet.should_stop()  # the time limit of the job is near
         if stop or cycle % 10 == 0 or cycle == args.cycles:
             optimizer.save(args.out, cycle, keep=2, own=memory.state())
         if stop:

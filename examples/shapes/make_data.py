@@ -1,11 +1,10 @@
-"""Images of discs, rings and crosses under noise, and their masks.
+"""Generate noisy images of discs, rings and crosses, with segmentation masks.
 
     python examples/shapes/make_data.py shapes.npz
 
 The archive has `image` (n, 32, 32) float32, gray, and `label` (n, 32, 32) uint8: 0 background, 1
-disc, 2 ring, 3 cross, and 255, which is to be ignored, where shapes touch the background: as in
-data sets that people have drawn, no one knows the class of these pixels. The brightness of a shape
-says nothing about its class.
+disc, 2 ring, 3 cross, and 255 for the ambiguous pixels on the border of a shape, which the loss
+ignores. The brightness of a shape is independent of its class.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ SIZE, IGNORE = 32, 255
 
 
 def inside(kind: int, dx: Any, dy: Any, radius: float, margin: float = 0.0) -> Any:
-    """Whether points are in a shape, or not farther than `margin` outside.
+    """Return a mask of the points within `margin` pixels of a shape.
 
     Args:
-        kind: 1 disc, 2 ring, 3 cross.
-        dx: From the center, pixels.
-        dy: As `dx`.
-        radius: Of the shape.
-        margin: In pixels.
+        kind: 1 for a disc, 2 for a ring, 3 for a cross.
+        dx: Horizontal offsets from the center, in pixels.
+        dy: Vertical offsets from the center, in pixels.
+        radius: Radius of the shape, in pixels.
+        margin: Distance by which the shape is enlarged, in pixels.
     """
     if kind == 3:
         thin, long = np.minimum(abs(dx), abs(dy)), np.maximum(abs(dx), abs(dy))
@@ -38,12 +37,7 @@ def inside(kind: int, dx: Any, dy: Any, radius: float, margin: float = 0.0) -> A
 
 
 def make(count: int, seed: int) -> dict[str, Any]:
-    """Images and masks.
-
-    Args:
-        count: How many.
-        seed: Of places, sizes, brightness and noise.
-    """
+    """Return `count` random images and their masks."""
     rng = np.random.default_rng(seed)
     rows, columns = np.mgrid[:SIZE, :SIZE]
     image = np.zeros((count, SIZE, SIZE), np.float32)

@@ -1,8 +1,8 @@
-"""Forecasts sunspots from Python: trains on arrays, tests on later years, predicts what follows.
+"""Train a sunspot model with mpidl.fit, validate it on later years, and forecast the future.
 
     mpirun -n 2 python examples/sunspots/forecast.py
 
-It prints a forecast of the next cycle of the sun; the curves are in the folder of the run.
+Prints a forecast of the next solar cycle. The training curves are in the run directory.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from make_data import make
 
 import mpidl
 
-AHEAD = 11  # years: about a cycle of the sun
+AHEAD = 11  # years: about one solar cycle
 
 
 def main() -> None:
@@ -27,7 +27,7 @@ def main() -> None:
     train, test = ((data[part]["series"], data[part]["target"]) for part in ("train", "test"))
     run = mpidl.fit(
         *train,
-        test=test,  # not a part at random: the years follow each other
+        test=test,  # a chronological split, not a random one
         model={"name": "lstm", "units": 32},
         epochs=args.epochs,
         batch_size=32,

@@ -1,9 +1,9 @@
-"""Windows of the yearly number of sunspots, 1700 to 2008, and the year that follows each.
+"""Cut the yearly sunspot numbers, 1700 to 2008, into input windows and next-year targets.
 
     python examples/sunspots/make_data.py FOLDER
 
 `train.npz` in the folder has the years to be predicted before 1921, `test.npz` the years from 1921
-on (the division of Tong and Lim, 1980): `series` (n, 24, 1) and `target` (n, 1), float32. Windows
+on (the split of Tong and Lim, 1980): `series` (n, 24, 1) and `target` (n, 1), float32. Windows
 of the first test years reach back into the training years; no year is a target in both.
 sunspots.csv is in the public domain: NOAA's National Geophysical Data Center, as in statsmodels.
 """
@@ -21,7 +21,7 @@ WINDOW, FIRST_TEST = 24, 1921
 
 
 def make() -> dict[str, dict[str, Any]]:
-    """The arrays of train and test."""
+    """Return the arrays of the train and test splits."""
     years, counts = np.loadtxt(SOURCE, delimiter=",", skiprows=1).T
     windows = np.lib.stride_tricks.sliding_window_view(counts, WINDOW + 1).astype(np.float32)
     late = years[WINDOW:] >= FIRST_TEST

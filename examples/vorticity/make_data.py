@@ -1,9 +1,9 @@
-"""Makes trajectories of a flow: vorticity of a viscous fluid on a periodic square, as HDF5.
+"""Generate vorticity trajectories of a viscous fluid on a periodic square, as HDF5.
 
     python examples/vorticity/make_data.py data/vorticity --samples 240 --test-samples 32
 
 w_t + u . grad w = v lap w, with u from w through the stream function, from random smooth states.
-A Fourier method with two thirds of the modes, an integrating factor and Runge-Kutta steps. Writes
+The solver is spectral, with 2/3 dealiasing and integrating-factor Runge-Kutta steps. Writes
 train.h5 and test.h5 with "vorticity" (samples, frames, size, size, 1), float32.
 """
 
@@ -16,15 +16,15 @@ from typing import Any
 import h5py
 import numpy as np
 
-STEPS = 10  # of the method between two frames
+STEPS = 10  # solver steps between two frames
 
 
 class Flow:
     """The equation in Fourier space.
 
     Args:
-        size: Points of each axis.
-        viscosity: v, in units of the square of the length of an axis, 2 pi, and time.
+        size: Grid points per axis.
+        viscosity: Kinematic viscosity v, on a domain of side length 2 pi.
         every: Time between two frames.
     """
 
@@ -39,14 +39,14 @@ class Flow:
         self.half = np.exp(-viscosity * self.square * self.dt / 2)
 
     def slope(self, w: Any) -> Any:
-        """-u . grad w, of spectra (n, size, size // 2 + 1)."""
+        """Return the advection term -u . grad w for spectra of shape (n, size, size // 2 + 1)."""
         stream = w * self.inverse
         parts = (1j * self.ky * stream, -1j * self.kx * stream, 1j * self.kx * w, 1j * self.ky * w)
         u, v, wx, wy = (np.fft.irfft2(part, (self.size, self.size)) for part in parts)
         return -np.fft.rfft2(u * wx + v * wy) * self.kept
 
     def advance(self, w: Any) -> Any:
-        """The spectra one frame later."""
+        """Advance the spectra by one frame."""
         half, full, dt = self.half, self.half**2, self.dt
         for _ in range(STEPS):
             a = self.slope(w)
@@ -57,7 +57,7 @@ class Flow:
         return w
 
     def trajectories(self, count: int, frames: int, rng: np.random.Generator) -> Any:
-        """(count, frames, size, size, 1) from states of unit variance."""
+        """Return trajectories (count, frames, size, size, 1) from unit-variance initial states."""
         noise = np.fft.rfft2(rng.standard_normal((count, self.size, self.size)))
         start = np.fft.irfft2(noise * self.inverse * (self.square < 40), (self.size, self.size))
         start /= start.std(axis=(1, 2), keepdims=True)

@@ -1,8 +1,8 @@
 """What commands owe to the site: rights that its policy grants, and records in its audit log.
 
-Each command declares its `DUTY`; docs/how-to/protection.md has the table. Training asks and records
-by itself (`mpidl.train`), for scripts that train without a command, and so does a server for each
-model that it loads.
+Each command declares its `DUTY`; docs/how-to/security/policy.md has the table. Training asks and
+records by itself (`mpidl.train`), for scripts that train without a command, and so does a server
+for each model that it loads.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Collectives with the API of Horovod, PaddlePaddle and torch.distributed (docs/how-to/python.md).
+"""Collectives with the API of Horovod, PaddlePaddle and torch.distributed.
+
+See docs/how-to/loops/collectives.md.
 
     import numpy as np
     import mpidl.distributed as dist

@@ -11,7 +11,7 @@
         optimizer.step(0.01, loss=result.total, count=len(x))
     optimizer.save("runs/mine")
 
-`docs/how-to/python.md` says more, also how the ranks of a simulation train. One strategy a
+`docs/how-to/loops` has the guides, including in situ training. One strategy a
 process; every rank that takes part calls the same functions in the same order. Where the loop need
 not be yours, `mpidl.train.step.engine.TrainingStep` takes whole steps.
 """

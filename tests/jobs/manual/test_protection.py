@@ -1,4 +1,4 @@
-"""docs/how-to/protection.md."""
+"""docs/how-to/protection.md and docs/how-to/security."""
 
 from __future__ import annotations
 
@@ -15,6 +15,13 @@ from tests.jobs.manual.pages import checks
 
 pytest.importorskip("cryptography")
 PAGE = "docs/how-to/protection.md"
+TRAFFIC = "docs/how-to/security/encrypted-mpi.md"
+FILES = "docs/how-to/security/encrypted-files.md"
+SIGNATURES = "docs/how-to/security/signatures.md"
+AUDIT = "docs/how-to/security/audit-log.md"
+PRIVACY = "docs/how-to/security/differential-privacy.md"
+KEYS = "docs/how-to/security/keys.md"
+POLICY = "docs/how-to/security/policy.md"
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +55,7 @@ def test_walkthrough(terminal, slurm, site, job, server, audit):
     assert all(text in output for text in ("intact: ", "train.started", "equal: "))
 
 
-@checks(PAGE, commands="--job j17")
+@checks(TRAFFIC, commands="--job j17")
 def test_encrypted_ranks(terminal, commands):
     make_site(terminal, "person ada --submit")
     inputs.prepare_run(terminal)
@@ -56,7 +63,7 @@ def test_encrypted_ranks(terminal, commands):
     assert "encrypted" in output and epochs_done(output) == 2
 
 
-@checks(PAGE, commands="mpidl rewrap", program="storage.Operation")
+@checks(FILES, commands="mpidl rewrap", program="storage.Operation")
 def test_sealed_files(terminal, commands, program):
     folder = terminal.folder
     make_site(terminal, "person alice", "person bob", "service trainer")
@@ -76,9 +83,9 @@ def test_sealed_files(terminal, commands, program):
 
 
 @pytest.mark.full
-@checks(PAGE, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
-@checks(PAGE, audit="mpidl audit show", trace="checkpoint.loaded")
-@checks(PAGE, certificate="verify certificate", key="verify key")
+@checks(SIGNATURES, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
+@checks(AUDIT, audit="mpidl audit show", trace="checkpoint.loaded")
+@checks(SIGNATURES, certificate="verify certificate", key="verify key")
 def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certificate, key):
     folder = terminal.folder
     make_site(terminal, "person ada")
@@ -109,15 +116,15 @@ def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certi
         assert "Verification succeeded" in terminal.run(block)
 
 
-@checks(PAGE, shown="differential privacy: epsilon")
+@checks(PRIVACY, shown="differential privacy: epsilon")
 def test_differential_privacy(terminal, shown):
     inputs.prepare_run(terminal, more="privacy = { clip = 1.0, epsilon = 3.0 }")
     terminal.assert_shown(shown, terminal.run_pooled("mpidl train run.toml"))
 
 
 @pytest.mark.full
-@checks(PAGE, setup="ada.request", policy="roles.annotator", queries="policy check")
-@checks(PAGE, token="--audience serve ", root="renew-root")
+@checks(KEYS, setup="ada.request", root="renew-root")
+@checks(POLICY, policy="roles.annotator", queries="policy check", token="--audience serve ")
 def test_site_administration(terminal, setup, policy, queries, token, root):
     site = terminal.home / ".config/mpidl/site"
     terminal.env["MPIDL_SITE"] = str(site)

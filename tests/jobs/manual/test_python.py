@@ -1,4 +1,4 @@
-"""docs/how-to/python.md. Blocks that continue one another run as one script."""
+"""docs/how-to/python.md and docs/how-to/loops. Consecutive blocks run as one script."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks, stated
 
 PAGE = "docs/how-to/python.md"
+FLEET = "docs/how-to/loops/fleet.md"
+IN_SITU = "docs/how-to/loops/in-situ.md"
+PADDLE = "docs/how-to/loops/paddle.md"
+COLLECTIVES = "docs/how-to/loops/collectives.md"
 SAME_ON_ALL_RANKS = """
 from mpi4py import MPI
 replicas = MPI.COMM_WORLD.allgather(model.parameters.values.tobytes())
@@ -65,7 +69,7 @@ def test_session(terminal, fit, results, table, settings, resume, error, names, 
 
 
 @pytest.mark.full
-@checks(PAGE, loop='"local_sgd", steps=8', resume="optimizer.resume(", steps="TrainingStep(")
+@checks(FLEET, loop='"local_sgd", steps=8', resume="optimizer.resume(", steps="TrainingStep(")
 def test_fleet_loop(terminal, loop, resume, steps):
     terminal.python(loop, SAME_ON_ALL_RANKS, resume, steps, "assert sums.count == 64", ranks=2)
     saved = ckpt.list_checkpoints(terminal.folder / "runs/loop")
@@ -78,14 +82,14 @@ def test_fleet_loop(terminal, loop, resume, steps):
 
 
 @pytest.mark.full
-@checks(PAGE, command="in_situ.py")
+@checks(IN_SITU, command="in_situ.py")
 def test_in_situ_example(terminal, command):
     make_clone(terminal)
     error = float(re.search(r"relative error .*: (.*)", terminal.run(command))[1])
-    assert 100 * error == pytest.approx(stated(PAGE, "relative error of about {} %"), rel=0.5)
+    assert 100 * error == pytest.approx(stated(IN_SITU, "relative error of about {} %"), rel=0.5)
 
 
-@checks(PAGE, simulation="def learn(", part="world.Split")
+@checks(IN_SITU, simulation="def learn(", part="world.Split")
 def test_in_situ_lines(terminal, simulation, part):
     terminal.python(
         *(simulation, "assert sums.count == 20 and guess.shape == (1, 8)"),
@@ -94,7 +98,7 @@ def test_in_situ_lines(terminal, simulation, part):
     )
 
 
-@checks(PAGE, program="import paddle")
+@checks(PADDLE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
     require("paddle")
     keep = "np.savez(f'{dist.get_world_size()}-{dist.get_rank()}.npz', **weights)"
@@ -108,6 +112,6 @@ def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
         np.testing.assert_allclose(second[name], expected, rtol=1e-4, atol=1e-5)
 
 
-@checks(PAGE, program="async_op=True")
+@checks(COLLECTIVES, program="async_op=True")
 def test_collectives(terminal, program):
     terminal.python(program, "assert x.tolist() == [1, 1, 1]  # the mean 0.5, summed", ranks=2)

@@ -1,4 +1,4 @@
-"""docs/how-to/pytorch.md, and what users do to runs of its module."""
+"""docs/how-to/pytorch.md, commands on runs of its module, and docs/how-to/loops/pytorch.md."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from tests.jobs.manual.terminal import Terminal
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 PAGE = "docs/how-to/pytorch.md"
+LOOPS = "docs/how-to/loops/pytorch.md"
 FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[model]"}
 NAMES = "data.py", "net.py", "loss.py", "run.toml"
 
@@ -73,9 +74,10 @@ assert model.module.weight.grad.item() == 0.5
 
 
 @pytest.mark.full
-@checks(PAGE, loop='hvd.State("runs/loop"', loader="use_all_ranks")
-@checks(PAGE, save="save_model", commands="loop.onnx")
-@checks(PAGE, group="init_process_group()", conversion="from_torch(net", limit="should_stop()")
+@checks(LOOPS, loop='hvd.State("runs/loop"', loader="use_all_ranks")
+@checks(LOOPS, save="save_model", commands="loop.onnx")
+@checks(LOOPS, group="init_process_group()", limit="should_stop()")
+@checks(PAGE, conversion="from_torch(net")
 def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""
     folder = terminal.folder

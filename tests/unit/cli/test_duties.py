@@ -1,4 +1,4 @@
-"""What commands owe to a site: each has said so, and docs/how-to/protection.md says the same.
+"""Each command declares its required rights, and the policy page of the manual lists them.
 
 `python -m tests.unit.cli.test_duties` prints the table.
 """
@@ -46,7 +46,7 @@ def rights(duty: Duty) -> Iterator[str]:
 
 
 def rows() -> Iterator[str]:
-    """The table of docs/how-to/protection.md."""
+    """The table of docs/how-to/security/policy.md."""
     yield "| command | rights | record |"
     yield "| --- | --- | --- |"
     for name, duty in duties().items():
@@ -57,7 +57,7 @@ def rows() -> Iterator[str]:
 
 def test_the_page_says_the_same() -> None:
     table = "\n".join(rows())
-    page = (ROOT / "docs" / "how-to" / "protection.md").read_text()
+    page = (ROOT / "docs/how-to/security/policy.md").read_text()
     assert table in page, "python -m tests.unit.cli.test_duties prints it"
 
 

@@ -20,7 +20,7 @@ def named() -> list[str]:
     """Every `mpidl ...` within a text, which may leave arguments out."""
     every = FENCED.sub("", "\n".join(TEXTS.values()))
     code = re.findall(r"`([^`]*)`", every)
-    found = (re.search(r"\bmpidl ([a-z].*)", " ".join(text.split())) for text in code)
+    found = (re.search(r"(?<!from )\bmpidl ([a-z].*)", " ".join(text.split())) for text in code)
     return sorted({match[1] for match in found if match})
 
 
