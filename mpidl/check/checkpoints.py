@@ -20,7 +20,7 @@ from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.inference.predict import Predictor
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.task.custom import CustomTask
+from mpidl.task.base import CustomTask
 from mpidl.train.assemble import Parts
 
 SAMPLES = 8  # on which the outputs of the reloaded model are compared

@@ -10,7 +10,7 @@ from mpidl.check.steps import find_module_layer
 from mpidl.check.trials import Trials
 from mpidl.nn import Dropout
 from mpidl.task import AUTO
-from mpidl.task.custom import CustomTask
+from mpidl.task.base import CustomTask
 from mpidl.train.assemble import Parts
 from mpidl.train.optimization.module_optimizers import PhasedStep
 

@@ -224,6 +224,8 @@ mpidl.models.recurrent mpidl.models.architectures
 mpidl.models.resnet mpidl.models.architectures
 mpidl.models.transformer mpidl.models.architectures
 mpidl.models.unet mpidl.models.architectures
+mpidl.models.weights.gpt2 mpidl.models.weights.pretrained
+mpidl.models.weights.torchvision mpidl.models.weights.pretrained
 mpidl.nn.activations mpidl.nn.layer
 mpidl.nn.described mpidl.nn.model
 mpidl.nn.fuse mpidl.nn.layers.containers
@@ -254,7 +256,9 @@ mpidl.nn.torch.convert.own mpidl.nn.torch.convert.factory
 mpidl.nn.torch.convert.parts mpidl.nn.torch.convert.axes
 mpidl.nn.torch.convert.plain mpidl.nn.torch.convert.unary
 mpidl.nn.torch.convert.products mpidl.nn.torch.convert.matmul
+mpidl.nn.torch.convert.replay mpidl.nn.torch.convert.trace
 mpidl.nn.torch.gradients mpidl.nn.torch.binding.gradients
+mpidl.nn.torch.norm mpidl.nn.torch.batch_norm
 mpidl.optim.adam mpidl.optim.algorithms
 mpidl.optim.clipping mpidl.optim.gradients
 mpidl.optim.lamb mpidl.optim.algorithms

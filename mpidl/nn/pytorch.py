@@ -57,7 +57,7 @@ def from_torch(
 
 def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int]]) -> Any:
     """Return samples as one array, in the layout that the converted model takes."""
-    from mpidl.nn.torch.state_dict import tensor_to_numpy
+    from mpidl.nn.torch.tensors import tensor_to_numpy
 
     shapes = shape if isinstance(shape, Mapping) else {"samples": shape}
     given = samples if isinstance(samples, Mapping) else {"samples": samples}

@@ -31,8 +31,7 @@ from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.torch.state_dict import tensor_to_numpy
-from mpidl.nn.torch.tensors import to_channels_last
+from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.compare import Batch, real_probes
 from mpidl.nn.verify.sandbox import sandbox
 from mpidl.optim import RunState

@@ -66,10 +66,10 @@ def _snapshot(folder: Path) -> Target:
     return Target([b"V" + codec.encode(value, "value").tobytes(), b"I" + index], parse)
 
 
-@target("attributes of a module", "mpidl.nn.torch.tracking.saved")
+@target("attributes of a module", "mpidl.nn.torch.tracking.attributes")
 def _attributes(folder: Path) -> Target:
     pytest.importorskip("torch")
-    from mpidl.nn.torch.tracking.saved import SavedState, decode_state
+    from mpidl.nn.torch.tracking.attributes import SavedState, decode_state
 
     return Target([msgspec.msgpack.encode(SavedState(7))], lambda data: decode_state(data, "net"))
 

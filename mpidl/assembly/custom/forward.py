@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.step.batches import map_leaves
 from mpidl.nn.torch.step.gather import (
     Attach,
     EncodedTensor,
@@ -28,7 +27,13 @@ from mpidl.nn.torch.step.gather import (
     list_tensors,
 )
 from mpidl.nn.torch.step.layer import StepModule, StepPass
-from mpidl.nn.torch.step.terms import Terms, check_differentiable, parse_result, step_error
+from mpidl.nn.torch.step.terms import (
+    Terms,
+    check_differentiable,
+    map_leaves,
+    parse_result,
+    step_error,
+)
 from mpidl.step import StepContext
 
 T = TypeVar("T")

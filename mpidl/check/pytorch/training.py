@@ -19,8 +19,7 @@ from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_ho
 from mpidl.check.steps import StepInput, TakenStep, Tensors, add_phase, find_module_layer
 from mpidl.config import Config
 from mpidl.nn.torch.device import device_of
-from mpidl.nn.torch.optimizers.bound import SEED_KEY
-from mpidl.nn.torch.optimizers.forms import read_optimizers
+from mpidl.nn.torch.optim import SEED_KEY, read_optimizers
 from mpidl.optim import ParameterGroup
 from mpidl.step import StepContext, activate
 from mpidl.train.assemble import Parts

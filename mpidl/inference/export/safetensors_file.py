@@ -16,7 +16,7 @@ from mpidl.models.defaults import shorten
 from mpidl.models.weights import check_weights, save_tensors, save_weights
 from mpidl.models.weights.module import find_converted, find_module_source, refresh_module
 from mpidl.nn import Model
-from mpidl.nn.torch.state_dict import find_aliases, from_numpy, tensor_to_numpy
+from mpidl.nn.torch.tensors import find_aliases, from_numpy, tensor_to_numpy
 from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 
 

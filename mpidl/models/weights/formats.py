@@ -27,8 +27,8 @@ FORMATS: Registry[type[Format]] = Registry(
     "format of weights",
     "model.weights",
     {
-        "torchvision": "mpidl.models.weights.torchvision:TorchvisionResNet",
-        "gpt2": "mpidl.models.weights.gpt2:GPT2",
+        "torchvision": "mpidl.models.weights.pretrained:TorchvisionResNet",
+        "gpt2": "mpidl.models.weights.pretrained:GPT2",
         "mpidl": "mpidl.models.weights.formats:OwnFormat",
     },
 )

@@ -20,8 +20,7 @@ from mpidl.nn import Model
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.lightning.adapter import attach_trainer
 from mpidl.nn.torch.lightning.classes import is_lightning
-from mpidl.nn.torch.state_dict import find_aliases, tensor_to_numpy
-from mpidl.nn.torch.tensors import to_channels_last
+from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
 from mpidl.nn.verify.sandbox import sandbox

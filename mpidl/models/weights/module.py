@@ -73,7 +73,7 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
     source = find_module_source(model)
     if source is None:
         return None
-    from mpidl.nn.torch.state_dict import find_aliases
+    from mpidl.nn.torch.tensors import find_aliases
 
     is_converted = source is not model.layers[0]
     assigned, unchanged = (set(), {}) if is_converted else _assign_outside_slots(model, tensors)
@@ -101,7 +101,7 @@ def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dic
     """
     from mpidl.nn.torch.device import device_of
     from mpidl.nn.torch.state import stored
-    from mpidl.nn.torch.state_dict import from_numpy
+    from mpidl.nn.torch.tensors import from_numpy
 
     layer: Any = model.layers[0]
     owners = dict(layer.module.named_modules(remove_duplicate=False))

@@ -26,9 +26,8 @@ from mpidl.nn.torch.step.reductions import SUM, TorchReductions, depends_on_spli
 from mpidl.nn.torch.step.terms import to_number
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
-from mpidl.nn.torch.tracking.attributes import Attributes
+from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
-from mpidl.nn.torch.tracking.saved import decode_state, export_state
 from mpidl.nn.torch.tracking.walk import display_name
 from mpidl.own.python_state import Export, PythonState, list_names
 

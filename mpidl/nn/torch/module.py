@@ -27,22 +27,20 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.arguments import FLOAT, Arguments
+from mpidl.nn.torch.batch_norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding, device_of
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
-from mpidl.nn.torch.norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.sharded.binding import ShardedBinding
 from mpidl.nn.torch.sharded.construction import construction_pager
 from mpidl.nn.torch.state import BufferState, stored, stored_shape
-from mpidl.nn.torch.state_dict import from_numpy
-from mpidl.nn.torch.tensors import to_array, to_tensor
+from mpidl.nn.torch.tensors import from_numpy, to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
-from mpidl.nn.torch.tracking.attributes import Attributes
+from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.factory import WIDE, named_tensors
-from mpidl.nn.torch.tracking.saved import decode_state, export_state
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.own.python_state import Export, PythonState, list_names
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
-from mpidl.nn.torch.norm.intercept import local_batch_norm
 from mpidl.nn.verify.attributes import (
     GENERATORS,
     HOOKS,

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
-from mpidl.nn.torch.norm import NormReduction, synchronize_batch_norm
+from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.ranks import ProcessSet, group_of
 

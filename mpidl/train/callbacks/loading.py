@@ -53,9 +53,8 @@ class ModuleCopy:
         import torch
 
         from mpidl.nn.torch.device import device_of
-        from mpidl.nn.torch.tracking.attributes import Attributes
+        from mpidl.nn.torch.tracking.attributes import Attributes, decode_state
         from mpidl.nn.torch.tracking.factory import named_tensors
-        from mpidl.nn.torch.tracking.saved import decode_state
 
         if self._module is None:
             self._module = layer.new_module()

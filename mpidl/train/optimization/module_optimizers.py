@@ -21,8 +21,7 @@ from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.engine import MicroBatch, StepBatch, TrainingStep
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.optimizers.bound import BoundOptimizers, Evaluated
-    from mpidl.nn.torch.optimizers.forms import SchedulerConfig
+    from mpidl.nn.torch.optim import BoundOptimizers, Evaluated, SchedulerConfig
 
 
 class GradientRecorder(Optimizer):
@@ -72,7 +71,7 @@ class ModuleOptimizers:
     def bound(self) -> BoundOptimizers:
         """The optimizers. Collective at first use, when the module has its initial weights."""
         if self._bound is None or self._bound.module is not self._layer.module:
-            from mpidl.nn.torch.optimizers.bound import BoundOptimizers
+            from mpidl.nn.torch.optim import BoundOptimizers
 
             with self._context.fail_together("configure_optimizers"), activate(self._position):
                 self._bound = BoundOptimizers(self._layer)

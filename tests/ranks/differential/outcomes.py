@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 
 from mpidl.errors import MpidlError
-from mpidl.nn.torch.norm.operation import warn_once
+from mpidl.nn.torch.batch_norm import warn_once
 from tests.ranks.differential import loops, runs
 from tests.ranks.differential.recipes import Recipe
 

@@ -19,7 +19,7 @@ OPTIONAL = (
     "mpidl.parallel",
     "mpidl.privacy",
     "mpidl.security",
-    "mpidl.task.custom",
+    "mpidl.task.base",
     "mpidl.torch",
     "mpidl.train.callbacks",
     "mpidl.train.step.custom",

@@ -18,8 +18,7 @@ from mpidl.errors import ConfigError
 from mpidl.nn.layers.attention import SelfAttention
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, plain, weighted
 from mpidl.nn.torch.convert.matmul import settle_mask, spell_out
-from mpidl.nn.torch.convert.replay import moved, replay
-from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall
+from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, moved, replay
 from mpidl.nn.torch.convert.weights import WeightOrigin
 
 PRODUCT = "scaled_dot_product_attention"

@@ -19,8 +19,7 @@ from numpy.typing import NDArray
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.layers.reshape import Permute, Reshape
-from mpidl.nn.torch.convert.replay import elements
-from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall
+from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, elements
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
 
 

@@ -16,8 +16,7 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.convert.matmul import is_random
-from mpidl.nn.torch.convert.replay import replay
-from mpidl.nn.torch.convert.trace import TracedCall
+from mpidl.nn.torch.convert.trace import TracedCall, replay
 
 MAX_TERMS = 32
 MAX_POWER = 8

@@ -23,8 +23,7 @@ from mpidl.nn.torch.convert.context import (
 )
 from mpidl.nn.torch.convert.images import scale
 from mpidl.nn.torch.convert.matmul import constant, is_random
-from mpidl.nn.torch.convert.replay import MOVES
-from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, flat
+from mpidl.nn.torch.convert.trace import BATCH, MOVES, Tensor, TracedCall, flat
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
 
 LOOKUPS = {"embedding", "index", "index_select", "repeat"}

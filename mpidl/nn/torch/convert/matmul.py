@@ -9,8 +9,7 @@ from typing import Any
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.convert.replay import elements, moved, replay
-from mpidl.nn.torch.convert.trace import Tensor, TracedCall
+from mpidl.nn.torch.convert.trace import Tensor, TracedCall, elements, moved, replay
 
 PRODUCTS = "matmul", "mm", "bmm"
 ATTENTION = "scaled_dot_product_attention"

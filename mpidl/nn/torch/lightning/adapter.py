@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import cache, partial
@@ -13,10 +14,143 @@ import torch
 
 from mpidl import step
 from mpidl.nn.torch.lightning.classes import defines, lightning_bases
-from mpidl.nn.torch.lightning.logs import LoggedValues
-from mpidl.nn.torch.lightning.support import STEPS
-from mpidl.nn.torch.lightning.trainer import TrainerView
-from mpidl.nn.torch.step.terms import LOSS
+from mpidl.nn.torch.lightning.support import STEPS, TrainerView, unsupported
+from mpidl.nn.torch.step.terms import LOSS, RESERVED, to_number
+
+_REMEDY = "log the value of the batch, or use mpidl.step.over_dataset"
+
+
+def read_metric_states(metric: Any, name: str) -> list[Any]:
+    """Return the states of a metric in a form that can be concatenated over micro-batches.
+
+    Raises:
+        ConfigError: The merged states would not be those of one pass over all samples.
+    """
+    from torchmetrics import Metric
+    from torchmetrics.utilities.data import dim_zero_cat, dim_zero_mean
+
+    kind, where = type(metric).__name__, f"self.log({name!r})"
+    if not metric._reductions or sum(isinstance(part, Metric) for part in metric.modules()) > 1:
+        raise unsupported(f"the metric {kind}, which wraps other metrics", where, _REMEDY)
+    states = []
+    for key, reduce in metric._reductions.items():
+        state = getattr(metric, key)
+        if reduce is dim_zero_mean or (isinstance(state, list) and reduce is not dim_zero_cat):
+            raise unsupported(f"the state {key} of the metric {kind}", where, _REMEDY)
+        states.append((dim_zero_cat(state) if reduce is dim_zero_cat else state[None]).detach())
+    return states
+
+
+def compute_metric(metric: Any, *states: Any) -> Any:
+    """Return the value of a metric for the concatenated states, and leave the metric reset."""
+    from torchmetrics.utilities.data import dim_zero_cat
+
+    for (key, reduce), state in zip(metric._reductions.items(), states, strict=True):
+        if reduce is dim_zero_cat:
+            state = [state] if isinstance(getattr(metric, key), list) else state
+        elif reduce is not None:
+            state = reduce(state)
+        setattr(metric, key, state)
+    metric._update_count, metric._computed = 1, None
+    try:
+        with torch.no_grad():
+            return metric.compute()
+    finally:
+        metric.reset()
+
+
+_REDUCTIONS = {"sum": torch.sum, "min": torch.min, "max": torch.max}
+
+
+class LoggedValues:
+    """Collects what one call of a step method logs.
+
+    Args:
+        is_training_step: Selects Lightning's defaults of `on_step` and `on_epoch`.
+    """
+
+    def __init__(self, *, is_training_step: bool) -> None:
+        self._at = step.current()
+        self._is_training_step = is_training_step
+        self._means: dict[str, tuple[float, float]] = {}
+        self._reduced: dict[str, tuple[Callable[..., Any], list[float]]] = {}
+        self._metrics: dict[str, Any] = {}
+
+    def add(
+        self,
+        name: str,
+        value: Any,
+        on_step: bool | None = None,
+        on_epoch: bool | None = None,
+        reduce_fx: Any = "mean",
+        batch_size: int | None = None,
+        **ignored: Any,
+    ) -> None:
+        """Record a call. The other arguments concern Lightning's display and its ranks."""
+        where = f"self.log({name!r})"
+        reduction = str(getattr(reduce_fx, "__name__", reduce_fx)).lower().replace("avg", "mean")
+        is_builtin = isinstance(reduce_fx, str) or reduce_fx in (
+            torch.mean,
+            sum,
+            min,
+            max,
+            *_REDUCTIONS.values(),
+        )
+        if not is_builtin or reduction not in ("mean", *_REDUCTIONS):
+            raise unsupported(f"reduce_fx={reduce_fx!r}", where, "use mean, sum, min or max")
+        library = sys.modules.get("torchmetrics")
+        is_metric = library is not None and isinstance(value, library.Metric)
+        for key in self._keys(name, on_step, on_epoch, where):
+            is_epoch = key.startswith(step.EPOCH_MEAN)
+            if is_epoch and (is_metric or reduction != "mean"):
+                what = "a torchmetrics object" if is_metric else f"reduce_fx={reduction!r}"
+                remedy = "set on_epoch=False, or log a mean over the batch"
+                raise unsupported(f"on_epoch=True with {what} in training_step", where, remedy)
+            accumulates = is_epoch or self._at.split != "train"  # else the last call counts
+            if is_metric:
+                self._metrics[key] = value
+            elif reduction == "mean":
+                weight = len(self._at.samples) or 1 if batch_size is None else float(batch_size)
+                total, count = self._means.get(key, (0, 0)) if accumulates else (0, 0)
+                self._means[key] = total + to_number(name, value, where) * weight, count + weight
+            else:
+                earlier = self._reduced[key][1] if accumulates and key in self._reduced else []
+                values = [*earlier, to_number(name, value, where)]
+                self._reduced[key] = _REDUCTIONS[reduction], values
+
+    def _keys(
+        self, name: str, on_step: bool | None, on_epoch: bool | None, where: str
+    ) -> list[str]:
+        """Return the names of the terms, which are those that Lightning gives its loggers."""
+        on_step = self._is_training_step if on_step is None else on_step
+        on_epoch = not self._is_training_step if on_epoch is None else on_epoch
+        if not on_epoch and not (on_step and self._is_training_step):
+            what = "on_epoch=False here, because the value would be logged nowhere"
+            raise unsupported(what, where, "set on_epoch=True")
+        plain = f"logged_{name}" if name in (LOSS, *RESERVED) else name
+        if self._at.split != "train":
+            return [plain, f"{name}_epoch"] if on_step and on_epoch else [plain]
+        if on_step and on_epoch:
+            return [f"{name}_step", f"{step.EPOCH_MEAN}{name}_epoch"]
+        return [plain if on_step else step.EPOCH_MEAN + plain]
+
+    def take_terms(self) -> dict[str, Any]:
+        """Return the terms, and reset the logged metrics. Collective in training."""
+        parts: dict[str, tuple[Callable[..., Any], list[Any]]] = {
+            key: (function, [torch.tensor(values, dtype=torch.float64)])
+            for key, (function, values) in self._reduced.items()
+        }
+        for key, metric in self._metrics.items():
+            if metric._update_count:
+                parts[key] = partial(compute_metric, metric), read_metric_states(metric, key)
+        for metric in self._metrics.values():  # afterwards: a MetricCollection shares states
+            metric.reset()
+        if self._at.split != "train" or not parts:
+            return self._means | {key: step.over_dataset(f, *t) for key, (f, t) in parts.items()}
+        # One gather for all, because each one may repeat the forward passes.
+        gathered = step.gather({key: tensors for key, (_, tensors) in parts.items()})
+        return self._means | {key: f(*gathered[key]) for key, (f, _) in parts.items()}
+
 
 _TRAINING, _VALIDATION, _TEST, _PREDICTION = STEPS
 _LOSS_NAME = re.compile(r"(val|valid|validation|test|logged)[_/]loss")

@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 
 from mpidl.errors import CheckpointError
 from mpidl.nn.torch.snapshot import nodes
-from mpidl.nn.torch.snapshot.encoder import NodeEncoder
+from mpidl.nn.torch.snapshot.codec import NodeEncoder
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.own.local import is_user_class

@@ -10,8 +10,7 @@ from typing import Any
 import msgspec
 import torch
 
-from mpidl.nn.torch.step.batches import map_leaves
-from mpidl.nn.torch.step.terms import step_error
+from mpidl.nn.torch.step.terms import map_leaves, step_error
 
 
 class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):

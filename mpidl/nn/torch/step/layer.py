@@ -16,16 +16,15 @@ from mpidl import step
 from mpidl.backend import Array
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Shape
+from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding
 from mpidl.nn.torch.lightning.adapter import Lookup, call_lightning
 from mpidl.nn.torch.lightning.classes import defines, is_lightning
 from mpidl.nn.torch.lightning.support import check_lightning, check_one_optimizer
 from mpidl.nn.torch.module import ModulePass, TorchModule
-from mpidl.nn.torch.norm import batch_norms
-from mpidl.nn.torch.optimizers.forms import read_optimizers
-from mpidl.nn.torch.step.batches import move_batch
-from mpidl.nn.torch.step.terms import describe_samples, step_error
+from mpidl.nn.torch.optim import read_optimizers
+from mpidl.nn.torch.step.terms import describe_samples, move_batch, step_error
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.effects import Effects
 from mpidl.nn.torch.tracking.factory import named_tensors

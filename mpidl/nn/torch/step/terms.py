@@ -1,10 +1,12 @@
-"""Parses what a custom step returns: the loss and further named terms."""
+"""Moves the batches of a custom step to a device, and parses the terms that the step returns."""
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import math
 import numbers
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -12,9 +14,47 @@ import numpy as np
 import torch
 
 from mpidl.errors import ConfigError, NumericsError
-from mpidl.nn.torch.step.batches import map_leaves
 from mpidl.nn.torch.step.reductions import count_targets
 from mpidl.step import DatasetTerm
+
+
+def move_batch(batch: Any, device: str, *, clone: bool = False) -> Any:
+    """Return a batch with its tensors on a device, in new containers.
+
+    Args:
+        batch: Tensors in mappings, lists, tuples and dataclasses; other objects are moved by their
+            method `to`, if they have one.
+        clone: Share no memory with `batch`, which will be used again.
+    """
+
+    def move(value: Any) -> Any:
+        if isinstance(value, torch.Tensor):
+            return value.to(device, copy=clone)
+        value = copy.deepcopy(value) if clone else value
+        is_movable = device != "cpu" and callable(getattr(value, "to", None))
+        return value.to(device) if is_movable else value
+
+    return map_leaves(move, batch)
+
+
+def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply a function to the leaves of nested containers, and keep the types of the containers."""
+    if isinstance(value, MutableMapping):
+        mapping = copy.copy(value)
+        for key, item in value.items():
+            mapping[key] = map_leaves(function, item)
+        return mapping
+    if type(value) in (list, tuple):
+        return type(value)(map_leaves(function, item) for item in value)
+    if isinstance(value, tuple) and hasattr(value, "_make"):
+        return value._make(map_leaves(function, item) for item in value)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        record = copy.copy(value)
+        for field in dataclasses.fields(value):
+            object.__setattr__(record, field.name, map_leaves(function, getattr(value, field.name)))
+        return record
+    return function(value)
+
 
 LOSS = "loss"
 # Keys that records of metrics.jsonl and of checkpoints use themselves

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import io
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
 import torch
 
-from mpidl.errors import CheckpointError
+from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import codec, generators
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.nn.torch.tracking.walk import EXTRA_STATE, Entry, Path, Walk, display_name, is_mutable
+from mpidl.own.python_state import Export
 
 
 class EntryRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -230,3 +231,41 @@ def _overwrite(target: Any, value: Any) -> bool:
     else:
         return False
     return True
+
+
+class SavedState(msgspec.Struct, frozen=True):
+    """What turns a newly constructed module into the trained one, besides the flat buffers.
+
+    Attributes:
+        seed: Seed of the global generators while the module is constructed.
+    """
+
+    seed: int = 0
+    changes: tuple[Change, ...] = ()
+
+
+def export_state(attributes: Attributes, changes: Sequence[Change], seed: int = 0) -> Export:
+    """Encode the changes that can be restored, and name the others."""
+    kept = tuple(change for change in changes if attributes.is_restorable(change))
+    lost = [change for change in changes if not attributes.is_restorable(change)]
+    return Export(
+        data=msgspec.msgpack.encode(SavedState(seed, kept)) if seed or kept else b"",
+        values={display_name(change.path): msgspec.msgpack.encode(change) for change in kept},
+        lost=(*attributes.untracked(), *(display_name(change.path) for change in lost)),
+    )
+
+
+def decode_state(data: bytes, where: str) -> SavedState:
+    """Parse `Export.data`. No bytes, as in checkpoints of earlier releases, mean no changes.
+
+    Raises:
+        CheckpointError: The bytes are malformed.
+    """
+    try:
+        return msgspec.msgpack.decode(data, type=SavedState) if data else SavedState()
+    except UNDECODABLE as error:
+        raise CheckpointError(
+            f"cannot read the saved attributes: {error}",
+            where=where,
+            remedy="use an earlier checkpoint",
+        ) from error

@@ -13,7 +13,7 @@ from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.cli.main import main  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import ConfigError  # noqa: E402
-from mpidl.nn.torch.optimizers.forms import read_optimizers  # noqa: E402
+from mpidl.nn.torch.optim import read_optimizers  # noqa: E402
 from mpidl.optim import LossScaler  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization import models  # noqa: E402

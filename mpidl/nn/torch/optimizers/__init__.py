@@ -1,1 +1,0 @@
-"""The optimizers and schedulers that a module returns from `configure_optimizers`."""
