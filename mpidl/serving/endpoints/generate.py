@@ -20,12 +20,7 @@ from mpidl.errors import ConfigError
 from mpidl.generation import Sampling
 from mpidl.generation.text import Coder, Stream
 from mpidl.serving.models.repository import Version
-from mpidl.serving.protocol.errors import (
-    InvalidRequest,
-    ServingError,
-    Unavailable,
-    parsing_json,
-)
+from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable, parsing_json
 from mpidl.serving.protocol.messages import TextStart
 from mpidl.serving.server import Server, counted
 

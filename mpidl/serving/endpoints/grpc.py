@@ -13,12 +13,7 @@ from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
 from mpidl.serving.endpoints.json_body import check_input_count, check_parameters, whole_number
 from mpidl.serving.models.describe import schema_as_strings
-from mpidl.serving.protocol.errors import (
-    InvalidRequest,
-    ServingError,
-    Unavailable,
-    invalid_input,
-)
+from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable, invalid_input
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, encode_raw
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
