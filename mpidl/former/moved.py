@@ -301,6 +301,7 @@ mpidl.security.section mpidl.storage.settings
 mpidl.serving.access.limits mpidl.serving.access.rules
 mpidl.serving.access.login mpidl.serving.access.tls
 mpidl.serving.access.server_tls mpidl.serving.access.secured
+mpidl.serving.endpoints.http_answer mpidl.serving.endpoints.http_access
 mpidl.serving.endpoints.intake mpidl.serving.endpoints.grpc
 mpidl.serving.endpoints.text_body mpidl.serving.endpoints.generate
 mpidl.serving.endpoints.write mpidl.serving.endpoints.generate

@@ -9,8 +9,11 @@ package, `cli` and `serving` import `mpidl.security`.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from mpidl.storage.access import Access
 from mpidl.storage.contents import (
+    PLAINTEXT,
+    Protection,
+    SealFor,
+    choose_protection,
     open_output,
     temporary_file,
     write_output,
@@ -18,8 +21,7 @@ from mpidl.storage.contents import (
     write_stream,
 )
 from mpidl.storage.journal import Journal
-from mpidl.storage.operation import Operation, current_operation
-from mpidl.storage.protection import PLAINTEXT, Protection, SealFor, choose_protection
+from mpidl.storage.operation import Access, Operation, current_operation
 from mpidl.storage.reading import (
     content_sha256,
     content_size,

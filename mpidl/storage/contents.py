@@ -5,17 +5,132 @@ from __future__ import annotations
 import io
 import os
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from mpidl.comm.context import Context
+from mpidl.errors import SecurityError
 from mpidl.files import write_atomically, write_file
-from mpidl.storage.operation import current_operation
-from mpidl.storage.protection import SealFor, choose_protection
+from mpidl.storage.operation import Operation, current_operation
+from mpidl.storage.sealed import EncryptedInput, Recipient
+from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
-    from mpidl.security.sealing.keys import SealingKey
+    from mpidl.security.sealing.keys import SealingKey, Skip
+
+REMEDY = (
+    "name recipients (--seal-for, or security.seal_for in a run), or ask for unencrypted results "
+    "(--plaintext, or security.plaintext)"
+)
+
+
+@dataclass(frozen=True)
+class Protection:
+    """The recipients of a result; false if it is written as plaintext."""
+
+    recipients: tuple[Recipient, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.recipients)
+
+    def create_key(self) -> SealingKey | None:
+        """Return a new key for the recipients, or None if there are none."""
+        if not self.recipients:
+            return None
+        from mpidl.security.sealing.keys import SealingKey
+
+        return SealingKey.make(self.recipients)
+
+
+PLAINTEXT = Protection()
+SealFor = Sequence[str] | Protection  # names of recipients, or the result of `choose_protection`
+
+
+def choose_protection(
+    seal_for: SealFor = (), context: Context | None = None, *, stored: bool = False
+) -> Protection:
+    """Return the recipients of a result of the current operation. Collective with a context.
+
+    They are the recipients that the caller or the operation names; otherwise those that all
+    encrypted inputs have in common. The site's recipients are added if an input was encrypted.
+    Expired and revoked recipients are skipped with a note.
+
+    Args:
+        seal_for: Recipients that the user has named. A `Protection` is returned as it is.
+        context: The ranks, whose inputs all count.
+        stored: The result is a checkpoint or a run's samples, which the site's recipients always
+            get.
+
+    Raises:
+        SecurityError: The result must be encrypted, but no valid recipient is left.
+    """
+    if isinstance(seal_for, Protection):
+        return seal_for
+    operation = current_operation()
+    inputs = operation.encrypted_inputs
+    if context is None:
+        return _choose(operation, seal_for, inputs, stored)
+    if context.size > 1:
+        per_rank = context.allgather_object(inputs, list[EncryptedInput])
+        inputs = list({file.recipients: file for files in per_rank for file in files}.values())
+    choose = partial(_choose, operation, seal_for, inputs, stored)
+    protection: Protection = context.on_root(choose, "choosing the recipients", Protection)
+    return protection
+
+
+def _choose(
+    operation: Operation, seal_for: Sequence[str], inputs: Sequence[EncryptedInput], stored: bool
+) -> Protection:
+    names = tuple(seal_for) or operation.seal_for
+    if inputs and operation.plaintext and not names:
+        operation.access.require("export")
+        inputs = ()
+    site_names = site_security().seal_for if stored or inputs else ()
+    if not (names or inputs or site_names):
+        return PLAINTEXT
+    from mpidl.security.sealing.keys import resolve_names
+
+    skipped: dict[str, str] = {}
+    recipients = resolve_names([*names, *site_names], skipped.__setitem__)
+    inherits = inputs and set(names) <= set(site_names)  # a run's settings include the site's
+    if inherits:
+        recipients = _common_recipients(inputs, skipped.__setitem__) + recipients
+    unique = tuple({recipient.key: recipient for recipient in recipients}.values())
+    if not unique:
+        raise _no_recipient(inputs, skipped)
+    for name, reason in skipped.items():
+        operation.note(f"results are not encrypted for {name}: {reason}")
+    if inherits and not names:
+        listed = ", ".join(recipient.name for recipient in unique)
+        operation.note(f"an input is encrypted, so results are encrypted too, for {listed}")
+    return Protection(unique)
+
+
+def _common_recipients(inputs: Sequence[EncryptedInput], skip: Skip) -> list[Recipient]:
+    """Return the valid recipients who can open every input."""
+    from mpidl.security.sealing.keys import revalidate
+
+    first, *others = (revalidate(file.recipients, skip) for file in inputs)
+    keys = [{recipient.key for recipient in recipients} for recipients in others]
+    return [recipient for recipient in first if all(recipient.key in group for group in keys)]
+
+
+def _no_recipient(inputs: Sequence[EncryptedInput], skipped: dict[str, str]) -> SecurityError:
+    reasons = [f"{name}: {reason}" for name, reason in skipped.items()]
+    if not reasons:
+        reasons = [
+            f"{file.path} is encrypted for {', '.join(item.name for item in file.recipients)}"
+            for file in inputs
+        ]
+    return SecurityError(
+        f"the results must be encrypted, but no valid recipient is left ({'; '.join(reasons[:4])})",
+        setting="security.seal_for",
+        remedy=REMEDY,
+    )
 
 
 def write_stream(

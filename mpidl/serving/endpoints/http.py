@@ -18,8 +18,17 @@ from mpidl.serving.endpoints.generate import (
     parse_text,
     write,
 )
-from mpidl.serving.endpoints.http_access import admit, check_host, check_origin, get_header
-from mpidl.serving.endpoints.http_answer import HEADER_LENGTH, JSON, Answer, AnswerSender, Send
+from mpidl.serving.endpoints.http_access import (
+    HEADER_LENGTH,
+    JSON,
+    Answer,
+    AnswerSender,
+    Send,
+    admit,
+    check_host,
+    check_origin,
+    get_header,
+)
 from mpidl.serving.endpoints.json_body import check_json, format_response, parse_infer
 from mpidl.serving.endpoints.metrics import format_metrics
 from mpidl.serving.models.repository import Version

@@ -12,8 +12,13 @@ from typing import Any, TypeVar
 import pytest
 import uvicorn
 
-from mpidl.serving.endpoints.http_access import make_protocol
-from mpidl.serving.endpoints.http_answer import CONNECTION, PIECE, Answer, AnswerSender
+from mpidl.serving.endpoints.http_access import (
+    CONNECTION,
+    PIECE,
+    Answer,
+    AnswerSender,
+    make_protocol,
+)
 
 T = TypeVar("T")
 
