@@ -74,6 +74,7 @@ def test_each_optional_package_is_an_extra_and_no_dependency() -> None:
         "PIL": "pillow",
         "google": "protobuf",
         "grpc": "grpcio",
+        "jwt": "pyjwt",
         "dp_accounting": "dp-accounting",
         "huggingface_hub": "huggingface-hub",
         "python_calamine": "python-calamine",

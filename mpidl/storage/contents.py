@@ -1,4 +1,4 @@
-"""Writes results, encrypted if required, without ever putting their plaintext on disk."""
+"""Chooses the recipients of a result and writes it, never putting protected plaintext on disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The unit of work whose inputs decide how its results are protected."""
+"""Operations, whose inputs decide how results are protected, and the checks before reading."""
 
 from __future__ import annotations
 

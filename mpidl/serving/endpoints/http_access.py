@@ -1,4 +1,4 @@
-"""REST authentication, protection against cross-site requests, and connection handling."""
+"""HTTP connections: authentication, cross-site request protection, timeouts and backpressure."""
 
 from __future__ import annotations
 
