@@ -1,1 +1,1 @@
-"""The order in which samples are drawn, and the loader that reads ahead in it."""
+"""Samplers, which define the order of samples, and the prefetching data loader."""

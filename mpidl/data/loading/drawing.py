@@ -1,10 +1,11 @@
-"""The samples that lanes draw in an epoch: a function of (seed, epoch, lane, step), without state.
+"""Computes the samples of each lane as a stateless function of (seed, epoch, lane, step).
 
-Lane l owns the slots [l E / B, (l + 1) E / B) of the E slots of an epoch, and with them the
-occurrences a..b of each stratum (`Strata.before`). They draw from the part [a n / C, b n / C) of
-the n samples of the stratum: a lane has its own part, so a rank reads its own shards. Occurrences
-go through the part pass after pass, on from one epoch to the next: every sample of a part is drawn
-once before any is drawn again. What a window of steps draws is then shuffled in each lane.
+An epoch has E slots. A stratum (a dataset or a class) with n samples fills C of them, and its
+occurrences 0..C-1 are spread evenly over the slots. With global batch size B, lane l owns the slots
+[l E / B, (l + 1) E / B) and thus the occurrences a..b of each stratum. These draw from the part [a
+n / C, b n / C) of the stratum, so that each rank reads only its own shards. A lane cycles through
+its part across epochs: every sample is drawn once before any is repeated. The draws of each window
+of steps are then shuffled within the lane.
 """
 
 from __future__ import annotations
@@ -23,18 +24,18 @@ if TYPE_CHECKING:
     from mpidl.data.loading.sampler import LaneSampler
 
 Indices = NDArray[np.int64]
-_GRID = 1 << 30  # places are compared on a grid: integers, equal on every machine
+_GRID = 1 << 30  # positions in an epoch are integers on this grid, so all machines agree
 
 
 @dataclass(frozen=True)
 class Strata:
-    """Disjoint sets of samples and how often an epoch draws from each.
+    """Disjoint sets of samples, and how often an epoch draws from each set.
 
     Attributes:
-        draws: (strata,) times that an epoch draws from each stratum; the sum is its samples.
-        sizes: (strata,) samples in each, at least 1 where it is drawn from.
-        members: The samples of all strata, one stratum after another, each ascending; None: the
-            numbers 0, 1, 2, ... Of any whole type: ranks of a node may share them.
+        draws: Number of draws per epoch from each stratum.
+        sizes: Number of samples in each stratum; at least 1 if it has draws.
+        members: Sample indices, grouped by stratum and ascending within each; None for 0, 1, 2, ...
+            May have any integer dtype and be in shared memory.
     """
 
     draws: Indices
@@ -43,78 +44,78 @@ class Strata:
 
     @cached_property
     def starts(self) -> Indices:
-        """(strata,) where each begins among the members."""
+        """Return the offset of each stratum in `members`."""
         return np.asarray(np.cumsum(self.sizes) - self.sizes)
 
     @cached_property
     def epoch_samples(self) -> int:
-        """Samples in an epoch."""
         return int(self.draws.sum())
 
     @property
     def is_plain(self) -> bool:
-        """Whether an epoch has the samples 0, 1, 2, ... once each."""
+        """Return whether an epoch draws each sample exactly once, from a single stratum."""
         return self.members is None and len(self.sizes) == 1 and self.draws[0] == self.sizes[0]
 
     def before(self, slots: Indices) -> Indices:
-        """(n, strata): occurrences of each stratum in the first slots[i] slots of an epoch.
+        """Return, for each i, the occurrences of each stratum in the first slots[i] slots.
 
-        Each row adds up to slots[i], and none falls with slots[i].
+        The result has shape (n, strata). Row i sums to slots[i], and each column is non-decreasing
+        in slots[i].
         """
         if len(self.draws) == 1:
             return np.asarray(slots[:, None])
         low, high = np.full(len(slots), -1), np.full(len(slots), _GRID)
-        while (high - low > 1).any():  # the first place at which there are enough occurrences
+        while (high - low > 1).any():  # bisect for the first position with enough occurrences
             middle = (low + high) // 2
             enough = self._placed(middle).sum(axis=1) >= slots
             high, low = np.where(enough, middle, high), np.where(enough, low, middle)
         certain, tied = self._placed(high - 1), self._placed(high)
-        tied -= certain  # stand at the same place: taken in the order of the strata
+        tied -= certain  # occurrences at the same position are taken in stratum order
         rest = (slots - certain.sum(axis=1))[:, None]
         earlier = np.cumsum(tied, axis=1) - tied
         return np.asarray(certain + np.clip(rest - earlier, 0, tied))
 
     def slots(self, start: int, stop: int) -> tuple[Indices, Indices]:
-        """Stratum and occurrence that each of the slots [start, stop) takes, (stop - start,)."""
+        """Return the stratum and the occurrence number of each slot in [start, stop)."""
         first, last = self.before(np.array([start, stop]))
         counts = last - first
         stratum = np.repeat(np.arange(len(counts)), counts)
         number = np.arange(len(stratum)) + np.repeat(first - (np.cumsum(counts) - counts), counts)
         place = _GRID * (2 * number + 1) // (2 * self.draws[stratum])
-        order = np.argsort(place, kind="stable")  # at the same place in the order of the strata
+        order = np.argsort(place, kind="stable")  # ties keep the stratum order
         return stratum[order], number[order]
 
     def _placed(self, place: Indices) -> Indices:
-        """(n, strata): occurrences up to a place of the grid, inclusive."""
+        """Return the occurrences (n, strata) at or before each grid position."""
         wide = 2 * self.draws[None, :]
-        found = ((place[:, None] + 1) * wide + _GRID - 1) // (2 * _GRID)
-        return np.asarray(np.clip(found, 0, self.draws[None, :]))
+        counts = ((place[:, None] + 1) * wide + _GRID - 1) // (2 * _GRID)
+        return np.asarray(np.clip(counts, 0, self.draws[None, :]))
 
 
 def single_stratum(samples: int) -> Strata:
-    """All samples of a data set once."""
+    """Return the strata that draw each of `samples` samples once."""
     return Strata(np.array([samples]), np.array([samples]))
 
 
 def apportion(total: int, weights: Sequence[float] | NDArray[np.float64]) -> Indices:
-    """Divide `total` draws by weight: largest remainders, so each share is exact to one draw."""
+    """Split `total` draws in proportion to `weights`, by the largest remainder method."""
     exact = np.asarray(weights, np.float64)
     exact = total * (exact / exact.sum())
-    found = np.floor(exact).astype(np.int64)
-    order = np.argsort(-(exact - found), kind="stable")
-    found[order[: total - int(found.sum())]] += 1
-    return np.asarray(found)
+    counts = np.floor(exact).astype(np.int64)
+    order = np.argsort(-(exact - counts), kind="stable")
+    counts[order[: total - int(counts.sum())]] += 1
+    return np.asarray(counts)
 
 
 @dataclass(frozen=True)
 class LaneDraws:
-    """What lanes draw: an entry for each lane and stratum of which it draws some, in this order.
+    """One entry for each (lane, stratum) pair with at least one draw, sorted by lane and stratum.
 
     Attributes:
-        lane: Place of the lane among those that were asked for.
-        stratum: Its number.
-        first: The first occurrence of the stratum in an epoch that the lane takes.
-        count: Occurrences, one behind the other.
+        lane: Position of the lane among the requested lanes.
+        stratum: Index of the stratum.
+        first: First occurrence of the stratum in the epoch that the lane takes.
+        count: Number of consecutive occurrences that the lane takes.
     """
 
     lane: Indices
@@ -124,12 +125,10 @@ class LaneDraws:
 
 
 class SlotAllocation:
-    """Deals the slots of an epoch out to the strata.
+    """Assigns the slots [start, stop) of an epoch to strata, for `lanes` lanes.
 
-    Args:
-        start: The first slot that will be asked for.
-        stop: Behind the last one.
-        lanes: How many will ask.
+    If a (lanes, strata) table would be larger than the number of slots, the slots are listed
+    instead.
     """
 
     def __init__(self, strata: Strata, start: int, stop: int, lanes: int) -> None:
@@ -139,7 +138,7 @@ class SlotAllocation:
         self._listed = strata.slots(start, stop) if wide else None
 
     def between(self, low: Indices, high: Indices) -> LaneDraws:
-        """What lanes draw in the slots from low to high, (lanes,) each."""
+        """Return the draws of each lane i in the slots [low[i], high[i])."""
         if self._listed is None:
             before = self.strata.before(low)
             counts = self.strata.before(high) - before
@@ -158,32 +157,28 @@ class SlotAllocation:
         return LaneDraws(lane[begins], strata[begins], numbers[order[begins]], count)
 
 
-_WINDOWS, _BLOCKS = 1, 2  # what a permutation is of
+_WINDOWS, _BLOCKS = 1, 2  # hashed into the shuffle keys to keep the two shuffles independent
 
 
 class DrawnLanes(Protocol):
-    """What a sampler asks of its `draw`; see `Drawing`."""
+    """The result of `LaneSampler.draw_lanes`; implemented by `Drawing`."""
 
     @property
     def is_whole(self) -> bool:
-        """Nothing is mixed."""
+        """Return whether each lane simply draws its own sample range once."""
 
     def owned(self) -> Indices:
-        """All samples that these lanes draw in any epoch, ascending."""
+        """Return all samples that these lanes draw in any epoch, in ascending order."""
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
-        """The samples of the steps [low, high)."""
+        """Return the samples of the steps [low, high); see `Drawing.window`."""
 
 
 class Drawing:
-    """What some lanes draw in one epoch.
-
-    Args:
-        epoch: Number of the epoch, from 0.
-        lanes: (n,) numbers of the lanes, consecutive.
+    """The samples that consecutive `lanes` draw in one epoch.
 
     Attributes:
-        is_whole: Nothing is mixed and all steps are one window.
+        is_whole: Whether each sample is drawn once and the whole epoch is one window.
     """
 
     def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
@@ -198,25 +193,27 @@ class Drawing:
             return
         start, stop = int(borders[0]), int(borders[-1])
         self._dealing = SlotAllocation(strata, start, stop, len(lanes))
-        own = self._own = self._dealing.between(self._slots, self._stops)  # as all arrays below
-        draws, sizes = strata.draws[own.stratum], strata.sizes[own.stratum]
-        low = own.first * sizes // draws
-        high = np.maximum(-(-(own.first + own.count) * sizes // draws), low + 1)
+        entries = self._draws = self._dealing.between(
+            self._slots, self._stops
+        )  # indexes the arrays below
+        draws, sizes = strata.draws[entries.stratum], strata.sizes[entries.stratum]
+        low = entries.first * sizes // draws
+        high = np.maximum(-(-(entries.first + entries.count) * sizes // draws), low + 1)
         self._high = np.minimum(high, sizes)
         self._low = np.minimum(low, self._high - 1)
         self._size = self._high - self._low
         self._prepare_blocks()
 
     def _prepare_blocks(self) -> None:
-        """The order in which each pass of this epoch goes through the blocks of a part."""
+        """Shuffle the blocks of each part, once for each cycle through the part in this epoch."""
         window, steps = self.order.window, -(-self.order.samples // self.order.global_batch)
-        own, drawn = self._own, self._own.count
-        share = self.strata.draws[own.stratum] * min(window or 1, steps) // self.order.samples
+        entries, drawn = self._draws, self._draws.count
+        share = self.strata.draws[entries.stratum] * min(window or 1, steps) // self.order.samples
         self._block = np.minimum(np.maximum(share if window else 1, 1), self._size)
         self._from = self.epoch * drawn
         self._pass = self._from // self._size  # the first of this epoch
         last = (self._from + drawn - 1) // self._size
-        # Where an epoch draws a part once and shuffles it as a whole, this order does not matter
+        # The block order does not matter if an epoch draws a part once and shuffles it as a whole
         whole = (self._size == drawn) & (window is None)
         self._blocks = np.where(whole | (not self.order.shuffle), 0, self._size // self._block)
         passes = last - self._pass + 1
@@ -226,26 +223,16 @@ class Drawing:
         self._table_start = np.cumsum(passes * self._blocks) - passes * self._blocks
         owner = np.repeat(np.arange(passes.size), passes)
         number = np.arange(len(owner)) - np.repeat(np.cumsum(passes) - passes, passes)
-        self._shuffle(
-            self._table,
-            starts,
-            self.lanes[own.lane[owner]],
-            own.stratum[owner],
-            self._pass[owner] + number,
-        )
-
-    def _shuffle(
-        self, x: Indices, starts: Indices, lanes: Indices, stratum: Indices, number: Indices
-    ) -> None:
-        keys = native.keys(self.order.seed, _BLOCKS, number, lanes, stratum)
-        native.shuffle_rows(x, starts, keys)
+        lanes, strata = self.lanes[entries.lane[owner]], entries.stratum[owner]
+        keys = native.keys(self.order.seed, _BLOCKS, self._pass[owner] + number, lanes, strata)
+        native.shuffle_rows(self._table, starts, keys)
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
-        """The samples of the steps [low, high).
+        """Return the samples of the steps [low, high).
 
         Returns:
-            samples, starts, order: lane r draws samples[order[starts[r] : starts[r + 1]]], in the
-            order of steps. Where nothing is mixed the samples mostly ascend.
+            (samples, starts, order). Lane r draws samples[order[starts[r] : starts[r + 1]]], in
+            step order. With a single stratum, `samples` is mostly ascending.
         """
         if self.is_whole:
             samples = np.arange(self._slots[0], self._stops[-1])
@@ -253,16 +240,16 @@ class Drawing:
         starts, stops = (np.minimum(self._slots + step, self._stops) for step in (low, high))
         now, width = self._dealing.between(starts, stops), len(self.strata.draws)
         places = np.searchsorted(
-            self._own.lane * width + self._own.stratum, now.lane * width + now.stratum
+            self._draws.lane * width + self._draws.stratum, now.lane * width + now.stratum
         )
         owner = np.repeat(places, now.count)
-        first = self._from[places] + now.first - self._own.first[places]
+        first = self._from[places] + now.first - self._draws.first[places]
         position = np.repeat(first - (np.cumsum(now.count) - now.count), now.count)
         position += np.arange(len(owner))
         return self._samples(owner, position), *self._shuffled(stops - starts, low)
 
     def _shuffled(self, lengths: Indices, low: int) -> tuple[Indices, Indices]:
-        """Where lanes of these lengths start, and a permutation of each: starts, order."""
+        """Return the offsets of lanes with these lengths, and a permutation within each lane."""
         starts = np.r_[0, np.cumsum(lengths)]
         order = np.arange(starts[-1])
         if self.order.shuffle:
@@ -271,7 +258,7 @@ class Drawing:
         return starts, order
 
     def _samples(self, owner: Indices, position: Indices) -> Indices:
-        """The samples at positions of parts, counted over all epochs; owner: lane and stratum."""
+        """Return the samples at `position` (counted over all epochs) in the parts `owner`."""
         size, block, blocks = self._size[owner], self._block[owner], self._blocks[owner]
         number, place = np.divmod(position, size)
         number -= self._pass[owner]
@@ -279,23 +266,22 @@ class Drawing:
         moved = which < blocks  # a shorter block stays last
         at = (self._table_start[owner] + number * blocks + which)[moved]
         which[moved] = self._table[at]
-        found = self._low[owner] + which * block + inside
-        found += self.strata.starts[self._own.stratum[owner]]
+        indices = self._low[owner] + which * block + inside
+        indices += self.strata.starts[self._draws.stratum[owner]]
         members = self.strata.members
-        return np.ascontiguousarray(found if members is None else members[found], np.int64)
+        return np.ascontiguousarray(indices if members is None else members[indices], np.int64)
 
     def owned(self) -> Indices:
-        """All samples that these lanes draw in any epoch, ascending."""
         if self.is_whole:
             return np.arange(self._slots[0], self._stops[-1])
-        low = self._low + self.strata.starts[self._own.stratum]
+        low = self._low + self.strata.starts[self._draws.stratum]
         shift = low - (np.cumsum(self._size) - self._size)
-        found = np.arange(self._size.sum()) + np.repeat(shift, self._size)
+        indices = np.arange(self._size.sum()) + np.repeat(shift, self._size)
         members = self.strata.members
-        return ascending(found if members is None else members[found].astype(np.int64))
+        return ascending(indices if members is None else members[indices].astype(np.int64))
 
 
 def ascending(numbers: Indices) -> Indices:
-    """The different ones among `numbers`; np.unique hashes, which takes 3 times as long."""
-    found = np.sort(numbers)
-    return found[np.diff(found, prepend=-1) > 0]
+    """Return the sorted unique values. Three times faster than np.unique, which hashes."""
+    ordered = np.sort(numbers)
+    return ordered[np.diff(ordered, prepend=-1) > 0]

@@ -1,6 +1,6 @@
-"""The order of samples that 0.1.0 drew: runs that it has begun keep it to their end.
+"""The sample order of mpidl 0.1.0, which runs started by that release keep until they end.
 
-In the middle of an epoch some samples would else come twice, and others not at all.
+Switching order in mid-epoch would repeat some samples and skip others.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from mpidl.data.loading.sampler import Indices, LaneSampler
 
 @dataclass(frozen=True)
 class FormerSampler(LaneSampler):
-    """A sampler whose lanes are shuffled by the generators of NumPy."""
+    """A sampler that shuffles lanes with NumPy generators."""
 
     @classmethod
     def like(cls, sampler: LaneSampler, sample_bytes: int, window_bytes: int) -> FormerSampler:
-        """A sampler for the same data and ranks.
+        """Return the legacy sampler for the same data and ranks as `sampler`.
 
         Args:
-            sampler: The present sampler; it draws each sample once an epoch.
-            sample_bytes: Bytes of one sample over all fields.
-            window_bytes: `data.window_bytes`, which was for one window: there are three in memory.
+            sampler: A sampler that draws each sample once per epoch.
+            sample_bytes: Size of one sample over all fields.
+            window_bytes: `data.window_bytes`, which 0.1.0 applied to each window separately.
         """
         known = {field.name: getattr(sampler, field.name) for field in fields(sampler)}
         if sampler.window is not None:
@@ -31,12 +31,11 @@ class FormerSampler(LaneSampler):
         return cls(**known)
 
     def draw_lanes(self, epoch: int, lanes: Indices) -> _Drawn:
-        """What some lanes draw in one epoch."""
         return _Drawn(self, epoch, lanes)
 
 
 class _Drawn:
-    """See `mpidl.data.loading.drawing.Drawing`."""
+    """The `DrawnLanes` of a `FormerSampler`."""
 
     is_whole = True  # nothing is mixed, and what a window reads follows from its samples
 
@@ -44,18 +43,16 @@ class _Drawn:
         self._lanes = [_shuffle(order, epoch, lane) for lane in lanes.tolist()]
 
     def owned(self) -> Indices:
-        """All samples that these lanes draw in any epoch, ascending."""
         return np.sort(np.concatenate(self._lanes))
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
-        """The samples of the steps [low, high), lane after lane."""
         parts = [lane[low:high] for lane in self._lanes]
         samples = np.concatenate(parts)
         return samples, np.r_[0, np.cumsum([len(part) for part in parts])], np.arange(len(samples))
 
 
 def _shuffle(order: FormerSampler, epoch: int, lane: int) -> Indices:
-    """The samples of a lane in the order of an epoch."""
+    """Return the samples of a lane in the order of an epoch."""
     start, stop = order.lane(lane)
     length, window = stop - start, order.window
     if not order.shuffle:

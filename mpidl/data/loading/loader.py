@@ -1,4 +1,4 @@
-"""Batches for training: threads read windows ahead, in the order of their batches."""
+"""The training data loader: background threads prefetch windows of samples in batch order."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from mpidl.errors import DataError
 from mpidl.former import with_former_names
 from mpidl.log import logger
 
-AHEAD = WINDOWS_HELD - 1  # windows that are read before they are needed
+AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
 
 
 @with_former_names
@@ -37,15 +37,15 @@ class Batch:
     """This rank's part of a global batch.
 
     Attributes:
-        arrays: Field -> (n, *shape) or `Ragged`; n may be 0. Read-only, and valid until the next
-            batch.
-        epoch: Number of the epoch, from 0.
-        step: Number of the step in the epoch, from 0.
-        count: n, samples on this rank.
-        global_count: Samples on all ranks.
-        pieces: Ranges of samples of which the arrays are rows.
-        rows: (n,) which of the rows of these ranges, one range after another.
-        partner: The partners of these samples, where the sampler pairs them.
+        arrays: For each field, an array of shape (n, *shape) or a `Ragged`; n may be 0. Read-only,
+            and valid only until the next batch.
+        epoch: Zero-based epoch.
+        step: Zero-based step within the epoch.
+        count: Number of samples n on this rank.
+        global_count: Number of samples over all ranks.
+        pieces: The (start, stop) sample ranges of the window that the batch comes from.
+        rows: Row of each sample within the concatenation of `pieces`.
+        partner: The samples to mix with (mixup, CutMix), if the sampler pairs samples.
     """
 
     arrays: Arrays
@@ -59,17 +59,17 @@ class Batch:
 
     @property
     def samples(self) -> NDArray[np.int64]:
-        """(n,) numbers of the samples in the data set."""
+        """Return the dataset index of each sample."""
         return sample_numbers(self.pieces, self.rows)
 
 
 @dataclass(frozen=True)
-class _Held:
+class _LoadedWindow:
     """A window in memory.
 
     Attributes:
-        place: Row of the concatenated pieces -> row of the arrays; None: the same.
-        in_order: Whether the arrays are its batches one after another.
+        place: Row in `arrays` of each row of the concatenated pieces; None for the identity.
+        in_order: Whether `arrays` contains the batches consecutively.
     """
 
     window: EpochWindow
@@ -78,26 +78,36 @@ class _Held:
     in_order: bool
 
 
-_Loaded = Future[_Held | None]
+_Pending = Future[_LoadedWindow | None]
 
 
 class Loader:
-    """Iterates over epochs of a data set in the order of a sampler.
+    """Iterates over the batches of a dataset in a sampler's order, with prefetching.
 
-    Where this rank's part fits into one window it is read once and kept for all epochs. Otherwise
-    threads read the next `AHEAD` windows while the current one is used, into memory of windows
-    before; the calling thread reads where reading needs MPI and the MPI library does not allow
-    threads, or reads collectively. Samples are read straight into the order of the batches, which
-    are slices of the window; only later epochs over kept data, and windows in which samples are
-    repeated, gather copies.
+    If this rank's data fit into one window, they are read once and cached for all epochs. Otherwise
+    background threads read the next two windows into recycled memory while the current one is used.
+    The calling thread reads instead if reads are collective, or if they use an MPI library without
+    thread support. Samples are read directly into batch order, so batches are slices of the window.
+    Only later epochs over cached data, and windows with repeated samples, need a copy.
 
     One thread iterates and owns the batch buffers. The prefetch threads take windows from the
     sampler under a lock and read without it. A window's memory has one owner at a time: a prefetch
     thread, then (through a future) the iterating thread, then the list of spare memory.
 
     Args:
-        context: The ranks, where the reader uses MPI.
-        keep: Whether data that fit into one window stay in memory.
+        reader: The open dataset.
+        sampler: Defines the order of the samples and this rank's part of each batch.
+        context: The MPI context; needed for prefetching if the reader uses MPI.
+        keep: Cache the data in memory if they fit into one window.
+
+    Example:
+        >>> SHARDS
+        >>> with Reader("shards") as reader:
+        ...     loader = Loader(reader, LaneSampler(len(reader), global_batch=4))
+        ...     shapes = [batch.arrays["x"].shape for batch in loader.epoch(0)]
+        ...     loader.close()
+        >>> shapes
+        [(4, 2), (4, 2), (2, 2)]
     """
 
     def __init__(
@@ -110,7 +120,7 @@ class Loader:
     ) -> None:
         self.reader = reader
         self.sampler = sampler
-        self._kept: _Held | None = None
+        self._kept: _LoadedWindow | None = None
         # While this rank waits for data, nothing else needs its cores: they read
         self._threads = context.threads if context else len(os.sched_getaffinity(0))
         self._waits = True
@@ -136,62 +146,58 @@ class Loader:
 
     @property
     def steps(self) -> int:
-        """Steps in an epoch."""
+        """Return the number of steps per epoch."""
         return self.sampler.steps
 
     def epoch(self, epoch: int, first_step: int = 0) -> Iterator[Batch]:
-        """The batches of an epoch.
-
-        Args:
-            first_step: Where a resumed job continues.
+        """Yield the batches of an epoch, starting at `first_step`.
 
         Raises:
-            DataError: A file cannot be read, has changed, or holds values that cannot be trained
-                on.
+            DataError: A file is unreadable, has changed, or contains invalid values.
         """
         self._check_files()
         windows = self.sampler.windows(epoch, first_step)
-        waiting: deque[_Loaded] = deque()
+        waiting: deque[_Pending] = deque()
         self._waits = True
         ahead = deque(self._fetch(windows, waiting) for _ in range(AHEAD if self._pool else 1))
         try:
-            while (held := self._next(ahead)) is not None:
-                window, first = held.window, 0
+            while (loaded := self._next(ahead)) is not None:
+                window, first = loaded.window, 0
                 if self._pool:
                     ahead.append(self._fetch(windows, waiting))
                 for step, rows in enumerate(window.rows, window.first_step):
-                    yield self._batch(held, epoch, step, first)
+                    yield self._batch(loaded, epoch, step, first)
                     first += len(rows)
-                self._spare.append(held.arrays)
+                self._spare.append(loaded.arrays)
                 if not self._pool:
                     ahead.append(self._fetch(windows, waiting))
         finally:
-            self._give_back(ahead)
+            self._recycle(ahead)
 
-    def _batch(self, held: _Held, epoch: int, step: int, first: int) -> Batch:
-        """A batch, before which its window has `first` samples of other batches."""
-        window, count = held.window, self.sampler.count(step)
+    def _batch(self, loaded: _LoadedWindow, epoch: int, step: int, first: int) -> Batch:
+        """Return the batch of `step`, which starts at sample `first` of its window."""
+        window, count = loaded.window, self.sampler.count(step)
         index = step - window.first_step
         partner = None
         if window.partners:
             rows = window.partners[index]
-            arrays = self._gather(held, rows, self._partners)
+            arrays = self._gather(loaded, rows, self._partners)
             partner = Batch(arrays, epoch, step, len(rows), count, window.pieces, rows)
         rows = window.rows[index]
-        if held.in_order:
+        if loaded.in_order:
             stop = first + len(rows)
-            arrays = {name: array[first:stop] for name, array in held.arrays.items()}
+            arrays = {name: array[first:stop] for name, array in loaded.arrays.items()}
         else:
-            arrays = self._gather(held, rows, self._buffers)
+            arrays = self._gather(loaded, rows, self._buffers)
         return Batch(arrays, epoch, step, len(rows), count, window.pieces, rows, partner)
 
-    def _next(self, ahead: deque[_Loaded]) -> _Held | None:
+    def _next(self, ahead: deque[_Pending]) -> _LoadedWindow | None:
         future = ahead.popleft()
         self._waits = not future.done()
         return future.result()
 
     def _check_files(self) -> None:
-        """Refuse files that have changed; note it where all of their data are in memory."""
+        """Raise if a file has changed, or only warn if all data are already cached."""
         try:
             self.reader.check_unchanged()
         except DataError as error:
@@ -199,13 +205,13 @@ class Loader:
                 raise
             if not self._noted:
                 logger.notice(
-                    f"{error.where}: {error.what}; this run goes on with what it has read"
+                    f"{error.where}: {error.what}; this run continues with the data in memory"
                 )
             self._noted = True
 
-    def _fetch(self, windows: Iterator[EpochWindow], waiting: deque[_Loaded]) -> _Loaded:
-        """The next window with its data, None after the last; a thread computes and reads it."""
-        future: _Loaded = Future()
+    def _fetch(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> _Pending:
+        """Start loading the next window. The future's result is None after the last window."""
+        future: _Pending = Future()
         waiting.append(future)
         if self._pool is not None:
             self._pool.submit(self._load, windows, waiting)
@@ -213,7 +219,7 @@ class Loader:
             self._load(windows, waiting)
         return future
 
-    def _load(self, windows: Iterator[EpochWindow], waiting: deque[_Loaded]) -> None:
+    def _load(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> None:
         """Load the next window for the future that has waited longest."""
         with self._lock:  # windows in order, whichever thread comes first
             future = waiting.popleft()
@@ -228,7 +234,7 @@ class Loader:
         except BaseException as error:
             future.set_exception(error)
 
-    def _read(self, window: EpochWindow, memory: Arrays | None) -> _Held:
+    def _read(self, window: EpochWindow, memory: Arrays | None) -> _LoadedWindow:
         kept = self._kept
         if kept is not None and kept.window.pieces == window.pieces:
             return replace(kept, window=window, in_order=False)
@@ -239,27 +245,27 @@ class Loader:
         check_values(self.reader, arrays, window.pieces, place)
         for array in arrays.values():
             values_of(array).flags.writeable = False
-        held = _Held(window, arrays, place, in_order=place is not None)
+        loaded = _LoadedWindow(window, arrays, place, in_order=place is not None)
         if self._keep:
-            self._kept = held
-        return held
+            self._kept = loaded
+        return loaded
 
-    def _give_back(self, ahead: Iterable[_Loaded]) -> None:
-        """Keep the memory of windows that were read for an epoch that was left early."""
+    def _recycle(self, ahead: Iterable[_Pending]) -> None:
+        """Reclaim the memory of prefetched windows when an epoch ends early."""
         if self._closed.is_set():
-            return  # what no thread had begun to read will never come
+            return  # canceled reads never complete their futures
         if COLLECTOR.is_collecting:
             return  # the collector may have interrupted the very read that would be waited for
         for future in ahead:
             if future.exception() is None and (loaded := future.result()) is not None:
                 self._spare.append(loaded.arrays)
 
-    def _gather(self, held: _Held, rows: Indices, buffers: Arrays) -> Arrays:
-        """The samples in some rows of the window, copied."""
-        if held.place is not None:
-            rows = held.place[rows]
+    def _gather(self, loaded: _LoadedWindow, rows: Indices, buffers: Arrays) -> Arrays:
+        """Copy rows of the window into `buffers`."""
+        if loaded.place is not None:
+            rows = loaded.place[rows]
         batch: Arrays = {}
-        for name, array in held.arrays.items():
+        for name, array in loaded.arrays.items():
             if isinstance(array, Ragged):
                 batch[name] = array[rows]
                 continue
@@ -276,18 +282,18 @@ class Loader:
 
 
 def _buffer(buffers: Arrays, name: str, array: NDArray[Any], count: int) -> NDArray[Any]:
-    """Memory for `count` rows of `array`, kept in `buffers`."""
-    held = buffers.get(name)
-    if held is None or len(held) < count:
-        held = buffers[name] = np.empty((count, *array.shape[1:]), array.dtype)
-    return held[:count]
+    """Return a reusable buffer for `count` rows of `array`."""
+    buffer = buffers.get(name)
+    if buffer is None or len(buffer) < count:
+        buffer = buffers[name] = np.empty((count, *array.shape[1:]), array.dtype)
+    return buffer[:count]
 
 
 def _batch_order(window: EpochWindow) -> Indices | None:
-    """Row of the concatenated pieces -> position in the order of the batches.
+    """Return the position in batch order of each row of the concatenated pieces.
 
-    Rows that are in no batch (of an epoch that was resumed) come last. None where a row is in
-    several batches, so that there is no such order.
+    Rows in no batch (after resuming in mid-epoch) come last. Returns None if a row is in several
+    batches.
     """
     total = sum(stop - start for start, stop in window.pieces)
     wanted = np.concatenate([np.empty(0, np.int64), *window.rows])

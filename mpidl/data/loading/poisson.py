@@ -1,6 +1,6 @@
-"""Poisson sampling: each sample is in each step with the same probability, independently.
+"""Poisson sampling: each step includes each sample independently with equal probability.
 
-Differentially private training counts on it (`mpidl.privacy`). Batches have random sizes, with the
+Differentially private training requires it (`mpidl.privacy`). Batches have random sizes, with the
 global batch as their mean.
 """
 
@@ -18,20 +18,20 @@ from mpidl.data.loading.sampler import EpochWindow, Indices, LaneSampler
 
 @dataclass(frozen=True)
 class PoissonSampler(LaneSampler):
-    """A sampler whose batches are drawn anew in each step, from all samples.
+    """A sampler that draws each batch independently from the whole dataset.
 
-    A rank has those of its own range, so it reads its own shards only, and what is drawn does not
-    depend on the number of ranks.
+    Each rank keeps the drawn samples in its own range, so it reads only its own shards, and the
+    batches do not depend on the number of ranks.
 
     Attributes:
-        key: Key of the random numbers, the same on all ranks. Who knows it knows which samples a
-            step has.
+        key: Random key, identical on all ranks. Keep it secret: it determines the samples of each
+            step.
     """
 
     key: int = field(default=0, repr=False)
 
     def draw(self, epoch: int, step: int) -> Indices:
-        """This rank's samples of a step, ascending."""
+        """Return this rank's samples of a step in ascending order."""
         stream = np.random.Philox(key=self.key, counter=[0, 0, step, epoch])
         random = np.random.Generator(stream)
         count = random.binomial(self.samples, self.global_batch / self.samples)
@@ -40,13 +40,13 @@ class PoissonSampler(LaneSampler):
         return drawn[low:high]
 
     def cuts(self, step: int, parts: int, epoch: int = 0) -> list[int]:
-        """As `LaneSampler.cuts`: between the same samples for any number of ranks."""
+        """Return micro-batch boundaries that do not depend on the number of ranks."""
         starts = [lane * self.samples // self.global_batch for lane in self._borders(parts)]
-        found: list[int] = np.searchsorted(self.draw(epoch, step), starts).tolist()
-        return found
+        positions: list[int] = np.searchsorted(self.draw(epoch, step), starts).tolist()
+        return positions
 
     def windows(self, epoch: int, first_step: int = 0) -> Iterator[EpochWindow]:
-        """The windows of an epoch; the whole range of this rank, where it fits into memory."""
+        """Yield the windows of an epoch; a single one if this rank's range fits into memory."""
         low, high = self.owned_range
         for start in range(first_step // self.depth * self.depth, self.steps, self.depth):
             steps = range(max(start, first_step), min(start + self.depth, self.steps))
@@ -61,5 +61,5 @@ class PoissonSampler(LaneSampler):
 
     @classmethod
     def like(cls, sampler: LaneSampler, key: int) -> Self:
-        """Of the same data, batch and ranks."""
+        """Return a Poisson sampler with the data, batch size and ranks of `sampler`."""
         return cls(**{each.name: getattr(sampler, each.name) for each in fields(sampler)}, key=key)

@@ -1,15 +1,15 @@
-"""The order of samples: shuffled, equal for any number of ranks, local to each rank's shards.
+"""Shuffles samples in an order that is independent of the rank count and local to each rank.
 
-The samples 0..N-1 are divided into as many contiguous *lanes* as the global batch has samples;
-batch b takes the b-th sample of every lane, each lane being shuffled from (seed, epoch, lane).
-Rank r owns the lanes [r B / P, (r + 1) B / P), which is the contiguous range
-[r N / P, (r + 1) N / P) of the data set, so that it reads its own shards only, in every epoch.
-With more ranks each owns fewer lanes, yet every batch holds the same samples: P ranks see what one
-rank sees. Lanes also stratify: a data set sorted by class still gives mixed batches.
-See docs/decisions/001-lanes.md.
+The samples 0..N-1 are split into B contiguous *lanes*, where B is the global batch size. Each lane
+is shuffled with the key (seed, epoch, lane), and batch b takes the b-th sample of every lane. Rank
+r of P owns the lanes [r B / P, (r + 1) B / P), which cover the samples [r N / P, (r + 1) N / P), so
+it reads only its own shards in every epoch.
 
-Where B does not divide N, lanes differ by one sample at most; the last batch then has samples of
-the longer lanes only.
+With more ranks, each rank owns fewer lanes but every global batch stays the same. Lanes also
+stratify: a dataset sorted by class still gives mixed batches. See docs/decisions/001-lanes.md.
+
+If B does not divide N, lane lengths differ by at most one, and the last batch draws only from the
+longer lanes.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from mpidl.former import with_former_names
 from mpidl.messages import MessageText, SettingName
 
 Indices = NDArray[np.int64]
-EVALUATION_BATCHES = 64  # of a data set that is not large: as many ranks can share them
-SMALLEST_BATCH = 16  # of an evaluation
-WINDOWS_HELD = 3  # in memory: the one in use, and those that are being read
+EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks
+SMALLEST_BATCH = 16  # lower limit for that split
+WINDOWS_HELD = 3  # the window in use plus the prefetched windows
 
 
 @dataclass(frozen=True)
@@ -37,13 +37,12 @@ class EpochWindow:
     """Consecutive steps of an epoch whose samples are in memory together.
 
     Attributes:
-        last_step: One beyond the last.
-        pieces: (start, stop) ranges of samples to read, ascending.
-        rows: rows[s] are the rows of the concatenated pieces that form this rank's part of the
-            batch of step first_step + s.
-        partners: Rows of each sample's partner, as in `rows`: the sample that its lane draws in the
-            next step of the window, and after the last step in the first; empty where nobody asks
-            for them.
+        last_step: End of the step range (exclusive).
+        pieces: Ascending (start, stop) ranges of samples to read.
+        rows: rows[s] are the rows of the concatenated pieces that form this rank's batch at step
+            first_step + s.
+        partners: Rows of each sample's mixup partner: the sample that its lane draws in the next
+            step, wrapping around within the window. Empty unless the sampler pairs samples.
     """
 
     first_step: int
@@ -54,7 +53,7 @@ class EpochWindow:
 
 
 def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indices:
-    """The numbers in the data set of rows of concatenated pieces."""
+    """Return the dataset indices of rows of the concatenated pieces."""
     if len(pieces) == 1:
         return rows + pieces[0][0]
     ends = np.cumsum([stop - start for start, stop in pieces], dtype=np.int64)
@@ -65,26 +64,27 @@ def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indice
 @with_former_names
 @dataclass(frozen=True)
 class LaneSampler:
-    """The order of samples, and one rank's part of it.
+    """A distributed sampler whose global batches do not depend on the number of ranks.
 
-    The order itself does not depend on rank and size.
+    The dataset is split into one contiguous lane per position in the global batch. Each lane is
+    shuffled separately, and each rank owns a contiguous range of lanes.
 
     Attributes:
-        samples: N, in an epoch.
-        global_batch: B, samples per step over all ranks.
-        size: P, number of ranks.
-        seed: Seed of the shuffle.
-        shuffle: False: the samples of a lane in their order.
-        window: Steps that are in memory together, the depth of the shuffle in each lane; None: the
-            whole lane.
-        strata: What an epoch draws from; None: each sample once.
-        pairs: Whether samples have partners.
-        borders: (size + 1,) the first lane of each rank, and the number of lanes; None: equally
-            many for all.
+        samples: Number of samples per epoch.
+        global_batch: Number of samples per step over all ranks.
+        rank: This rank.
+        size: Number of ranks.
+        seed: Shuffle seed.
+        shuffle: If false, each lane is read in dataset order.
+        window: Number of steps whose samples are in memory and shuffled together; None for the
+            whole epoch.
+        strata: Weighted or class-balanced sampling; None draws each sample once.
+        pairs: Whether each sample gets a partner for mixup or CutMix.
+        borders: First lane of each rank, followed by the number of lanes; None for equal shares.
 
     Raises:
-        DataError: There are fewer samples than one batch needs, fewer in a batch than ranks, or no
-            partners in memory.
+        DataError: `global_batch` exceeds `samples` or is less than `size`, or `pairs` is set with a
+            window of one step.
     """
 
     samples: int
@@ -122,8 +122,7 @@ class LaneSampler:
             )
         if self.pairs and self.depth < 2:
             raise DataError(
-                "samples are mixed with those of the next step, but the data in memory are those "
-                "of one step",
+                "mixup and CutMix need the samples of two steps in memory, but only one step fits",
                 where="",
                 setting="data.window_bytes",
                 remedy=MessageText(
@@ -135,12 +134,12 @@ class LaneSampler:
 
     @property
     def steps(self) -> int:
-        """Steps in an epoch; the last one may be smaller."""
+        """Return the number of steps per epoch. The last batch may be smaller."""
         return -(-self.samples // self.global_batch)
 
     @property
     def lanes(self) -> range:
-        """The lanes that this rank owns."""
+        """Return the lanes that this rank owns."""
         if self.borders is not None:
             return range(self.borders[self.rank], self.borders[self.rank + 1])
         return range(
@@ -149,28 +148,25 @@ class LaneSampler:
         )
 
     def lane(self, index: int) -> tuple[int, int]:
-        """The range of samples of lane `index`."""
+        """Return the (start, stop) sample range of a lane."""
         start = index * self.samples // self.global_batch
         return start, (index + 1) * self.samples // self.global_batch
 
     @property
     def owned_range(self) -> tuple[int, int]:
-        """The contiguous range of samples that this rank reads, in every epoch."""
+        """Return the (start, stop) sample range that this rank reads in every epoch."""
         return self.lane(self.lanes.start)[0], self.lane(self.lanes.stop - 1)[1]
 
     def cuts(self, step: int, parts: int, epoch: int = 0) -> list[int]:
-        """Where this rank's batch is divided into micro-batches.
+        """Return the parts // size + 1 offsets that split this rank's batch into micro-batches.
 
-        The cuts lie between the same lanes for any number of ranks that divides `parts`, if the
-        ranks have equal shares.
+        With equal shares, the boundaries fall between the same lanes for any number of ranks that
+        divides `parts`.
 
         Args:
-            step: Number of the step in the epoch.
-            parts: Micro-batches over all ranks.
-            epoch: Number of the epoch, which matters where batches are of random sizes.
-
-        Returns:
-            Positions in this rank's batch, parts // size + 1 of them.
+            step: Step within the epoch.
+            parts: Number of micro-batches over all ranks.
+            epoch: The epoch; used only by samplers with random batch sizes.
         """
         borders = self._borders(parts)
         if self.count(step) == self.global_batch:
@@ -179,31 +175,31 @@ class LaneSampler:
         return [bisect_left(present, border) for border in borders]
 
     def _borders(self, parts: int) -> list[int]:
-        """The lanes between which this rank's batches are cut."""
+        """Return the lanes at which this rank's micro-batches begin, and the end lane."""
         if parts % self.size:
             return [self.lanes.start, self.lanes.stop]
-        own, lanes = parts // self.size, self.lanes
+        local, lanes = parts // self.size, self.lanes
         if self.borders is not None:
-            return [lanes.start + k * len(lanes) // own for k in range(own + 1)]
-        return [(self.rank * own + k) * self.global_batch // parts for k in range(own + 1)]
+            return [lanes.start + k * len(lanes) // local for k in range(local + 1)]
+        return [(self.rank * local + k) * self.global_batch // parts for k in range(local + 1)]
 
     def count(self, step: int) -> int:
-        """Samples in batch `step` over all ranks."""
+        """Return the size of the global batch at `step`."""
         if step < self.steps - 1 or self.samples % self.global_batch == 0:
             return self.global_batch
         return self.samples % self.global_batch
 
     def seen(self, steps: int) -> int:
-        """Samples over all ranks in the first `steps` steps of a run."""
+        """Return the number of samples over all ranks in the first `steps` steps of a run."""
         epochs, rest = divmod(steps, self.steps)
         return epochs * self.samples + rest * self.global_batch
 
     def draw_lanes(self, epoch: int, lanes: Indices) -> DrawnLanes:
-        """What some lanes draw in one epoch."""
+        """Return the draws of consecutive `lanes` in one epoch."""
         return Drawing(self, epoch, lanes)
 
     def lane_order(self, epoch: int, index: int) -> Indices:
-        """The samples of lane `index` in the order of an epoch."""
+        """Return the samples of lane `index` in the order of an epoch."""
         depth = self.depth
         lanes, parts = np.array([index]), []
         drawn = self.draw_lanes(epoch, lanes)
@@ -214,11 +210,11 @@ class LaneSampler:
 
     @property
     def depth(self) -> int:
-        """Steps of a window."""
+        """Return the number of steps per window."""
         return self.steps if self.window is None else min(self.window, self.steps)
 
     def windows(self, epoch: int, first_step: int = 0) -> Iterator[EpochWindow]:
-        """The windows of an epoch from `first_step` on."""
+        """Yield the windows of an epoch, starting at `first_step`."""
         drawn = self.draw_lanes(epoch, np.arange(self.lanes.start, self.lanes.stop))
         kept = drawn.owned() if self.window is None and not drawn.is_whole else None
         depth = self.depth
@@ -229,14 +225,14 @@ class LaneSampler:
             order = order if rows is None else rows[order]
             first = max(low, first_step)
             steps = range(first - low, last - low)
-            found = tuple(self._by_step(order, starts, steps))
+            batches = tuple(self._by_step(order, starts, steps))
             partners = tuple(self._by_step(order, starts, steps, 1)) if self.pairs else ()
-            yield EpochWindow(first, last, pieces, found, partners)
+            yield EpochWindow(first, last, pieces, batches, partners)
 
     def _pieces(
         self, samples: Indices, kept: Indices | None
     ) -> tuple[tuple[tuple[int, int], ...], Indices | None]:
-        """The ranges to read, and the row of each sample there; None: 0, 1, 2, ..."""
+        """Return the ranges to read and each sample's row in them (None for 0, 1, 2, ...)."""
         if kept is None and (np.diff(samples) > 0).all():
             wanted, rows = samples, None
         else:
@@ -248,9 +244,9 @@ class LaneSampler:
 
     @staticmethod
     def _by_step(rows: Indices, starts: Indices, steps: range, ahead: int = 0) -> Iterator[Indices]:
-        """The rows of each step of a window, where lane r has rows[starts[r] : starts[r + 1]].
+        """Yield the rows of each step of a window; lane r has rows[starts[r] : starts[r + 1]].
 
-        `ahead`: instead those of so many steps later in the same lane, cyclically.
+        With `ahead`, yield the rows that many steps later in the same lane, wrapping around.
         """
         lengths = np.diff(starts)
         whole = min(int(lengths.min()) - ahead, steps.stop)
@@ -264,16 +260,10 @@ class LaneSampler:
 def window_steps(
     samples: int, global_batch: int, sample_bytes: int, window_bytes: int
 ) -> int | None:
-    """The window of a sampler for a given amount of memory.
+    """Return the steps per window that fit a memory budget, or None if all samples fit.
 
     Args:
-        samples: In the data set.
-        global_batch: Samples per step.
-        sample_bytes: Size of one.
-        window_bytes: What all ranks together may hold, about.
-
-    Returns:
-        Steps; None: the whole data set fits.
+        window_bytes: Approximate memory budget, summed over all ranks.
     """
     if samples * sample_bytes <= window_bytes:
         return None
@@ -281,11 +271,10 @@ def window_steps(
 
 
 def contiguous_batches(samples: int, rank: int, size: int, batch: int) -> Iterator[tuple[int, int]]:
-    """This rank's contiguous part of the data set in ranges of at most `batch` samples.
+    """Yield this rank's evaluation batches as (start, stop) ranges of at most `batch` samples.
 
-    For evaluation, where the order does not matter. The ranges of all ranks together do not depend
-    on their number: products of other heights may add in another order, and metrics would differ in
-    their last digits.
+    The batch boundaries do not depend on the number of ranks. Otherwise matmuls of other sizes
+    could sum in another order and change the last digits of the metrics.
     """
     length = min(batch, max(SMALLEST_BATCH, -(-samples // EVALUATION_BATCHES)))
     count = -(-samples // length)

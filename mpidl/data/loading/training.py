@@ -1,4 +1,4 @@
-"""The training data of a run: opens its data sets, and makes the order in which they are drawn."""
+"""Opens the training datasets and builds their sampler, with weights and class balancing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from mpidl.messages import MessageText, Phrase, SettingName
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-UNEVEN = 3.0  # times: classes that differ by more are worth a thought
+UNEVEN = 3.0  # ratio of class sizes above which class imbalance is reported
 BLOCK = 1 << 20  # samples at a time
 Range = tuple[int, int]
 Counts = NDArray[np.int64]
@@ -37,12 +37,11 @@ Counts = NDArray[np.int64]
 
 @dataclass(frozen=True)
 class ClassMembers:
-    """The samples of some data sets by their class.
+    """Sample indices grouped by class.
 
     Attributes:
-        counts: (parts, classes) samples: a part is a data set, or all of them.
-        members: (samples,) their numbers, one part after another, in each one class after another,
-            ascending.
+        counts: Sample counts of shape (parts, classes). A part is one dataset, or all of them.
+        members: Sample indices, sorted by part, then class, then index.
     """
 
     counts: Counts
@@ -52,20 +51,20 @@ class ClassMembers:
 def sort_by_class(
     readers: Sequence[Reader], label: str | None, context: Context | None, *, apart: bool
 ) -> ClassMembers:
-    """Sort the samples of some data sets by class. Collective with a context.
+    """Group the samples of datasets by class. Collective if `context` is given.
+
+    The ranks of a node share the work and, if possible, the memory of the result.
 
     Args:
-        label: The field with one class for each sample.
-        context: The ranks; None: this process alone.
-        apart: Whether each data set is sorted on its own.
+        label: Name of a field with one class per sample.
+        apart: Group each dataset separately.
 
     Raises:
-        DataError: There is no such field, it does not hold one class a sample, or a label is none
-            of the classes; on every rank.
+        DataError: On every rank, if the field is unsuitable or a label is out of range.
     """
     together = partial(context.fail_together, "reading the labels") if context else nullcontext
     with together():
-        classes = _classes(readers, str(label))
+        classes = _count_classes(readers, str(label))
     stops = list(accumulate(map(len, readers)))
     total = stops[-1]
     kinds = np.min_scalar_type(classes - 1), np.min_scalar_type(max(total - 1, 1 << 31))
@@ -74,33 +73,29 @@ def sort_by_class(
         labels, members = (_allocate(node, total, kind) for kind in kinds)
         with together():
             share = rank * total // size, (rank + 1) * total // size
-            for first, block in _read(readers, str(label), classes, share):
+            for first, block in _read_labels(readers, str(label), classes, share):
                 labels[first : first + len(block)] = block
         parts = list(pairwise([0, *(stops if apart else stops[-1:])]))
         with together():
             counts = np.stack([_count(labels, part, classes) for part in parts])
             if rank == 0:
-                for part, own in zip(parts, counts, strict=True):
-                    _place(labels, members, part, own)
+                for part, part_counts in zip(parts, counts, strict=True):
+                    _place(labels, members, part, part_counts)
     return ClassMembers(counts, members)
 
 
 def count_class_samples(readers: Sequence[Reader], label: str) -> Counts:
-    """The samples of each class of some data sets, (classes,).
-
-    Raises:
-        DataError: See `sort_by_class`.
-    """
-    classes = _classes(readers, label)
-    found = np.zeros(classes, np.int64)
-    for _, block in _read(readers, label, classes, (0, sum(map(len, readers)))):
-        found += np.bincount(block, minlength=classes)
-    return found
+    """Return the number of samples of each class over all datasets."""
+    classes = _count_classes(readers, label)
+    counts = np.zeros(classes, np.int64)
+    for _, block in _read_labels(readers, label, classes, (0, sum(map(len, readers)))):
+        counts += np.bincount(block, minlength=classes)
+    return counts
 
 
 @contextmanager
 def _sharing(context: Context | None, nbytes: int) -> Iterator[MPITypes.Intracomm | None]:
-    """The ranks of this node, where they can share so much memory; else None. Collective."""
+    """Yield the node's communicator if its ranks can share `nbytes`, else None. Collective."""
     if context is None or not nbytes:
         yield None
         return
@@ -113,7 +108,7 @@ def _sharing(context: Context | None, nbytes: int) -> Iterator[MPITypes.Intracom
 
 
 def _allocate(node: MPITypes.Intracomm | None, count: int, kind: np.dtype[Any]) -> NDArray[Any]:
-    """(count,) numbers, the same memory for all ranks of the node. Collective."""
+    """Return a 1-D array, in shared memory if `node` is given. Collective."""
     if node is None:
         return np.empty(count, kind)
     return map_together(node, count * kind.itemsize)[0].view(kind)
@@ -125,63 +120,59 @@ def _blocks(low: int, high: int) -> Iterator[Range]:
 
 
 def _count(labels: NDArray[Any], part: Range, classes: int) -> Counts:
-    """The samples of each class in a part."""
-    found = np.zeros(classes, np.int64)
+    counts = np.zeros(classes, np.int64)
     for low, high in _blocks(*part):
-        found += np.bincount(labels[low:high], minlength=classes)
-    return found
+        counts += np.bincount(labels[low:high], minlength=classes)
+    return counts
 
 
 def _place(labels: NDArray[Any], members: NDArray[Any], part: Range, counts: Counts) -> None:
-    """Put the samples of a part in their places: a counting sort, whose memory is a block's."""
+    """Fill a part of `members` by a counting sort that needs memory for only one block."""
     following = part[0] + np.cumsum(counts) - counts  # the next place of each class
     for low, high in _blocks(*part):
         order = np.argsort(labels[low:high], kind="stable")
-        own = np.bincount(labels[low:high], minlength=len(counts))
-        before = np.cumsum(own) - own  # samples of smaller classes in this block
-        members[np.repeat(following - before, own) + np.arange(high - low)] = low + order
-        following += own
+        in_block = np.bincount(labels[low:high], minlength=len(counts))
+        before = np.cumsum(in_block) - in_block  # samples of smaller classes in this block
+        members[np.repeat(following - before, in_block) + np.arange(high - low)] = low + order
+        following += in_block
 
 
-def _classes(readers: Sequence[Reader], label: str) -> int:
-    """The number of classes.
-
-    Raises:
-        DataError: The field is missing, or does not hold one class for each sample.
-    """
-    found = 0
+def _count_classes(readers: Sequence[Reader], label: str) -> int:
+    """Return the number of classes, after checking that `label` has one class per sample."""
+    classes = 0
     for reader in readers:
         field = reader.manifest.fields.get(label)
         if field is None or field.classes is None or field.shape:
             raise DataError(
-                f"data.balance needs a field with one class a sample, {label!r} is not one",
+                f"data.balance needs a field with one class per sample, but {label!r} is not such "
+                "a field",
                 where=str(reader.folder),
                 setting="data.balance",
                 file=reader.folder,
                 column=label,
                 remedy='set data.label to such a field, or data.balance = "none"',
             )
-        found = max(found, field.classes)
-    return found
+        classes = max(classes, field.classes)
+    return classes
 
 
-def _read(
+def _read_labels(
     readers: Sequence[Reader], label: str, classes: int, share: Range
 ) -> Iterator[tuple[int, NDArray[Any]]]:
-    """The labels of the samples in `share`, checked: the number of the first, and a block."""
+    """Yield (first sample index, validated labels) for each block of the range `share`."""
     start = 0
     for reader in readers:
         low, high = max(share[0] - start, 0), min(share[1] - start, len(reader))
         if low < high:
-            with Reader(reader.folder, driver="posix", verify=False, fields=[label]) as own:
+            with Reader(reader.folder, driver="posix", verify=False, fields=[label]) as labels:
                 for piece in _blocks(low, high):
-                    values = own.read([piece])[label]
-                    _refuse_others(own, label, values, piece[0], classes)
+                    values = labels.read([piece])[label]
+                    _check_labels(labels, label, values, piece[0], classes)
                     yield start + piece[0], values
         start += len(reader)
 
 
-def _refuse_others(
+def _check_labels(
     reader: Reader, label: str, values: NDArray[Any], first: int, classes: int
 ) -> None:
     bad = (values < 0) | (values >= classes)
@@ -199,9 +190,9 @@ def _refuse_others(
 
 
 Balance = Literal["none", "classes", "sqrt"]
-# Samples of an epoch, as times of those there are, and at all: more are a slip
+# An epoch above both this multiple of the dataset size and this absolute size must be a mistake
 MOST_TIMES, MANY = 1000, 1 << 27
-INDEX_BYTES = 64  # that the sampler needs for a sample; a custom dataset has no other known size
+INDEX_BYTES = 64  # sampler memory per sample; used for custom datasets, whose size is unknown
 READ_BYTES = 64 << 20  # of labels, in memory at a time
 
 
@@ -211,11 +202,13 @@ def open_training(
     """Open one or several data sets for training. Collective.
 
     Raises:
-        DataError: One cannot be used, or they do not agree; on every rank.
+        DataError: On every rank, if a dataset is unusable or the datasets do not match.
     """
     readers = [Reader(folder, context=context, driver=driver, verify=verify) for folder in folders]
     for reader in readers:
-        if names := [name for name, one in reader.manifest.fields.items() if _is_unknown(one)]:
+        if names := [
+            name for name, spec in reader.manifest.fields.items() if _lacks_statistics(spec)
+        ]:
             complete_labels(reader, names, context)
     if len(readers) == 1:
         return readers[0]
@@ -223,20 +216,21 @@ def open_training(
         return Mixture(readers)
 
 
-def _is_unknown(field: Field) -> bool:
-    """Whether this is a label of real numbers without statistics."""
+def _lacks_statistics(field: Field) -> bool:
+    """Return whether the field is a continuous label without statistics."""
     return field.role == "label" and field.statistics is None and field.dtype.startswith("float")
 
 
 @dataclass(frozen=True)
 class Draw:
-    """How an epoch draws from the training data.
+    """The sampling weights and length of an epoch.
 
     Attributes:
-        weights: Share of each data set; None: by its size.
-        balance: "classes": each class equally often; "sqrt": by the square root of its samples.
-        epoch_samples: Samples of an epoch; None: as many as there are.
-        label: The field that holds the classes.
+        weights: Sampling weight of each dataset; None weights them by size.
+        balance: "classes" draws all classes equally often; "sqrt" in proportion to the square root
+            of their size.
+        epoch_samples: Number of samples per epoch; None for the dataset size.
+        label: Name of the field with the classes.
     """
 
     weights: tuple[float, ...] | None = None
@@ -245,7 +239,7 @@ class Draw:
     label: str | None = None
 
     def strata(self, reader: Reader | Mixture, context: Context | None = None) -> Strata:
-        """What an epoch draws from. Collective with a context.
+        """Return the strata that an epoch draws from. Collective if `context` is given.
 
         Raises:
             DataError: A data set or a class has no sample, or `sort_by_class` raises it.
@@ -258,7 +252,7 @@ class Draw:
             return self._strata(readers, members)
 
     def _strata(self, readers: Sequence[Reader], members: ClassMembers | None) -> Strata:
-        """A stratum for each part, or for each class of each part: a data set, or all of them."""
+        """Return one stratum per part (a dataset, or all of them), or per class of each part."""
         sizes = np.array([len(reader) for reader in readers])
         samples = int(sizes.sum())
         total = self.epoch_samples or samples
@@ -275,7 +269,7 @@ class Draw:
             shares = apportion(total, self.weights)
         for reader, size, share in zip(readers, sizes, shares, strict=False):
             if share and not size:
-                raise _empty("the data set has no sample", reader, "data.train")
+                raise _no_samples_error("the data set has no sample", reader, "data.train")
         if members is None:
             return Strata(shares, sizes)
         draws = [
@@ -285,18 +279,18 @@ class Draw:
         return Strata(np.concatenate(draws), members.counts.reshape(-1), members.members)
 
     def _draws(self, share: int, counts: Counts, reader: Reader) -> Indices:
-        """How often an epoch draws from each class of a part."""
+        """Split a part's `share` of draws among its classes."""
         if share and not counts.all():
             names = reader.manifest.fields[str(self.label)].class_names or ()
             missing = int(np.argmin(counts))
             known = f" ({names[missing]})" if missing < len(names) else ""
             what = f"class {missing}{known} of {self.label!r} has no sample"
-            raise _empty(what, reader, "data.balance")
+            raise _no_samples_error(what, reader, "data.balance")
         power = 0.5 if self.balance == "sqrt" else 0.0
         return apportion(share, np.maximum(counts, 1) ** power)
 
 
-def _empty(what: str, reader: Reader, setting: str) -> DataError:
+def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:
     return DataError(
         f"{what}: it cannot be drawn from",
         where=str(reader.folder),
@@ -317,19 +311,11 @@ def build_sampler(
     window_bytes: int,
     pairs: bool = False,
 ) -> LaneSampler:
-    """The order of the training data.
+    """Return the sampler of the training data. For most arguments, see `LaneSampler`.
 
     Args:
-        strata: What an epoch draws from it, see `Draw`.
-        global_batch: Samples per step over all ranks.
-        ranks: This rank, and how many take part.
-        seed: Seed of the shuffle.
-        shuffle: False: in the order of the files.
-        window_bytes: What all ranks together may hold, about.
-        pairs: Whether samples are mixed with partners.
-
-    Raises:
-        DataError: There is too little data.
+        ranks: This rank and the number of participating ranks.
+        window_bytes: Approximate memory budget, summed over all ranks.
     """
     samples, size = strata.epoch_samples, reader.manifest.sample_bytes or INDEX_BYTES
     window = None
@@ -348,28 +334,25 @@ def build_sampler(
 
 
 def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
-    """Compute statistics that the manifest lacks, as those of 0.1.0 do. Collective.
+    """Add the statistics of continuous labels that manifests of 0.1.0 lack. Collective.
 
-    They are those of labels that are real numbers: a regression is trained on normalized targets.
-    Rank 0 computes them, so that they do not depend on the number of ranks.
-
-    Args:
-        reader: The open data set, whose fields are completed.
-        names: Names of the label fields without statistics.
-        context: The ranks that have opened it.
+    Regression needs them to normalize its targets. Rank 0 computes them, so that they do not depend
+    on the number of ranks.
     """
-    found = context.on_root(
-        lambda: _compute(reader, names), f"reading the labels of {reader.folder}", list[Statistics]
+    computed = context.on_root(
+        lambda: _label_statistics(reader, names),
+        f"reading the labels of {reader.folder}",
+        list[Statistics],
     )
     completed = {
-        name: replace(reader.manifest.fields[name], statistics=one)
-        for name, one in zip(names, found, strict=True)
+        name: replace(reader.manifest.fields[name], statistics=statistics)
+        for name, statistics in zip(names, computed, strict=True)
     }
     reader.manifest = replace(reader.manifest, fields=reader.manifest.fields | completed)
     reader.fields |= {name: completed[name] for name in names if name in reader.fields}
 
 
-def _compute(reader: Reader, names: list[str]) -> list[Statistics]:
+def _label_statistics(reader: Reader, names: list[str]) -> list[Statistics]:
     labels = Reader(reader.folder, driver="posix", verify=False, fields=names)
     fields = labels.fields.values()
     moments = {

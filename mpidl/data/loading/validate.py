@@ -1,4 +1,4 @@
-"""Finds values that would spoil a training run silently, and names their file and sample."""
+"""Checks batches for invalid labels and non-finite values, and reports their file and row."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.ragged import Ragged
@@ -18,7 +19,7 @@ from mpidl.errors import DataError
 from mpidl.messages import MessageText, Phrase
 
 Pieces = Sequence[tuple[int, int]]
-BLOCK = 1 << 16  # elements that are looked at together
+BLOCK = 1 << 16  # elements per block of the finiteness check
 
 
 def check_values(
@@ -28,19 +29,16 @@ def check_values(
     place: Indices | None = None,
     missing: Mapping[str, Sequence[float]] | None = None,
 ) -> None:
-    """Refuse labels outside their classes, and numbers that are NaN or infinite.
+    """Impute missing values in place, then reject out-of-range labels and non-finite values.
 
-    Missing values of fields that may lack some are replaced, in place: of labels by NaN.
+    Missing values of labels become NaN, which the loss masks.
 
     Args:
-        reader: Knows the fields, and where each sample lies.
-        arrays: What `reader.read(pieces, place=place)` returned.
-        pieces: Ranges of samples.
-        place: (n,) the row of the arrays that each sample became; None: one after another.
-        missing: Field -> what is put for missing values (default: what the data set says).
+        arrays: The result of `reader.read(pieces, place=place)`.
+        missing: Replacement values by field; by default, from the manifest.
 
     Raises:
-        DataError: There is such a value; the message names file and sample.
+        DataError: A value is invalid. The message names its file and sample.
     """
     for name, array in arrays.items():
         if isinstance(array, Ragged):
@@ -56,59 +54,42 @@ def check_values(
             if not array.size or (array.min() >= 0 and array.max() < classes):
                 continue
             bad = (array < 0) | (array >= classes)
-            rule = f"{_what(field)} must lie in [0, {classes})"
-            raise _error(reader, name, _in_order(array, place), _in_order(bad, place), pieces, rule)
-        if not finite:
-            bad, rule = ~np.isfinite(array), "values must be finite"
-            if np.isnan(numbers).any():
-                bad = np.isinf(array)
-                if not bad.any():
-                    continue
-            raise _error(reader, name, _in_order(array, place), _in_order(bad, place), pieces, rule)
+            rule = f"{'tokens' if field.role == 'feature' else 'labels'} must lie in [0, {classes})"
+        elif finite:
+            continue
+        else:
+            bad = np.isinf(array) if np.isnan(numbers).any() else ~np.isfinite(array)
+            rule = "values must be finite"
+            if not bad.any():
+                continue
+        if place is not None:  # restore file order, to report the first bad sample of the file
+            array, bad = array[place], bad[place]
+        position = np.unravel_index(int(bad.argmax()), bad.shape)
+        file, row = reader.locate(int(sample_numbers(tuple(pieces), np.array(position[:1]))[0]))
+        raise DataError(
+            f"sample {row} has {name!r} = {array[position]} "
+            f"({int(bad.sum())} bad value(s) in this part of the data), but {rule}",
+            file=file,
+            column=name,
+            remedy=MessageText(
+                "correct the source data and ", Phrase("shard_again", "shard it again")
+            ),
+        )
 
 
 def _all_finite(array: NDArray[Any]) -> bool:
-    """Whether there is no NaN and no infinity; the second look at a block finds it in the cache."""
+    """Return whether all elements are finite. Works in blocks so that `max` hits the cache."""
     if array.dtype.kind != "f":
         return True
     flat = array.reshape(-1)
     blocks = (flat[low : low + BLOCK] for low in range(0, flat.size, BLOCK))
-    # a NaN is the minimum and the maximum of what it is in
+    # min and max propagate NaN
     return all(block.min() > -np.inf and block.max() < np.inf for block in blocks)
 
 
-def _in_order(array: NDArray[Any], place: Indices | None) -> NDArray[Any]:
-    """The rows in the order of the pieces, so that the first bad one is that of the file."""
-    return array if place is None else array[place]
 
 
-def _what(field: Field) -> str:
-    return "tokens" if field.role == "feature" else "labels"
 
 
-def _error(
-    reader: Reader | Mixture,
-    name: str,
-    array: NDArray[Any],
-    bad: NDArray[Any],
-    pieces: Pieces,
-    rule: str,
-) -> DataError:
-    position = np.unravel_index(int(bad.argmax()), bad.shape)
-    file, row = reader.locate(_sample(int(position[0]), pieces))
-    return DataError(
-        f"sample {row} has {name!r} = {array[position]} "
-        f"({int(bad.sum())} bad value(s) in this part of the data), but {rule}",
-        file=file,
-        column=name,
-        remedy=MessageText("correct the source data and ", Phrase("shard_again", "shard it again")),
-    )
 
 
-def _sample(row: int, pieces: Pieces) -> int:
-    """The sample in row `row` of the concatenated pieces."""
-    for start, stop in pieces:
-        if row < stop - start:
-            return start + row
-        row -= stop - start
-    raise IndexError(row)

@@ -1,1 +1,1 @@
-"""What a data set holds: its manifest, fields, units and statistics."""
+"""Descriptions of datasets: manifest, fields, units, statistics and reading plans."""

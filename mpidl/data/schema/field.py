@@ -1,4 +1,4 @@
-"""A field: one array of each sample, from the importer that reads it to the model that takes it."""
+"""Defines `Field`, the description of one named array of each sample, and its statistics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.data.schema.reference import LONGEST, Reference, brief
 
 MAX_CLASSES = 1 << 20
-MAX_CHANNELS = 4096  # of a field whose channels have statistics of their own
+MAX_CHANNELS = 4096  # limit for per-channel statistics
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 Deviation = Annotated[float, Meta(ge=0)]
 Arrays = dict[str, Any]  # field -> array (n, *shape of one sample), or `Ragged`
@@ -31,11 +31,10 @@ class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         mean: Mean of all elements.
-        std: Their standard deviation.
-        checksum: Checksum of all these numbers, see `with_checksum`.
-        channel_means: Channel means of the elements of each channel, which are the last axis; empty
-            for numbers, for (h, w), and where there are more than `MAX_CHANNELS`.
-        channel_stds: Their standard deviations.
+        std: Standard deviation of all elements.
+        checksum: Checksum of the other attributes, see `with_checksum`.
+        channel_means: Mean of each channel (last axis); empty if `channels_of` returns 0.
+        channel_stds: Standard deviation of each channel.
     """
 
     mean: float
@@ -51,33 +50,32 @@ class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         channel_means: tuple[float, ...] = (),
         channel_stds: tuple[float, ...] = (),
     ) -> Statistics:
-        """With the first 16 digits of the SHA-256 of all numbers, little-endian float64."""
+        """Return statistics with a checksum: 16 hex digits of the SHA-256 of the float64 values."""
         numbers = (mean, std, *channel_means, *channel_stds)
         digest = hashlib.sha256(struct.pack(f"<{len(numbers)}d", *numbers)).hexdigest()
         return Statistics(mean, std, digest[:16], channel_means, channel_stds)
 
     @property
     def is_finite(self) -> bool:
-        """Whether all numbers are."""
         numbers = (self.mean, self.std, *self.channel_means, *self.channel_stds)
         return all(map(math.isfinite, numbers))
 
     @property
     def is_intact(self) -> bool:
-        """Whether the checksum fits."""
+        """Return whether the checksum matches the values."""
         return self == Statistics.with_checksum(
             self.mean, self.std, self.channel_means, self.channel_stds
         )
 
 
 class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Samples in which a field has elements that are no values; of files in place only.
+    """Counts of the samples in which a field has missing values. Only for in-place datasets.
 
     Attributes:
-        samples: Number of samples that hold NaN or infinities.
-        filled: Samples that hold the fill value of their file.
-        file: The file of the first sample with NaN or infinities, if there is one.
-        row: Its place there.
+        samples: Number of samples that contain NaN or infinities.
+        filled: Number of samples that contain their file's fill value.
+        file: File of the first sample with NaN or infinities, if any.
+        row: Row of that sample in `file`.
     """
 
     samples: Count
@@ -100,27 +98,27 @@ class RaggedAxes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One array of each sample.
+    """The dtype, shape, role and metadata of one named array of each sample.
 
     Attributes:
-        dtype: Its NumPy name.
-        shape: Shape of one sample; () for a number.
-        role: What training uses it for.
-        classes: Labels, or the tokens of a feature, lie in [0, classes).
-        class_names: Names of the classes, in the order of their numbers.
-        statistics: Mean and deviation of a feature that is no token, or of a label of real numbers.
-        units: Unit of its values, as the source names it.
-        reference: What else its numbers refer to, see `mpidl.data.schema.reference`; None: unknown.
-        extent: Smallest and largest value, where it has statistics.
-        absent: Classes that have no sample.
-        gaps: Where there are any.
-        columns: Names of the columns of a table that it is made of, where they have some.
-        missing: What a reader puts for missing values, a number for all or for each channel; none:
-            they are refused.
-        fill: The numbers that stand for missing values in the files, besides NaN.
-        present: Share of the values of a label that are there: losses and metrics leave out others.
-        ragged: Its variable axes, if it has any; readers then return a `Ragged`.
-        encoded: What its uint8 values stand for: booleans, or the UTF-8 bytes of a string.
+        dtype: NumPy dtype name.
+        shape: Shape of one sample; () for a scalar.
+        role: Use in training: "feature", "label" or "other".
+        classes: Number of classes of a label, or vocabulary size of a token feature.
+        class_names: Class names in index order.
+        statistics: Mean and standard deviation of a non-token feature or a continuous label.
+        units: Physical unit of the values, as named by the source.
+        reference: Packing, calendar and coordinate reference system of the values; None if unknown.
+        extent: Minimum and maximum value, if the field has statistics.
+        absent: Indices of the classes that have no samples.
+        gaps: Counts of samples with missing values; None if there are none.
+        columns: Names of the table columns that make up the field, if any.
+        missing: Values imputed for missing elements, one in total or one per channel; empty if
+            missing values are rejected.
+        fill: Sentinel values that mark missing elements in the files, besides NaN.
+        present: Fraction of label values that are not missing. Losses and metrics skip the rest.
+        ragged: Variable-length axes, if any; readers then return a `Ragged`.
+        encoded: Meaning of uint8 values: booleans, or the UTF-8 bytes of a string.
     """
 
     dtype: str
@@ -144,7 +142,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def instead(self) -> tuple[float, ...]:
-        """As `missing`; NaN for a label that lacks values."""
+        """Return the replacements for missing values: `missing`, or NaN for an incomplete label."""
         return self.missing if self.present == 1 else (math.nan,)
 
     @property
@@ -202,7 +200,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FieldMetadata(TypedDict, total=False):
-    """Attributes of a `Field` that files, importers and users tell before samples are read."""
+    """The attributes of a `Field` that are known before any sample is read."""
 
     role: Role
     classes: int | None
@@ -215,17 +213,17 @@ class FieldMetadata(TypedDict, total=False):
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:
-    """A field by some of its samples, without what has to be counted.
+    """Return a field for these samples, without the attributes that need a full scan.
 
     Args:
-        array: (n, *shape), n may be 0.
-        role: What it is used for, where `known` does not say so.
-        known: What is told of it; long texts become short ones, as manifests have them.
+        array: Samples of shape (n, *shape); n may be 0.
+        role: Role to use if `known` specifies none.
+        known: Metadata from the source. Long strings are shortened for the manifest.
     """
     dtype = to_storable(array).dtype
     units = known.get("units")
     return Field(
-        dtype.name if dtype.kind in "biuf" else dtype.str,  # names of texts are no dtypes
+        dtype.name if dtype.kind in "biuf" else dtype.str,  # np.dtype rejects names like "str32"
         array.shape[1:],
         known.get("role", role),
         classes=known.get("classes"),
@@ -250,30 +248,30 @@ def to_storable(array: Any) -> Any:
 
 
 def plain_name(name: str) -> bool:
-    """Whether a field can have this name.
+    """Return whether `name` is a valid field name.
 
-    HDF5 takes others for paths, which can lead into other files.
+    HDF5 interprets the invalid names as paths, which can lead into other files.
     """
     return name not in ("", ".") and "/" not in name and "\0" not in name
 
 
 class Part(NamedTuple):
-    """One of several equal parts of a sample, which is cut along its first axis.
+    """One of several equal slices of a sample along its first axis.
 
     Attributes:
-        number: Number of the part, from 0.
-        total: How many there are.
+        number: Zero-based index of the slice.
+        total: Number of slices.
     """
 
     number: int
     total: int
 
     def shape(self, whole: Shape) -> Shape:
-        """Of the part of a sample of the shape `whole`."""
+        """Return the shape of this slice of a sample of shape `whole`."""
         return (whole[0] // self.total, *whole[1:]) if self.total > 1 else whole
 
     def slab(self, whole: Shape) -> tuple[Shape, Shape]:
-        """The first element of the part, and its shape."""
+        """Return the origin and the shape of this slice, as for an HDF5 hyperslab."""
         shape = self.shape(whole)
         return tuple(self.number * size for size in shape[:1]) + (0,) * len(shape[1:]), shape
 

@@ -1,4 +1,4 @@
-"""`manifest.json`: what a data set holds, in shards or in place, and what its files look like."""
+"""Reads, validates and writes `manifest.json`, which describes a dataset's fields and files."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ Layout = Literal["shards", "shared", "in-place"]
 
 
 class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One file of a data set.
+    """One file of a dataset.
 
     Attributes:
-        file: Its name in the folder of the manifest; its absolute path where it is used in place.
-        samples: Number of samples taken from it.
-        sha256: SHA-256 of the whole file, as sha256sum prints it; None in place, unless it was
-            asked for.
-        mtime_ns: When the file was modified last, in nanoseconds since 1970; in place only.
-        first: The first of its rows that is a sample; in place only.
-        datasets: Field -> path of its dataset in the file; None: the names of the fields.
-        groups: In place only: each sample is one HDF5 group ("" is the whole file), and `datasets`
-            are relative to it. By default the samples are rows.
+        file: File name in the manifest's folder, or the absolute path of a file used in place.
+        samples: Number of samples taken from the file.
+        bytes: File size.
+        sha256: SHA-256 of the file in hex; optional for files used in place.
+        mtime_ns: Modification time in nanoseconds since 1970; only for files used in place.
+        first: Row of the first sample; only for files used in place.
+        datasets: HDF5 path of each field; None if the paths are the field names.
+        groups: HDF5 group of each sample ("" is the whole file), to which `datasets` are relative;
+            only for files used in place. By default, samples are rows.
     """
 
     file: str
@@ -62,20 +62,21 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The description of a data set.
+    """The description of a dataset, as stored in `manifest.json`.
 
     Attributes:
-        format: `FORMAT`.
-        version: `VERSION` or `PLAIN_VERSION`.
-        layout: "shards" (one file per shard), "shared" (one file that all ranks share) or
-            "in-place" (files of others, where they are).
-        samples: Number of samples in all shards.
-        fields: What each sample has, by name.
-        shards: The files, in the order of their samples.
-        sampled: Samples that the statistics were estimated from; None: all.
-        plan: How the source files were read; None: unknown, as of earlier releases.
-        release: The release of mpidl that wrote it.
-        windows: The files hold the steps of series, in which samples overlap; None: samples.
+        format: Format identifier, always "mpidl-shards".
+        version: Format version.
+        layout: "shards" (one file per shard), "shared" (one file for all ranks) or "in-place"
+            (existing files, indexed without copying).
+        samples: Total number of samples.
+        fields: The fields of each sample by name.
+        shards: The files in sample order.
+        sampled: Number of samples from which the statistics were estimated; None if all were used.
+        plan: Reading plan of the source files; None for datasets of releases that stored none.
+        release: The mpidl release that wrote the dataset.
+        windows: Sliding windows that define the samples if the files store time steps; otherwise
+            None.
     """
 
     format: str
@@ -91,21 +92,21 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def in_place(self) -> bool:
-        """Whether its files are those of others, used where they are."""
+        """Return whether the dataset indexes existing files instead of holding a copy."""
         return self.layout == "in-place"
 
     @property
     def sample_bytes(self) -> int:
-        """Bytes of one sample over all fields."""
+        """Return the size in bytes of one sample, summed over all fields."""
         return sum(field.sample_bytes for field in self.fields.values())
 
     @property
     def rows(self) -> int:
-        """What the files hold: samples, or steps."""
+        """Return the number of stored rows: samples, or time steps if `windows` is set."""
         return sum(shard.samples for shard in self.shards)
 
     def locate(self, sample: int) -> tuple[int, int]:
-        """The number of a sample's file, and its row there; of a series, of a step."""
+        """Return the file index and the row in that file of a sample (or of a time step)."""
         starts = [0, *accumulate(shard.samples for shard in self.shards)]
         index = min(bisect_right(starts, sample) - 1, len(self.shards) - 1)
         return index, sample - starts[index] + self.shards[index].first
@@ -113,10 +114,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def field_with_role(
         self, role: Literal["feature", "label"], wanted: str | None, where: str
     ) -> str:
-        """The name of the one field with this role.
+        """Return the name of the only field with this role.
 
         Args:
-            wanted: The name that the configuration gives, if it does.
+            wanted: Field name from the configuration, if it specifies one.
 
         Raises:
             DataError: There is not exactly one such field, or it is ragged.
@@ -193,17 +194,17 @@ def new_manifest(
 
 
 def load_manifest(folder: Path | str) -> Manifest:
-    """Read and check `folder`/manifest.json.
+    """Read and validate `folder`/manifest.json.
 
     Raises:
-        UnreadableError: It is out of reach now.
-        DataError: It is missing or wrong; the message says what.
+        UnreadableError: The file is temporarily inaccessible.
+        DataError: The file is missing or invalid.
     """
     path = Path(folder) / NAME
     try:
         raw = read_bytes(path)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
-        what, remedy = "cannot read the manifest", _remedy_without(Path(folder))
+        what, remedy = "cannot read the manifest", _missing_manifest_remedy(Path(folder))
         raise DataError(f"{what}: {error.strerror}", file=path, remedy=remedy) from error
     except OSError as error:
         raise read_error(error, path) from error
@@ -211,48 +212,49 @@ def load_manifest(folder: Path | str) -> Manifest:
 
 
 def parse_manifest(raw: bytes, path: Path) -> Manifest:
-    """The manifest in the bytes of a file.
-
-    Args:
-        raw: Its content.
+    """Parse and validate the contents of the manifest file at `path`.
 
     Raises:
-        DataError: It is wrong; the message says what.
+        DataError: The manifest is invalid.
     """
     try:
         head = msgspec.json.decode(raw)
         if not isinstance(head, dict) or head.get("format") != FORMAT:
-            raise _bad(path, "it is not a manifest of mpidl")
+            raise _manifest_error(path, "it is not a manifest of mpidl")
         if head.get("version") not in (PLAIN_VERSION, VERSION):
             from mpidl.migrations.opening import open_tree
 
             head = open_tree("data set", head, PLAIN_VERSION, str(path), DataError)
         manifest = msgspec.convert(head, Manifest)
     except msgspec.MsgspecError as error:
-        raise _bad(path, " in ".join(at_place(error))) from error
+        raise _manifest_error(path, " in ".join(at_place(error))) from error
     except RecursionError as error:
-        raise _bad(path, "it is nested too deeply") from error
+        raise _manifest_error(path, "it is nested too deeply") from error
     except UnicodeDecodeError as error:
-        raise _bad(path, "it is not UTF-8") from error
-    _check(path, manifest)
+        raise _manifest_error(path, "it is not UTF-8") from error
+    _validate(path, manifest)
     return manifest
 
 
-def _bad(path: Path, what: str) -> DataError:
-    remedy = "make the data set again with 'mpidl shard', or 'mpidl index' for files in place"
+def _manifest_error(path: Path, what: str) -> DataError:
+    remedy = (
+        "recreate the dataset with 'mpidl shard', or with 'mpidl index' for files used in place"
+    )
     return DataError(what, file=path, remedy=remedy)
 
 
-def _check(path: Path, manifest: Manifest) -> None:
+def _validate(path: Path, manifest: Manifest) -> None:
     total = manifest.rows
     if manifest.windows is not None:
         _check_windows(path, manifest, manifest.windows)
     elif manifest.samples != total:
-        raise _bad(path, f"it claims {manifest.samples} samples, but its shards add up to {total}")
+        raise _manifest_error(
+            path, f"it claims {manifest.samples} samples, but its shards add up to {total}"
+        )
     if not manifest.fields or not manifest.shards:
-        raise _bad(path, "it has no fields or no shards")
+        raise _manifest_error(path, "it has no fields or no shards")
     if len({shard.file for shard in manifest.shards}) != len(manifest.shards):
-        raise _bad(path, "it names a shard file twice")
+        raise _manifest_error(path, "it names a shard file twice")
     for shard in manifest.shards:
         (_check_in_place if manifest.in_place else _check_shard)(path, shard)
         if shard.datasets is not None:
@@ -260,70 +262,85 @@ def _check(path: Path, manifest: Manifest) -> None:
     for name, field in manifest.fields.items():
         _check_field(path, name, field)
         if field.ragged and manifest.in_place and not all(s.groups for s in manifest.shards):
-            raise _bad(path, f"the ragged field {name!r} needs one group for each sample")
+            raise _manifest_error(
+                path, f"the ragged field {name!r} needs one group for each sample"
+            )
 
 
 def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> None:
-    """Samples must lie within the steps of the files, and have their axis of time."""
+    """Check that the windows fit into the stored time steps and match the fields."""
     if manifest.samples != windows.samples or windows.steps > manifest.rows:
-        raise _bad(
+        raise _manifest_error(
             path,
             f"it claims {manifest.samples} samples in {manifest.rows} steps, but its windows are "
             f"{windows.samples} and need {windows.steps}",
         )
     if any(field.ragged for field in manifest.fields.values()):
-        raise _bad(path, "windows of a series cannot have ragged fields")
+        raise _manifest_error(path, "windows of a series cannot have ragged fields")
     for name in (*windows.features, *windows.labels):
         if name not in manifest.fields:
-            raise _bad(path, f"its windows name the field {name!r}, which is missing")
+            raise _manifest_error(path, f"its windows name the field {name!r}, which is missing")
     for name in windows.features:
         if manifest.fields[name].shape[:1] != (windows.frames,):
-            raise _bad(path, f"field {name!r} has no {windows.frames} steps, as its windows say")
+            raise _manifest_error(
+                path, f"field {name!r} must have {windows.frames} steps, like its windows"
+            )
 
 
 def _check_shard(path: Path, shard: Shard) -> None:
     if Path(shard.file).name != shard.file or shard.file in ("", ".", ".."):
-        raise _bad(path, f"shard file {shard.file!r} is not a plain file name")
+        raise _manifest_error(path, f"shard file {shard.file!r} is not a plain file name")
     if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
-        raise _bad(path, f"shard {shard.file!r} has no SHA-256, or entries of files in place")
+        raise _manifest_error(
+            path,
+            f"shard {shard.file!r} has no SHA-256, or has entries that are only valid in place",
+        )
 
 
 def _check_in_place(path: Path, shard: Shard) -> None:
     if not Path(shard.file).is_absolute() or "\0" in shard.file:
-        raise _bad(path, f"the path {shard.file!r} of a file in place is not absolute")
+        raise _manifest_error(path, f"the path {shard.file!r} of a file in place is not absolute")
     if shard.mtime_ns is None or shard.datasets is None:
-        raise _bad(path, f"{shard.file!r} lacks mtime_ns or datasets, which files in place need")
+        raise _manifest_error(
+            path, f"{shard.file!r} lacks mtime_ns or datasets, which files in place need"
+        )
     if shard.groups is not UNSET and (len(shard.groups) != shard.samples or shard.first):
-        raise _bad(path, f"{shard.file!r} must have one group for each sample")
+        raise _manifest_error(path, f"{shard.file!r} must have one group for each sample")
 
 
 def _check_datasets(path: Path, manifest: Manifest, shard: Shard) -> None:
     if set(shard.datasets or ()) != set(manifest.fields):
-        raise _bad(path, f"the datasets of {shard.file!r} are not those of the fields")
+        raise _manifest_error(path, f"the datasets of {shard.file!r} do not match the fields")
     for name in (*(shard.datasets or {}).values(), *filter(None, shard.groups or ())):
         if not all(plain_name(step) for step in name.strip("/").split("/")):
-            raise _bad(path, f"{name!r} is not the path of a dataset")
+            raise _manifest_error(path, f"{name!r} is not the path of a dataset")
 
 
 def _check_field(path: Path, name: str, field: Field) -> None:
     if not plain_name(name):
-        raise _bad(path, f"field name {name!r} leads into groups of the file")
+        raise _manifest_error(path, f"field name {name!r} must not be an HDF5 path")
     try:
         known = np.dtype(field.dtype).kind in "biuf"
     except (TypeError, ValueError, SyntaxError):
         known = False  # numpy reads "1,2" and "(2" as descriptions of structures
     if not known:
-        raise _bad(path, f"field {name!r} has the unknown dtype {field.dtype!r}")
+        raise _manifest_error(path, f"field {name!r} has the unknown dtype {field.dtype!r}")
     names = len(field.class_names or ())
     if names > (field.classes or 0):
-        raise _bad(path, f"field {name!r} has {names} class names for {field.classes} classes")
+        raise _manifest_error(
+            path, f"field {name!r} has {names} class names for {field.classes} classes"
+        )
     if list(field.axes) != [axis for axis in range(len(field.shape)) if axis in field.axes]:
-        raise _bad(path, f"the variable axes of field {name!r} must be ascending axes of its shape")
+        raise _manifest_error(
+            path, f"the variable axes of field {name!r} must be ascending axes of its shape"
+        )
     if field.ragged and (field.classes or field.statistics or field.instead):
-        raise _bad(path, f"the ragged field {name!r} cannot have classes or statistics")
+        raise _manifest_error(path, f"the ragged field {name!r} cannot have classes or statistics")
     text = len(field.shape) == len(field.axes) == 1
     if field.encoded and (field.dtype != "uint8" or (field.encoded == "text" and not text)):
-        raise _bad(path, f"the dtype or shape of field {name!r} cannot hold {field.encoded}")
+        raise _manifest_error(
+            path, f"the dtype or shape of field {name!r} cannot hold {field.encoded}"
+        )
     if field.statistics:
         _check_statistics(path, name, field.shape, field.statistics)
 
@@ -332,11 +349,11 @@ def _check_statistics(
     path: Path, name: str, shape: tuple[int, ...], statistics: Statistics
 ) -> None:
     if not statistics.is_finite:
-        raise _bad(path, f"mean or std of field {name!r} is not finite")
+        raise _manifest_error(path, f"mean or std of field {name!r} is not finite")
     if not statistics.is_intact:
         raise DataError(
             f"mean {statistics.mean} or std {statistics.std} of field {name!r}, or of its "
-            "channels, was changed: their checksum does not fit",
+            "channels, was changed: the checksum does not match",
             file=path,
             column=name,
             remedy=MessageText(
@@ -347,17 +364,19 @@ def _check_statistics(
         )
     counts = {len(statistics.channel_means), len(statistics.channel_stds)}
     if counts not in ({0}, set(shape[-1:])):
-        raise _bad(path, f"the statistics of field {name!r} are not of its channels, the last axis")
+        raise _manifest_error(
+            path, f"the statistics of field {name!r} do not match its channels (last axis)"
+        )
 
 
 def save_manifest(folder: Path, manifest: Manifest, seal: SealingKey | None = None) -> None:
-    """Write `folder`/manifest.json, indented for people; or sealed: it tells of the data."""
+    """Write `folder`/manifest.json, encrypted if `seal` is given."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
     write_sealed(folder / NAME, text + b"\n", seal)
 
 
 def describe(manifest: Manifest) -> dict[str, Any]:
-    """A short summary, for people and for --json."""
+    """Return a short summary for display and for --json."""
     return {
         "samples": manifest.samples,
         "shards": len(manifest.shards),
@@ -368,10 +387,9 @@ def describe(manifest: Manifest) -> dict[str, Any]:
     }
 
 
-def _remedy_without(folder: Path) -> str:
-    """What to do about a path that is named as a data set, and has no manifest."""
+def _missing_manifest_remedy(folder: Path) -> str:
     if folder.is_file():
-        return f"'mpidl shard {folder} --out FOLDER' makes a data set of raw files"
+        return f"'mpidl shard {folder} --out FOLDER' creates a dataset from raw files"
     if parts := sorted(str(path.parent) for path in folder.glob(f"*/{NAME}")):
-        return f"its parts are data sets: name one of {', '.join(parts[:5])}"
+        return f"specify one of its splits: {', '.join(parts[:5])}"
     return meant(folder) or "make a data set with 'mpidl shard', or fix the path"

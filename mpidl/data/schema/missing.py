@@ -1,4 +1,4 @@
-"""Elements that are no values (NaN, infinities, fill values): counted, and refused in training."""
+"""Detects, counts and imputes missing values: NaN, infinities and sentinel values."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option
 
+# Sentinel values that programs commonly write for missing data without declaring them
 MARKS = (
     *(-9.0, -99.0, -999.0, -9999.0, -99999.0, -999999.0, -99.9, -999.9, -9999.9, -999.25),
     *(-200.0, -777.0, -888.0, -7777.0, -8888.0),
@@ -27,18 +28,18 @@ _SINGLE = np.array(MARKS, np.float32)
 
 
 def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:
-    """Which numbers are one of `MARKS`."""
+    """Return a mask of the elements that equal a common sentinel value, compared in float32."""
     with np.errstate(over="ignore"):
         return np.isin(numbers.astype(np.float32), _SINGLE)
 
 
 def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, bool] | None:
-    """The mark that is far from all other numbers, and whether it hardly is a value.
+    """Return the first sentinel far outside the data range, and whether it is surely not data.
 
     Args:
-        marks: Those that were seen.
-        low: The smallest of all other numbers.
-        high: The largest of them.
+        marks: Sentinel values that occur in the data.
+        low: Minimum of all other values.
+        high: Maximum of all other values.
     """
     if low > high:
         return None
@@ -51,21 +52,22 @@ def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, b
     return None
 
 
-MAP = 16  # columns from which a field of two axes is taken for a map or image, not for a series
+MAP = 16  # minimum width at which a 2-D field counts as an image instead of a time series
 
 
 @dataclass
 class MissingValues:
-    """Elements of a field that are no values.
+    """Running counts of the missing values of a field.
 
     Attributes:
-        infinite: Infinities.
-        fill: Numbers that stand for missing values in the file.
-        samples: Number of samples that hold any of these.
-        good: Samples that hold none.
-        refused: Samples that hold NaN or infinities.
-        filled: Samples that hold such numbers.
-        first: The number of the first sample that is refused; -1: there is none.
+        nan: Number of NaN elements.
+        infinite: Number of infinite elements.
+        fill: Number of elements that equal a fill value.
+        samples: Number of samples with any missing value.
+        good: Number of samples without missing values.
+        refused: Number of samples with NaN or infinities.
+        filled: Number of samples with fill values.
+        first: Index of the first sample with NaN or infinities, or -1.
     """
 
     nan: int = 0
@@ -80,7 +82,7 @@ class MissingValues:
     def add(
         self, array: NDArray[Any], fill: Fill | None, numbers: NDArray[np.int64]
     ) -> NDArray[Any]:
-        """Count those of some samples, whose numbers ascend; the samples that have none."""
+        """Count the missing values of the samples `numbers` (ascending); return the clean ones."""
         rows = array.reshape(len(array), -1)
         bad = np.zeros(len(rows), dtype=bool)
         if rows.dtype.kind == "f" and not np.isfinite(rows.sum(dtype=np.float64)):
@@ -101,21 +103,21 @@ class MissingValues:
         return array[~bad] if bad.any() else array
 
     def merged(self, other: MissingValues) -> MissingValues:
-        """Of both together."""
-        found = MissingValues(*(getattr(self, key) + getattr(other, key) for key in vars(self)))
-        firsts = [one.first for one in (self, other) if one.first >= 0]
-        found.first = min(firsts, default=-1)
-        return found
+        """Return the combined counts."""
+        total = MissingValues(*(getattr(self, key) + getattr(other, key) for key in vars(self)))
+        firsts = [counts.first for counts in (self, other) if counts.first >= 0]
+        total.first = min(firsts, default=-1)
+        return total
 
     def gaps(self, manifest: Manifest) -> Gaps | None:
-        """What the manifest of the data set keeps of them."""
+        """Return the summary that the manifest stores."""
         if self.first < 0:
             return Gaps(0, self.filled) if self.filled else None
         index, row = manifest.locate(self.first)
         return Gaps(self.refused, self.filled, manifest.shards[index].file, row)
 
     def describe(self, name: str, fill: Fill | None) -> str:
-        """What training makes of them, for people."""
+        """Return a note on the counts and on how training treats the missing values."""
         shown = str(fill) if isinstance(fill, Marks) else f"{fill or 0:g}"
         kinds = {
             "NaN": self.nan,
@@ -126,26 +128,26 @@ class MissingValues:
         refused = (
             "mpidl train refuses them"
             if self.nan or self.infinite
-            else "training takes them for values"
+            else "training treats them as data"
         )
-        ending = "" if self.good else "; no sample is without, so that there are no statistics"
+        ending = "" if self.good else "; all samples are affected, so there are no statistics"
         return MessageText(
             f"{name!r} has {counts} in {self.samples:,} samples, which are not in "
             f"its statistics: {refused}; index them with ",
             Option("--missing", "mean"),
-            f", or leave these samples out{ending}",
+            f", or exclude these samples{ending}",
         )
 
 
 def replace_missing(
     array: NDArray[Any], numbers: Sequence[float], fill: Fill | None = None
 ) -> None:
-    """Put numbers for missing values, NaN and fill values, in place.
+    """Replace NaN and fill values in place.
 
     Args:
-        array: (n, *shape).
-        numbers: One for all, or one for each channel (the last axis).
-        fill: Numbers that stand for missing values besides NaN, see `find_fill`.
+        array: Samples of shape (n, *shape).
+        numbers: One replacement for all elements, or one per channel (last axis).
+        fill: Sentinel values that also count as missing.
     """
     bad = find_fill(array, fill)
     if array.dtype.kind == "f":
@@ -157,31 +159,25 @@ def replace_missing(
 
 
 def stand_ins(field: Field, statistics: Statistics) -> tuple[float, ...]:
-    """What stands for missing values: the mean of each channel, or of a whole map or image.
-
-    Args:
-        field: Its shape says which.
-        statistics: Its mean, and that of each channel where it has them.
-    """
+    """Return the values to impute: per-channel means, or the overall mean for a 2-D image."""
     plane = len(field.shape) == 2 and field.shape[1] >= MAP and not is_cut(field)
     return (statistics.mean,) if plane else statistics.channel_means or (statistics.mean,)
 
 
 def with_nan(array: NDArray[Any], fill: Fill | None) -> NDArray[Any]:
-    """The array with NaN for fill values."""
+    """Return the array with fill values replaced by NaN."""
     bad = find_fill(array, fill)
     return np.where(bad, np.nan, array) if bad.any() else array
 
 
 def refuse_gaps(manifest: Manifest, names: Sequence[str], where: str) -> None:
-    """Refuse fields with NaN or infinities, which would end a run when it comes to them.
+    """Reject fields with NaN or infinities up front, before they abort a run midway.
 
     Args:
-        manifest: The manifest of the data set.
-        names: Names of the fields that are used; the data set may lack some.
+        names: Fields in use; names that the dataset lacks are ignored.
 
     Raises:
-        DataError: There are some; the message names the file and the first sample.
+        DataError: A field contains NaN or infinities.
     """
     for name in names:
         field = manifest.fields.get(name)
@@ -195,11 +191,11 @@ def refuse_gaps(manifest: Manifest, names: Sequence[str], where: str) -> None:
                 remedy=MessageText(
                     "index the files again, with ",
                     Option("--missing", "mean"),
-                    " where values are missing; or leave the samples out: mpidl index --rows",
+                    " to impute missing values; or exclude the samples: mpidl index --rows",
                 ),
             )
         if gaps is not None and gaps.filled:
             logger.info(
                 f"{where}: {gaps.filled:,} samples of {name!r} hold fill values, which the model "
-                "takes for values"
+                "treats as data"
             )

@@ -1,6 +1,6 @@
-"""Mean and variance of streams in float64: two passes over each block, blocks merged exactly.
+"""Streaming mean and variance in float64: two passes per block, then a pairwise merge.
 
-NaN stands for a missing value, and does not count.
+NaN elements count as missing and are skipped.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import MAX_CHANNELS, Statistics
 
-BLOCK = 1 << 20  # elements that are float64 at a time
-MAX_COLUMNS = 512  # of a field of two axes that has statistics of each
+BLOCK = 1 << 20  # elements converted to float64 at a time
+MAX_COLUMNS = 512  # limit for per-column statistics of a 2-D field
 Exact = NDArray[np.float64]
 
 
 def channels_of(shape: tuple[int, ...]) -> int:
-    """The number of channels whose statistics a field of this sample shape has; 0: none.
+    """Return the number of channels (last axis) that get separate statistics, or 0.
 
-    The last axis holds the channels. Fields of two axes may be gray images or series (time,
-    channels): they have statistics for both, where they have few columns.
+    A 2-D field may be a grayscale image or a (time, channels) series, so it gets both overall and
+    per-column statistics unless it is very wide.
     """
     most = MAX_COLUMNS if len(shape) == 2 else MAX_CHANNELS
     return shape[-1] if 0 < len(shape) <= 16 and shape[-1] <= most else 0
@@ -31,7 +31,7 @@ def channels_of(shape: tuple[int, ...]) -> int:
 
 @dataclass
 class Moments:
-    """Moments of what was added so far, for each channel.
+    """Running count, mean, variance and range of each channel.
 
     Attributes:
         count: (c,) float64, elements in a channel.
@@ -49,20 +49,20 @@ class Moments:
 
     @classmethod
     def empty(cls, channels: int) -> Moments:
-        """Of nothing, in `channels` channels."""
+        """Return the moments of no data."""
         count, mean, squares = np.zeros((3, channels))
         return cls(count, mean, squares, np.full(channels, np.inf), np.full(channels, -np.inf))
 
     @classmethod
-    @np.errstate(over="ignore")  # infinities, which are refused with the name of the field
+    @np.errstate(over="ignore")  # the caller rejects infinities and names the field
     def of(cls, block: NDArray[Any]) -> Moments:
-        """Of (n, c) elements, n > 0."""
+        """Return the moments of a non-empty (n, c) block."""
         exact = np.array(block.T, np.float64, order="C")  # rows are summed pairwise, and faster
         if np.isnan(exact).any():
-            return cls._of_some(exact)
+            return cls._of_incomplete(exact)
         smallest, largest = exact.min(axis=1), exact.max(axis=1)
         mean = exact.mean(axis=1)
-        # A mean of equal numbers may round; dividing by the deviation from it would be noise
+        # The mean of a constant channel may round, which would give it a tiny nonzero std
         mean = np.where(smallest == largest, smallest, mean)
         exact -= mean[:, None]
         np.square(exact, out=exact)
@@ -71,18 +71,18 @@ class Moments:
         )
 
     @classmethod
-    def _of_some(cls, exact: Exact) -> Moments:
-        """Of (c, n) elements, of which some are missing."""
-        found = cls.empty(len(exact))
+    def _of_incomplete(cls, exact: Exact) -> Moments:
+        """Return the moments of a (c, n) block that contains NaN."""
+        moments = cls.empty(len(exact))
         for channel, row in enumerate(exact):
             if len(values := row[~np.isnan(row)]):
-                one = cls.of(values[:, None])
-                for name, numbers in vars(one).items():
-                    getattr(found, name)[channel] = numbers[0]
-        return found
+                single = cls.of(values[:, None])
+                for name, numbers in vars(single).items():
+                    getattr(moments, name)[channel] = numbers[0]
+        return moments
 
     def add(self, array: NDArray[Any]) -> None:
-        """Add elements, (n, ..., c), or any shape where there is one channel."""
+        """Add elements of shape (n, ..., c), or of any shape if there is one channel."""
         rows = array.reshape(-1, len(self.mean))
         step = max(1, BLOCK // len(self.mean))
         for start in range(0, len(rows), step):
@@ -90,7 +90,7 @@ class Moments:
 
     @np.errstate(over="ignore", invalid="ignore")
     def merge(self, other: Moments) -> None:
-        """Add what others were told of (Chan, Golub and LeVeque, 1983)."""
+        """Merge `other` into these moments (Chan, Golub and LeVeque, 1983)."""
         if not other.count.any():
             return
         total = self.count + other.count
@@ -102,7 +102,7 @@ class Moments:
         self.count = total
 
     def together(self) -> Moments:
-        """Of all channels as one."""
+        """Return the moments of all channels pooled into one."""
         result = Moments.empty(1)
         parts = (self.count, self.mean, self.squares, self.smallest, self.largest)
         for values in zip(*parts, strict=True):
@@ -110,16 +110,16 @@ class Moments:
         return result
 
     def deviations(self) -> Exact:
-        """Standard deviations, (c,); 0 without elements."""
+        """Return the standard deviation of each channel; 0 for an empty channel."""
         deviations: Exact = np.sqrt(self.squares / np.maximum(self.count, 1))
         return deviations
 
 
 def statistics_of(parts: Sequence[Moments], shape: tuple[int, ...]) -> Statistics:
-    """The statistics of a field from the moments of all ranks.
+    """Return the statistics of a field from the moments of all ranks.
 
     Args:
-        parts: Moments that each rank has found; some may have seen nothing, but not all.
+        parts: Moments of each rank; at least one must be non-empty.
         shape: Shape of one sample.
     """
     channels = Moments.empty(len(parts[0].mean))
@@ -129,7 +129,7 @@ def statistics_of(parts: Sequence[Moments], shape: tuple[int, ...]) -> Statistic
     mean, std = float(everything.mean[0]), float(everything.deviations()[0])
     if not channels_of(shape):
         return Statistics.with_checksum(mean, std)
-    # channels without any value, as columns of a map that are land, have those of the whole
+    # Channels without any value (such as land columns of an ocean map) get the overall statistics
     known = channels.count > 0
     means = np.where(known, channels.mean, mean)
     stds = np.where(known, channels.deviations(), std)

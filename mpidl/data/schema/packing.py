@@ -1,16 +1,16 @@
-"""What stored numbers stand for: missing values and packing, in one place for all readers.
+"""Decodes packed and missing values of stored arrays, for all readers.
 
-The rules are those of the CF conventions (2.5.1 and 8.1) and of the NetCDF library:
+The rules follow the CF conventions (2.5.1 and 8.1) and the NetCDF library:
 
 | attribute | meaning |
 | --- | --- |
-| `_FillValue`, `missing_value` | these numbers are no values; the latter may be several |
-| `valid_min`, `valid_max`, `valid_range` | numbers outside are no values |
-| none of these | what the NetCDF library fills new cells with is no value |
-| `scale_factor`, `add_offset` | value = number * scale_factor + add_offset |
-| `_Unsigned` | whole numbers without a sign, stored as those with one; or the other way round |
+| `_FillValue`, `missing_value` | these values are missing; `missing_value` may list several |
+| `valid_min`, `valid_max`, `valid_range` | values outside the range are missing |
+| none of these | NetCDF's default fill value is missing |
+| `scale_factor`, `add_offset` | value = stored * scale_factor + add_offset |
+| `_Unsigned` | signed integers are to be read as unsigned, or the reverse |
 
-All but the last two speak of numbers as they are stored, before they are unpacked.
+The missing-value attributes apply to the stored values, before unpacking.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ ATTRIBUTES = (
     "add_offset",
     "_Unsigned",
 )
-# What the NetCDF library writes into cells that nobody has written; bytes have no such number
+# NetCDF's default fill values, which unwritten cells contain; byte types have none
 UNWRITTEN: dict[str, float | int] = {
     "i2": -32767,
     "u2": 65535,
@@ -52,11 +52,12 @@ Number = int | float
 
 
 class Marks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Numbers that stand for no value, besides NaN.
+    """The values that count as missing, besides NaN.
 
     Attributes:
-        low: So do smaller ones than this.
-        high: So do larger ones than this.
+        values: Sentinel values.
+        low: Values below this limit are missing.
+        high: Values above this limit are missing.
     """
 
     values: Annotated[tuple[Number, ...], Meta(max_length=1000)] = ()
@@ -64,16 +65,16 @@ class Marks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     high: Number | None = None
 
     def find(self, array: NDArray[Any]) -> NDArray[np.bool_]:
-        """Which elements they are."""
-        found = np.zeros(array.shape, np.bool_)
+        """Return a mask of the missing elements."""
+        mask = np.zeros(array.shape, np.bool_)
         for value in self.values:
-            if (here := _as_type(value, array.dtype)) is not None:
-                found |= array == here
+            if (sentinel := _as_type(value, array.dtype)) is not None:
+                mask |= array == sentinel
         if self.low is not None:
-            found |= array < _limit(self.low, array.dtype)
+            mask |= array < _round_limit(self.low, array.dtype)
         if self.high is not None:
-            found |= array > _limit(self.high, array.dtype)
-        return found
+            mask |= array > _round_limit(self.high, array.dtype)
+        return mask
 
     def __str__(self) -> str:
         words = [f"{value:g}" for value in self.values]
@@ -83,11 +84,11 @@ class Marks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
 
 NO_MARKS = Marks()
-Fill = int | float | Marks  # a number alone, or all of `Marks`
+Fill = int | float | Marks  # a single sentinel value, or a full description
 
 
 def find_fill(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
-    """Which elements stand for no value, besides NaN."""
+    """Return a mask of the elements that `fill` marks as missing."""
     if fill is None:
         return np.zeros(array.shape, np.bool_)
     return (fill if isinstance(fill, Marks) else Marks((fill,))).find(array)
@@ -97,24 +98,23 @@ def note_ignored_marks(name: str, marks: Marks) -> str:
     """Return the note for missing-value attributes that are not applied for an older model."""
     return (
         f"{name!r} declares missing values ({marks}), but the model has no reading plan: they are "
-        "treated as in the release that trained it, which took some of them for numbers"
+        "treated as in the release that trained it, which read some of them as data"
     )
 
 
 @dataclass(frozen=True)
 class Packing:
-    """How the numbers of one variable are stored.
+    """How the values of one variable are stored.
 
     Attributes:
-        stored: Their type in the file.
-        meant: `stored`, or the type of the same size with or without a sign that `_Unsigned` asks
-            for.
-        marks: Stand for no value, among numbers of the type `meant`.
-        scale: Their unit.
-        offset: What 0 stands for.
-        unpacked: The type of values; None: the numbers are the values.
-        named: The file or the user names `marks`, and not only the NetCDF library has some.
-        fill_value: The part of `marks` that the attribute `_FillValue` names.
+        stored: Dtype in the file.
+        meant: `stored` with the signedness that `_Unsigned` specifies.
+        marks: Missing values, in the dtype `meant`.
+        scale: The `scale_factor` attribute.
+        offset: The `add_offset` attribute.
+        unpacked: Dtype after unpacking; None if the variable is not packed.
+        named: Whether the file or the user declares missing values, beyond NetCDF's default.
+        fill_value: The part of `marks` that comes from `_FillValue`.
     """
 
     stored: np.dtype[Any]
@@ -134,28 +134,28 @@ class Packing:
         unwritten: Any = None,
         missing: Iterable[str] = (),
     ) -> Packing:
-        """What the attributes of a variable say.
+        """Return the packing that a variable's attributes describe.
 
         Args:
-            dtype: Type of the numbers in the file.
-            attributes: By name; those that are no numbers where they should be count for nothing.
-            unwritten: What cells read as that were never written; None: the file does not say so.
-            missing: Values that a user calls missing, as they are written.
+            dtype: Dtype in the file.
+            attributes: Attributes by name. Non-numeric values of numeric attributes are ignored.
+            unwritten: Value of cells that were never written; None if the file does not specify it.
+            missing: Additional missing values from the user, as strings.
 
         Raises:
-            ConfigError: One of `missing` is no number.
+            ConfigError: An entry of `missing` is not a number.
         """
         stored = np.dtype(dtype).newbyteorder("=")
         if stored.kind not in "iuf":
             return Packing(stored, stored)
-        meant = _meant(stored, attributes.get("_Unsigned"))
+        meant = _apply_unsigned(stored, attributes.get("_Unsigned"))
         scale, offset = (_numbers(attributes.get(key)) for key in ("scale_factor", "add_offset"))
         packing = Packing(
             stored,
             meant,
             scale=float(scale[0]) if scale.size else 1.0,
             offset=float(offset[0]) if offset.size else 0.0,
-            unpacked=_unpacked(stored, scale, offset) if scale.size or offset.size else None,
+            unpacked=_unpacked_dtype(stored, scale, offset) if scale.size or offset.size else None,
         )
         fills, others = (
             [packing._stored_number(number) for number in _numbers(attributes.get(key)).tolist()]
@@ -173,7 +173,7 @@ class Packing:
 
     @property
     def fill(self) -> Fill | None:
-        """The marks as a manifest keeps them: a number alone as that number."""
+        """Return `marks` in manifest form, where a single sentinel is a plain number."""
         marks = self.marks
         if marks == NO_MARKS:
             return None
@@ -181,7 +181,7 @@ class Packing:
         return marks.values[0] if alone else marks
 
     def lacking(self, missing: Iterable[str]) -> Packing:
-        """The same with values that a user calls missing, see `of`."""
+        """Return a copy with additional missing values from the user."""
         values = [self._pack(_parse(text)) for text in missing]
         if not values:
             return self
@@ -189,92 +189,90 @@ class Packing:
         return replace(self, marks=msgspec.structs.replace(self.marks, values=known), named=True)
 
     def kept(self, packed: bool) -> Packing:
-        """The same, or where numbers stay packed without what unpacks them."""
+        """Return a copy that does not unpack if `packed` is true, otherwise this packing."""
         return replace(self, unpacked=None) if packed else self
 
     def stays_whole(self, *, label: bool) -> bool:
-        """Whether values are whole numbers as they are stored, with `marks` among them."""
+        """Return whether decoding keeps the stored integers, sentinels included."""
         plain = self.unpacked is None and self.meant.kind != "f"
         return plain and (label or not self.named)
 
     def signed(self, array: NDArray[Any]) -> NDArray[Any]:
-        """Stored numbers in the type that is meant."""
+        """Reinterpret stored values with the signedness that `_Unsigned` specifies."""
         return array.view(self.meant) if array.dtype != self.meant else array
 
     def decode(self, array: NDArray[Any], *, whole: bool = False) -> NDArray[Any]:
-        """The values of stored numbers, with NaN for missing ones.
+        """Return the unpacked values, with NaN for missing elements.
 
         Args:
-            array: In native byte order.
-            whole: Whole numbers that are not packed remain so, with their marks: as classes do.
-                Where nothing names any marks they always do.
+            array: Stored values in native byte order.
+            whole: Keep unpacked integers and their sentinels unchanged, as class labels need. This
+                is always done if no missing values are declared.
         """
         numbers = self.signed(array)
         if self.unpacked is not None:
-            found = numbers.astype(self.unpacked)
-            found *= self.unpacked.type(self.scale)
-            found += self.unpacked.type(self.offset)
+            values = numbers.astype(self.unpacked)
+            values *= self.unpacked.type(self.scale)
+            values += self.unpacked.type(self.offset)
         elif self.stays_whole(label=whole):
             return numbers
         elif numbers.dtype.kind != "f":
-            found = numbers.astype(np.float32 if numbers.dtype.itemsize <= 2 else np.float64)
+            values = numbers.astype(np.float32 if numbers.dtype.itemsize <= 2 else np.float64)
         else:
-            found = numbers
+            values = numbers
         bad = self.marks.find(numbers)
         if not bad.any():
-            return found
-        found = found.copy() if found is numbers else found
-        found[bad] = np.nan
-        return found
+            return values
+        values = values.copy() if values is numbers else values
+        values[bad] = np.nan
+        return values
 
     def _stored_number(self, number: Number) -> Number:
-        """A number of an attribute, with a sign where the variable has none."""
+        """Apply `_Unsigned` to the value of an attribute."""
         if self.meant != self.stored and float(number).is_integer():
             try:
-                one = np.array(int(number)).astype(self.stored, casting="unsafe")
-                return int(one.view(self.meant))
+                scalar = np.array(int(number)).astype(self.stored, casting="unsafe")
+                return int(scalar.view(self.meant))
             except OverflowError:
                 return number
         return number
 
-    def _unwritten(self, found: Any) -> list[Number]:
-        """What unwritten cells hold: real numbers always, others where the file says so."""
-        usual = UNWRITTEN.get(self.stored.str[1:])
-        if usual is None:
+    def _unwritten(self, unwritten: Any) -> list[Number]:
+        """Return NetCDF's default fill value if the file uses it; floats are assumed to."""
+        default = UNWRITTEN.get(self.stored.str[1:])
+        if default is None:
             return []
-        said = _numbers(found)
-        if found is None and self.stored.kind == "f":  # nothing else is that large
-            return [usual]
-        if said.size and said[0] == np.array(usual, self.stored):
-            return [self._stored_number(usual)]
+        declared = _numbers(unwritten)
+        if unwritten is None and self.stored.kind == "f":  # too large to be real data
+            return [default]
+        if declared.size and declared[0] == np.array(default, self.stored):
+            return [self._stored_number(default)]
         return []
 
     def _pack(self, value: Number) -> Number:
-        """The stored number of a value."""
         if self.unpacked is None:
             return value
         number = (value - self.offset) / self.scale
         return round(number) if self.meant.kind in "iu" and math.isfinite(number) else number
 
     def _limits(self, attributes: Mapping[str, Any]) -> tuple[Number | None, Number | None]:
-        """The smallest and the largest number that is a value."""
+        """Return the valid minimum and maximum, in stored units."""
         both = _numbers(attributes.get("valid_range"))
         lows, highs = (_numbers(attributes.get(key)) for key in ("valid_min", "valid_max"))
         if both.size == 2:
             lows, highs = both[:1], both[1:]
         given = [each[0] if each.size else None for each in (lows, highs)]
-        # Limits of the wider type of values speak of these, others of what is stored
+        # Float limits on packed integers are in unpacked units; all others are in stored units
         real = any(each.size and each.dtype.kind == "f" for each in (lows, highs))
         if self.unpacked is not None and self.meant.kind in "iu" and real:
-            found = [None if v is None else (float(v) - self.offset) / self.scale for v in given]
-            low, high = found if self.scale > 0 else reversed(found)
+            packed = [None if v is None else (float(v) - self.offset) / self.scale for v in given]
+            low, high = packed if self.scale > 0 else reversed(packed)
             return low, high
         low, high = (None if v is None else self._stored_number(v.item()) for v in given)
         return low, high
 
 
-def _meant(stored: np.dtype[Any], unsigned: Any) -> np.dtype[Any]:
-    """The type of whole numbers that an attribute says to have no sign, or one."""
+def _apply_unsigned(stored: np.dtype[Any], unsigned: Any) -> np.dtype[Any]:
     word = unsigned.decode() if isinstance(unsigned, bytes) else str(unsigned)
     kind = {"true": "u", "false": "i"}.get(word.strip().lower())
     if kind is None or stored.kind not in "iu":
@@ -283,9 +281,9 @@ def _meant(stored: np.dtype[Any], unsigned: Any) -> np.dtype[Any]:
 
 
 def _numbers(value: Any) -> NDArray[Any]:
-    """The numbers of an attribute, (n,); none where it has none."""
+    """Return the numeric values of an attribute as a 1-D array, which may be empty."""
     array = np.asarray([] if value is None else value).reshape(-1)
-    if array.dtype.kind in "SU" and array.size == 1:  # written as a text by some programs
+    if array.dtype.kind in "SU" and array.size == 1:  # some programs write numbers as strings
         try:
             return np.array([float(array[0])])
         except ValueError:
@@ -302,16 +300,16 @@ def _parse(text: str) -> Number:
         return float(text)
     except ValueError as error:
         raise ConfigError(
-            f"{text!r} is not a number, as the values of arrays are",
+            f"{text!r} is not a number: missing values of arrays must be numeric",
             option="--missing-value",
             remedy="give a number, as in --missing-value -999; in one array, u=-999",
         ) from error
 
 
-def _unpacked(
+def _unpacked_dtype(
     stored: np.dtype[Any], scale: NDArray[Any], offset: NDArray[Any]
 ) -> np.dtype[np.floating[Any]]:
-    """The type of unpacked values: that of both attributes, else what holds the numbers exactly."""
+    """Return the float dtype that both attributes share, or one that is exact for `stored`."""
     wide = stored.itemsize > (2 if stored.kind in "iu" else 4)
     if scale.size and offset.size and scale.dtype == offset.dtype and scale.dtype.kind == "f":
         return np.dtype(np.float64 if wide or scale.dtype.itemsize > 4 else np.float32)
@@ -319,11 +317,11 @@ def _unpacked(
 
 
 def _as_type(value: Number, dtype: np.dtype[Any]) -> Any:
-    """A number in the type of an array; None where no element can be it."""
+    """Cast a number to `dtype`, or return None if the dtype cannot represent it."""
     if dtype.kind == "f":
         with np.errstate(over="ignore"):
-            found = dtype.type(value)
-        return found if math.isinf(value) or not np.isinf(found) else None
+            cast = dtype.type(value)
+        return cast if math.isinf(value) or not np.isinf(cast) else None
     if not math.isfinite(value) or value != int(value):
         return None
     limits = np.iinfo(dtype) if dtype.kind in "iu" else None
@@ -332,6 +330,6 @@ def _as_type(value: Number, dtype: np.dtype[Any]) -> Any:
     return dtype.type(int(value))
 
 
-def _limit(value: Number, dtype: np.dtype[Any]) -> Any:
-    """A limit rounded as the elements are, so that an equal one lies within."""
+def _round_limit(value: Number, dtype: np.dtype[Any]) -> Any:
+    """Round a limit to the array's precision, so that an element equal to it stays valid."""
     return dtype.type(value) if dtype.kind == "f" else value

@@ -1,4 +1,8 @@
-"""Reading options that make new files match the training data of a model or an earlier dataset."""
+"""Reading plans: how the columns, arrays and series of source files are interpreted.
+
+A plan is stored with a dataset and its checkpoints, so that new files are read like the training
+data. Attributes that are None or empty are undecided and get inferred from the file.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ import msgspec
 from msgspec import Meta
 
 Role = Literal["feature", "label", "other"]
-# number: an amount; class: whole numbers that name classes; word: texts that do; date: a time;
-# id: tells samples apart; text: prose; drop: left out
+# number: continuous; class: integer categories; word: string categories; date: timestamps;
+# id: sample identifier; text: free text; drop: ignored
 Kind = Literal["number", "class", "word", "date", "id", "text", "drop"]
-# sample: one after the other without an order; time: in order; channel: levels, bands, colors;
+# sample: unordered samples; time: ordered steps; channel: levels, bands, colors;
 # y and x: a map or an image; other: anything else, which stays where it is
 Axis = Literal["sample", "time", "channel", "y", "x", "other"]
 Text = Annotated[str, Meta(max_length=1000)]
@@ -23,17 +27,17 @@ _Part = TypeVar("_Part", bound=msgspec.Struct)
 
 
 class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One column of a table.
+    """How one table column is read.
 
     Attributes:
-        kind: What its cells are; None: open.
-        role: What training uses it for; None: open.
-        unit: Unit of its numbers, as the file names it.
-        form: How its cells are written: "1,234.5" or "1.234,5" for numbers that group thousands or
-            have decimal commas, a format of `strptime` for dates; None: plain, or open.
-        missing: Cells that hold no value, besides the usual ones.
-        words: Its classes in the order of their numbers, or its words, each a feature of 0 and 1.
-        why: The reason for `kind`, for people.
+        kind: Column type; None if undecided.
+        role: Use in training; None if undecided.
+        unit: Physical unit, as named by the file.
+        form: Cell format: "1,234.5" or "1.234,5" for numbers, or a `strptime` format for dates;
+            None if plain or undecided.
+        missing: Additional cell values that count as missing.
+        words: Class names in index order, or the categories of a one-hot feature.
+        why: Human-readable reason for `kind`.
     """
 
     kind: Kind | None = None
@@ -46,15 +50,16 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
 
 class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One array: a variable of NetCDF or Zarr, a dataset of HDF5, a member of an .npz archive.
+    """How one array is read: a NetCDF or Zarr variable, an HDF5 dataset or an .npz member.
 
     Attributes:
-        axes: What each of its axes is, in the order of the file; none: open.
-        kind: "drop" leaves it out, "class" and "number" say what whole numbers are; None: open.
-        role: What training uses it for; None: open.
-        unit: Unit of its numbers, as the file names it.
-        missing: Numbers that stand for no value, besides those that its attributes name.
-        why: The reason for `axes`, for people.
+        axes: Meaning of each axis in file order; empty if undecided.
+        kind: "drop" to ignore the array, "class" or "number" to interpret integers; None if
+            undecided.
+        role: Use in training; None if undecided.
+        unit: Physical unit, as named by the file.
+        missing: Missing values in addition to those declared by attributes.
+        why: Human-readable reason for `axes`.
     """
 
     axes: Axes = ()
@@ -66,14 +71,14 @@ class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
 
 class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What orders the samples of series, and tells several series apart.
+    """How samples are grouped into time series and ordered.
 
     Attributes:
-        by: Columns or fields whose values tell series apart; "file" stands for the file itself.
-        order: The column or coordinate that orders each, or columns that hold parts of the time,
-            as a year, a month and a day; none: the order of the file.
-        step: The usual distance of two steps along it: seconds of dates, else in its own units.
-        why: The reason, for people.
+        by: Columns or fields that identify a series; "file" means one series per file.
+        order: The column or coordinate to sort by, or several date parts such as year, month and
+            day; empty for file order.
+        step: Usual interval between steps: seconds for dates, otherwise in the column's units.
+        why: Human-readable reason for these choices.
     """
 
     by: tuple[str, ...] = ()
@@ -83,15 +88,16 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
 
 class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How files are read.
+    """How source files are read.
 
     Attributes:
-        columns: Name of a column of a table -> its plan, in the order of the file.
-        series: None: the samples have no order, or it is open.
-        axes: The axes of each array that has as many, unless `arrays` says more.
-        missing: Cells and numbers that stand for no value anywhere, besides the usual ones.
-        labels: What whole numbers in labels are, unless a column or array says more; None: open.
-        names: Name of a column in some files -> the one by which `columns` knows it.
+        columns: Plan of each table column by name, in file order.
+        arrays: Plan of each array by name.
+        series: Plan of the time series; None if the samples are unordered or it is undecided.
+        axes: Default axes for arrays with this number of dimensions.
+        missing: Additional missing values for all columns and arrays.
+        labels: Default interpretation of integer labels; None if undecided.
+        names: Column renames, from the name in a file to the name in `columns`.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -103,34 +109,29 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     names: Mapping[Text, Text] = {}
 
     def column(self, name: str) -> ColumnPlan:
-        """What is known of a column; everything is open where nothing is."""
+        """Return the plan of a column; an empty plan for an unknown name."""
         return self.columns.get(name, _OPEN_COLUMN)
 
     def array(self, name: str) -> ArrayPlan:
-        """What is known of an array; everything is open where nothing is."""
+        """Return the plan of an array; an empty plan for an unknown name."""
         return self.arrays.get(name, _OPEN_ARRAY)
 
     @property
     def label_columns(self) -> tuple[str, ...]:
-        """Names of the columns that are labels."""
-        return tuple(name for name, one in self.columns.items() if one.role == "label")
+        return tuple(name for name, column in self.columns.items() if column.role == "label")
 
     def missing_in(self, name: str) -> Cells:
-        """What stands for no value in an array."""
+        """Return the user-declared missing values that apply to an array."""
         return (*self.missing, *self.array(name).missing)
 
     def with_words(self, said: ReadingPlan) -> ReadingPlan:
-        """This plan, and what `said` has to say instead.
-
-        Args:
-            said: By a user, whose words count more than what a model or a file knows.
-        """
+        """Return this plan, overridden by everything that `said` specifies."""
         series = self.series
         if said.series is not None:
-            series = said.series if series is None else _changed(series, said.series)
+            series = said.series if series is None else _override(series, said.series)
         return ReadingPlan(
-            {**self.columns, **{k: _changed(self.column(k), v) for k, v in said.columns.items()}},
-            {**self.arrays, **{k: _changed(self.array(k), v) for k, v in said.arrays.items()}},
+            {**self.columns, **{k: _override(self.column(k), v) for k, v in said.columns.items()}},
+            {**self.arrays, **{k: _override(self.array(k), v) for k, v in said.arrays.items()}},
             series,
             said.axes or self.axes,
             tuple(dict.fromkeys((*self.missing, *said.missing))),
@@ -141,14 +142,13 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
-OPEN = ReadingPlan()  # nothing is known
+OPEN = ReadingPlan()  # the empty plan: everything is undecided
 
 
-def _changed(known: _Part, said: _Part) -> _Part:
-    """A part of a plan with what is not open in `said`."""
-    given = msgspec.structs.asdict(said)
+def _override(base: _Part, overrides: _Part) -> _Part:
+    given = msgspec.structs.asdict(overrides)
     return msgspec.structs.replace(
-        known, **{key: value for key, value in given.items() if value not in (None, (), "")}
+        base, **{key: value for key, value in given.items() if value not in (None, (), "")}
     )
 
 
@@ -161,23 +161,23 @@ class StoredField(Protocol):
 
     @property
     def shape(self) -> Shape:
-        """The shape of one sample."""
+        """Return the shape of one sample."""
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of its table columns, if known."""
+        """Return the names of the field's table columns, if known."""
 
     @property
     def reference(self) -> Mapping[str, float | str] | None:
-        """What its numbers refer to; None in files of mpidl 0.1.0."""
+        """Return `Field.reference`, which is None in files of mpidl 0.1.0."""
 
     @property
     def missing(self) -> tuple[float, ...]:
-        """The substitutes for missing values; empty if missing values are rejected."""
+        """Return the imputed values; empty if missing values are rejected."""
 
     @property
     def present(self) -> float:
-        """The fraction of a label's values that are not missing."""
+        """Return the fraction of a label's values that are not missing."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""What a user says on the command line of how files are read: --read, --axes and others."""
+"""Parses reading plans from --read, --axes and TOML files, and formats them for display."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from mpidl.errors import ConfigError, at_place, nearest
 from mpidl.files import read_toml
 from mpidl.toml import write_comment, write_value
 
-# What becomes of a column, by its kind, where its role does not say more
+# How each kind of column is used unless its role overrides it
 OUTCOME = {
-    "word": "a feature of 0 and 1 for each word",
-    "class": "a feature of 0 and 1 for each class",
-    "date": "no feature",
-    "id": "tells samples apart",
-    "text": "left out",
-    "drop": "left out",
+    "word": "one-hot feature",
+    "class": "one-hot feature",
+    "date": "not a feature",
+    "id": "sample identifier",
+    "text": "ignored",
+    "drop": "ignored",
 }
-MOST = 60  # columns and arrays that have a line of their own
+MOST = 60  # maximum number of columns and arrays that `describe_plan` lists
 
 
 def load_plan(path: Path) -> ReadingPlan:
-    """The plan in a TOML file.
+    """Read a plan from a TOML file.
 
     Raises:
-        ConfigError: It cannot be read, or is no plan; the message names the key.
+        ConfigError: The file is unreadable or not a valid plan.
     """
     tree = read_toml(path)
     try:
@@ -54,15 +54,15 @@ def load_plan(path: Path) -> ReadingPlan:
 
 
 def write_plan(plan: ReadingPlan) -> str:
-    """The text of such a file: a table for each column and array, and the reason above it."""
-    lines = ["# How this file is read. Change a word, and give the file to --read."]
+    """Return a plan as TOML, with one table per column or array and the reason as a comment."""
+    lines = ["# How this file is read. Edit the values and pass this file to --read."]
     top = {"axes": plan.axes, "missing": plan.missing, "labels": plan.labels}
     lines += [f"{key} = {write_value(value)}" for key, value in top.items() if value]
     parts = {"columns": plan.columns, "arrays": plan.arrays}
     blocks = [
-        (f"{kind}.{write_value(name)}", one)
-        for kind, found in parts.items()
-        for name, one in found.items()
+        (f"{kind}.{write_value(name)}", entry)
+        for kind, entries in parts.items()
+        for name, entry in entries.items()
     ]
     if plan.series is not None:
         blocks.append(("series", plan.series))
@@ -70,17 +70,17 @@ def write_plan(plan: ReadingPlan) -> str:
         pairs = (f"{write_value(old)} = {write_value(new)}" for old, new in plan.names.items())
         lines += ["", "[names]", *pairs]
     for name, block in blocks:
-        held = msgspec.to_builtins(block)
-        why = held.pop("why", "")
+        values = msgspec.to_builtins(block)
+        why = values.pop("why", "")
         lines += ["", *(write_comment(why) if why else ()), f"[{name}]"]
-        lines += [f"{key} = {write_value(value)}" for key, value in held.items()]
+        lines += [f"{key} = {write_value(value)}" for key, value in values.items()]
     return "\n".join(lines) + "\n"
 
 
 def describe_plan(plan: ReadingPlan) -> list[str]:
-    """Lines of one name each: what it is, what it is for, and why."""
-    rows = [(name, *_column(one), one.why) for name, one in plan.columns.items()]
-    rows += [(name, *_array(one), one.why) for name, one in plan.arrays.items()]
+    """Return one aligned line per column or array, with its type, its use and the reason."""
+    rows = [(name, *_describe_column(entry), entry.why) for name, entry in plan.columns.items()]
+    rows += [(name, *_describe_array(entry), entry.why) for name, entry in plan.arrays.items()]
     shown = rows[:MOST]
     widths = [max((len(row[place]) for row in shown), default=0) for place in range(3)]
     lines = [
@@ -91,55 +91,53 @@ def describe_plan(plan: ReadingPlan) -> list[str]:
     ]
     if len(rows) > MOST:
         lines.append(f"{len(rows) - MOST:,} more (--write plan.toml has all)")
-    return lines + _series(plan)
+    return lines + _describe_series(plan)
 
 
-def _column(one: ColumnPlan) -> tuple[str, str]:
-    """What a column is, and what becomes of it."""
-    kind = one.kind or "open"
-    unit = f" [{one.unit}]" if one.unit else ""
-    if one.role == "label":
+def _describe_column(column: ColumnPlan) -> tuple[str, str]:
+    kind = column.kind or "open"
+    unit = f" [{column.unit}]" if column.unit else ""
+    if column.role == "label":
         return f"{kind}{unit}", "label"
-    if one.role == "feature" or (one.role is None and kind == "number"):
+    if column.role == "feature" or (column.role is None and kind == "number"):
         return f"{kind}{unit}", OUTCOME[kind] if kind in ("word", "class") else "feature"
-    return f"{kind}{unit}", OUTCOME.get(kind, "left out")
+    return f"{kind}{unit}", OUTCOME.get(kind, "ignored")
 
 
-def _array(one: ArrayPlan) -> tuple[str, str]:
-    """The axes of an array, and what becomes of it."""
-    unit = f" [{one.unit}]" if one.unit else ""
-    role = "left out" if one.kind == "drop" else one.role or "open"
-    return f"({', '.join(one.axes)}){unit}", role
+def _describe_array(array: ArrayPlan) -> tuple[str, str]:
+    unit = f" [{array.unit}]" if array.unit else ""
+    role = "ignored" if array.kind == "drop" else array.role or "open"
+    return f"({', '.join(array.axes)}){unit}", role
 
 
-def _series(plan: ReadingPlan) -> list[str]:
-    """A line on what orders samples, and one on what tells series apart."""
+def _describe_series(plan: ReadingPlan) -> list[str]:
     found = plan.series
     if found is None:
         return []
-    said = {
+    parts = {
         "in the order of": ", ".join(found.order),
         "a series for each": ", ".join(found.by),
     }
-    text = "; ".join(f"{key} {value}" for key, value in said.items() if value)
+    text = "; ".join(f"{key} {value}" for key, value in parts.items() if value)
     return [f"series: {text}{f' ({found.why})' if found.why else ''}"] if text else []
 
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 ROLES: tuple[Role, ...] = get_args(Role)
-SERIES = ("series", "time")  # tells series apart; orders their steps
-# How cells are written: the decimal mark of numbers; what comes first in 1/2/2024
+SYNONYMS = {"category": "word", "categorical": "word"}
+SERIES = ("series", "time")  # keywords for the series identifier and the time column
+# Keywords for cell formats: the decimal mark, and whether 1/2/2024 starts with day or month
 FORMS = {"point": "1,234.5", "comma": "1.234,5", "day": "%d/%m/%Y", "month": "%m/%d/%Y"}
-# What people and conventions call axes
+# Axis names that --axes accepts
 AXES: dict[str, Axis] = {axis: axis for axis in get_args(Axis)}
-_ALSO: dict[Axis, tuple[str, ...]] = {
+_AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
     "sample": ("samples", "member", "n"),
     "time": ("t",),
     "channel": ("channels", "level", "levels", "band", "bands", "z", "depth"),
     "y": ("lat", "latitude", "height", "row", "rows"),
     "x": ("lon", "longitude", "width", "column", "columns"),
 }
-AXES |= {word: axis for axis, words in _ALSO.items() for word in words}
+AXES |= {word: axis for axis, words in _AXIS_SYNONYMS.items() for word in words}
 
 
 def read_words(
@@ -148,62 +146,57 @@ def read_words(
     missing: Sequence[str] = (),
     rename: Sequence[str] = (),
 ) -> ReadingPlan:
-    """What a user says, as a plan that leaves anything else open.
+    """Return the plan that the command-line options specify, with everything else undecided.
 
     Args:
-        read: "name=word" for columns and arrays, several in one text apart by spaces;
-            words are kinds, roles, "series" and "time", joined by commas. Or the
-            path of a plan in TOML.
-        axes: "time,level,y,x" for all arrays of as many axes, or "name=time,y,x" for one.
-        missing: "-999" for all, or "name=-999" for one column or array.
-        rename: "old=new" for columns, several in one text as in `read`.
+        read: Space-separated "name=keywords" entries, or the path of a TOML plan. Keywords are
+            comma-separated kinds, roles, formats, "series" or "time".
+        axes: "time,level,y,x" for all arrays with that many axes, or "name=time,y,x" for one.
+        missing: "-999" for all columns and arrays, or "name=-999" for one.
+        rename: Space-separated "old=new" column renames.
 
     Raises:
-        ConfigError: A word is unknown; the message names near ones.
+        ConfigError: An entry is malformed or has an unknown keyword.
     """
     plan = OPEN
-    marks: dict[str, list[str]] = {word: [] for word in SERIES}  # names of which it is said
+    series_names: dict[str, list[str]] = {word: [] for word in SERIES}  # columns by keyword
     for word in _split(read):
-        name, said = _divide(word)
-        if said is None and word.endswith(".toml"):
+        name, value = _split_assignment(word)
+        if value is None and word.endswith(".toml"):
             plan = plan.with_words(load_plan(Path(word)))
-        elif said is None:
-            raise _bad("--read", word, "write NAME=WORD, as in price=number, or a file plan.toml")
+        elif value is None:
+            raise _option_error(
+                "--read", word, "write NAME=WORD, as in price=number, or a file plan.toml"
+            )
         else:
-            plan = plan.with_words(_of_words(name, said, marks))
-    if any(marks.values()):
-        series = SeriesPlan(by=tuple(marks["series"]), order=tuple(marks["time"]))
+            plan = plan.with_words(_parse_keywords(name, value, series_names))
+    if any(series_names.values()):
+        series = SeriesPlan(by=tuple(series_names["series"]), order=tuple(series_names["time"]))
         plan = plan.with_words(ReadingPlan(series=series))
     for text in axes:
-        name, said = _divide(text)
-        found = _axes(said if said is not None else name)
-        one = ReadingPlan(axes=found)
-        if said is not None:
-            one = ReadingPlan(arrays={name: ArrayPlan(axes=found)})
-        plan = plan.with_words(one)
+        name, value = _split_assignment(text)
+        parsed = _parse_axes(value if value is not None else name)
+        override = ReadingPlan(axes=parsed)
+        if value is not None:
+            override = ReadingPlan(arrays={name: ArrayPlan(axes=parsed)})
+        plan = plan.with_words(override)
     for text in missing:
-        name, said = _divide(text)
-        if said is None:
+        name, value = _split_assignment(text)
+        if value is None:
             plan = plan.with_words(ReadingPlan(missing=(name,)))
         else:
-            held: dict[str, Any] = {"missing": (*plan.column(name).missing, said)}
-            plan = plan.with_words(_both(name, held))
+            settings: dict[str, Any] = {"missing": (*plan.column(name).missing, value)}
+            plan = plan.with_words(_column_or_array(name, settings))
     for text in _split(rename, "--rename"):
-        name, said = _divide(text)
-        if said is None:
-            raise _bad("--rename", text, "write OLD=NEW, as in Druck=pressure")
-        plan = plan.with_words(ReadingPlan(names={name: said}))
+        name, value = _split_assignment(text)
+        if value is None:
+            raise _option_error("--rename", text, "write OLD=NEW, as in Druck=pressure")
+        plan = plan.with_words(ReadingPlan(names={name: value}))
     return plan
 
 
 def write_option(option: str, name: str, word: str) -> str:
-    """What a user types to say something of a column or array, in quotes where a shell needs them.
-
-    Args:
-        option: "--read" or "--missing-value".
-        name: The name of the column or array.
-        word: What is said of it.
-    """
+    """Return the shell-quoted argument `option name=word`, for use in remedies."""
     text = f"{name}={word}"
     if option == "--read" and ("'" in name or '"' in name or _split([text]) != [text]):
         text = shlex.quote(text)
@@ -211,67 +204,67 @@ def write_option(option: str, name: str, word: str) -> str:
 
 
 def _split(texts: Iterable[str], option: str = "--read") -> list[str]:
-    """The words of several texts; names may hold spaces, in quotes or not."""
-    found = []
+    """Split option values into entries. Names may contain spaces, quoted or not."""
+    entries = []
     for text in texts:
         if "'" not in text and '"' not in text:
             text = re.sub(r"\s*=\s*", "=", text)  # soil = word
         try:
             words = shlex.split(text)
         except ValueError as error:
-            raise _bad(option, text, "close the quotes") from error
-        name: list[str] = []  # of several words, so far
+            raise _option_error(option, text, "close the quotes") from error
+        name: list[str] = []  # words of the current entry
         for word in words:
             name.append(word)
             if "=" in word or word.endswith(".toml"):
-                found.append(" ".join(name))
+                entries.append(" ".join(name))
                 name = []
-        found += name
-    return found
+        entries += name
+    return entries
 
 
-def _divide(text: str) -> tuple[str, str | None]:
-    """Name and word of "name=word"; a name may hold a "=" itself."""
+def _split_assignment(text: str) -> tuple[str, str | None]:
+    """Split "name=value" at the last "="; the value is None if there is none."""
     name, mark, word = text.rpartition("=")
     return (name, word) if mark and name else (text, None)
 
 
-def _both(name: str, said: dict[str, Any]) -> ReadingPlan:
-    """A plan for a column or an array: which of them it is, the file tells."""
+def _column_or_array(name: str, said: dict[str, Any]) -> ReadingPlan:
+    """Return a plan with these settings for both a column and an array of this name."""
     return ReadingPlan({name: ColumnPlan(**said)}, {name: ArrayPlan(**said)})
 
 
-def _of_words(name: str, words: str, marks: dict[str, list[str]]) -> ReadingPlan:
-    """What the words behind a name say of it; those of `SERIES` go to `marks`."""
+def _parse_keywords(name: str, words: str, marks: dict[str, list[str]]) -> ReadingPlan:
+    """Return the plan for a column's keywords, and record `SERIES` keywords in `marks`."""
     plan = OPEN
     for word in (word.strip().lower() for word in words.split(",")):
+        word = SYNONYMS.get(word, word)
         if word in KINDS:
-            one = _both(name, {"kind": word})
+            override = _column_or_array(name, {"kind": word})
         elif word in ROLES:
-            one = _both(name, {"role": word})
+            override = _column_or_array(name, {"role": word})
         elif word in FORMS:
-            one = ReadingPlan({name: ColumnPlan(form=FORMS[word])})
+            override = ReadingPlan({name: ColumnPlan(form=FORMS[word])})
         elif word in SERIES:
             marks[word].append(name)
             continue
         else:
             known_words = (*KINDS, *ROLES, *SERIES, *FORMS)
             remedy = nearest(word, known_words) or f"choose one of {', '.join(known_words)}"
-            raise _bad("--read", f"{name}={word}", remedy)
-        plan = plan.with_words(one)
+            raise _option_error("--read", f"{name}={word}", remedy)
+        plan = plan.with_words(override)
     return plan
 
 
-def _axes(text: str) -> tuple[Axis, ...]:
-    """The axes that a text names, separated by commas."""
-    found = []
+def _parse_axes(text: str) -> tuple[Axis, ...]:
+    axes = []
     for word in (word.strip().lower() for word in text.split(",")):
         if word not in AXES:
             usual = ", ".join(get_args(Axis))
-            raise _bad("--axes", text, f"{word!r} is not an axis: choose from {usual}")
-        found.append(AXES[word])
-    return tuple(found)
+            raise _option_error("--axes", text, f"{word!r} is not an axis: choose from {usual}")
+        axes.append(AXES[word])
+    return tuple(axes)
 
 
-def _bad(option: str, word: str, remedy: str) -> ConfigError:
-    return ConfigError(f"cannot be understood: {word!r}", option=option, remedy=remedy)
+def _option_error(option: str, word: str, remedy: str) -> ConfigError:
+    return ConfigError(f"invalid value {word!r}", option=option, remedy=remedy)

@@ -1,4 +1,4 @@
-"""Series that a data set stores once, whose samples overlap: each is cut when it is read."""
+"""Sliding windows over a time series that is stored once; samples are cut out when read."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ Pieces = Sequence[tuple[int, int]]
 
 
 class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How samples lie in the steps of a data set.
+    """The positions of the samples within the stored time steps.
 
     Attributes:
-        frames: Steps of a feature.
-        ahead: Labels are those of so many steps after the last one.
-        runs: (first step, samples, steps from one to the next) of samples that follow each other.
-        features: Fields that have an axis of time; of others a sample has one step.
-        labels: Fields that lie ahead.
+        frames: Number of steps in a feature window.
+        ahead: Forecast horizon: labels come from this many steps after the window's last step.
+        runs: (first step, number of samples, stride) of each run of evenly spaced samples.
+        features: Fields that get a time axis. Other fields contribute one step per sample.
+        labels: Fields that are taken `ahead` steps later.
     """
 
     frames: Some
@@ -37,22 +37,21 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def span(self) -> int:
-        """Steps that a sample needs."""
+        """Return the number of steps that one sample covers."""
         return self.frames + self.ahead
 
     @property
     def samples(self) -> int:
-        """Their number."""
         return sum(samples for _, samples, _ in self.runs)
 
     @property
     def steps(self) -> int:
-        """Steps that there must be at least."""
+        """Return the minimum number of stored steps that the windows need."""
         last = (first + (samples - 1) * stride for first, samples, stride in self.runs)
         return max(last, default=0) + self.span
 
     def first_steps(self) -> Numbers:
-        """(samples,), the first step of each."""
+        """Return the first step of each sample."""
         return np.concatenate(
             [
                 np.arange(first, first + samples * stride, stride)
@@ -62,29 +61,29 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def runs_of(firsts: Numbers) -> tuple[tuple[int, int, int], ...]:
-    """Ascending first steps as the `runs` of `StoredWindows`."""
+    """Run-length encode ascending first steps as `StoredWindows.runs`."""
     steps = np.diff(firsts)
     changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
-    found, start = [], 0
+    runs, start = [], 0
     while start < len(steps):
         last = changes[bisect_right(changes, start)]  # with the same stride
-        found.append((int(firsts[start]), last - start + 1, int(steps[start])))
+        runs.append((int(firsts[start]), last - start + 1, int(steps[start])))
         start = last + 1
     if start == len(steps):
-        found.append((int(firsts[start]), 1, 1))
-    return tuple(found)
+        runs.append((int(firsts[start]), 1, 1))
+    return tuple(runs)
 
 
 def cut_windows(
     array: NDArray[Any], firsts: Numbers, frames: int, ahead: int | None = None
 ) -> NDArray[Any]:
-    """Samples of some steps.
+    """Return the feature windows (n, frames, ...) or the labels (n, ...) of samples.
 
     Args:
-        array: (steps, ...).
-        firsts: (n,), the first step of each sample.
-        frames: Steps of a feature.
-        ahead: None: features, (n, frames, ...); else (n, ...), so many steps after the last one.
+        array: Time steps, of shape (steps, ...).
+        firsts: First step of each sample.
+        frames: Number of steps in a window.
+        ahead: None for feature windows; otherwise, the label's offset from the window's last step.
     """
     if ahead is not None:
         return np.asarray(array[firsts + frames - 1 + ahead])
@@ -95,33 +94,27 @@ def cut_windows(
 
 
 class WindowCutter:
-    """Finds the steps of samples, and cuts them.
-
-    Args:
-        windows: How the samples of the data set lie in its steps.
-    """
+    """Maps samples to the stored steps that they need, and cuts their windows."""
 
     def __init__(self, windows: StoredWindows) -> None:
         self.windows = windows
         self.firsts = windows.first_steps()
 
     def cover(self, pieces: Pieces) -> tuple[list[tuple[int, int]], Numbers]:
-        """The steps that samples need, and where each sample begins among them.
-
-        Args:
-            pieces: (start, stop) ranges of samples.
+        """Return the step ranges to read for (start, stop) ranges of samples.
 
         Returns:
-            (start, stop) ranges of steps, ascending and apart; and (n,) places.
+            Ascending, disjoint (start, stop) step ranges, and each sample's first step within the
+            concatenation of these ranges.
         """
         none = [np.empty(0, np.int64)]
         firsts = np.concatenate(none + [self.firsts[start:stop] for start, stop in pieces])
         if not len(firsts):
             return [], firsts
-        found = np.unique(firsts)
-        breaks = np.flatnonzero(np.diff(found) > self.windows.span) + 1
-        begins = found[np.concatenate([[0], breaks])]
-        ends = found[np.concatenate([breaks, [len(found)]]) - 1] + self.windows.span
+        unique = np.unique(firsts)
+        breaks = np.flatnonzero(np.diff(unique) > self.windows.span) + 1
+        begins = unique[np.concatenate([[0], breaks])]
+        ends = unique[np.concatenate([breaks, [len(unique)]]) - 1] + self.windows.span
         offsets = np.concatenate([[0], np.cumsum(ends - begins)[:-1]])
         ranges = np.searchsorted(begins, firsts, "right") - 1
         steps = list(zip(begins.tolist(), ends.tolist(), strict=True))
@@ -134,12 +127,12 @@ class WindowCutter:
         places: Numbers,
         part: tuple[tuple[int, ...], tuple[int, ...]] | None = None,
     ) -> NDArray[Any]:
-        """The samples of a field.
+        """Return the samples of a field.
 
         Args:
-            steps: (steps, ...), what `cover` named.
-            places: (n,), from `cover`.
-            part: First element and shape of what is wanted of each sample, see `Part.slab`.
+            steps: The concatenated step ranges from `cover`, of shape (steps, ...).
+            places: First step of each sample, from `cover`.
+            part: Origin and shape of the slice of each sample to return, see `Part.slab`.
         """
         windows = self.windows
         if name not in windows.features:

@@ -1,1 +1,1 @@
-"""Copies of data sets on the nodes of a job, each byte read once from where they come from."""
+"""Stages datasets to node-local storage, reading each byte from the source only once."""

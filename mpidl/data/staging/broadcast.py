@@ -1,9 +1,8 @@
-"""Hands pieces round the ring of nodes in the background, while training goes on.
+"""Distributes the pieces of staged files among the nodes, in the background during training.
 
-In each round every node gives a few pieces; the ring all-gather brings them to all others. A node
-reads its next pieces while those of this round are on their way, and writes those of the round
-before. With its pieces it says which ones come next, what its ranks wait for, and whether it has
-failed.
+In each round, every node contributes a few pieces to a ring all-gather. Meanwhile it reads its next
+pieces and writes the previous round's. A header sent with the pieces announces the next pieces, the
+pieces that the node's ranks wait for, and any failure.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ Indices = NDArray[np.int64]
 
 
 def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32]:
-    """What a node says of each piece; the largest answer of all nodes wins.
+    """Return this node's bid for sending each piece: 0 if it lacks the piece; the highest wins.
 
-    Nodes win in turn from piece to piece, so that they share the work. 0: it lacks the piece.
+    The winner rotates from piece to piece, so that the nodes share the work.
     """
     turn = (np.arange(len(present)) + node) % nodes
     return np.where(present > 0, turn + 1, 0).astype(np.int32)
@@ -44,77 +43,77 @@ def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32
 def owners(
     best: NDArray[np.int32], missing: NDArray[np.int32], fillers: Indices, nodes: int
 ) -> Indices:
-    """The node that hands out each piece; -1: no node needs it.
+    """Return the node that sends each piece, or -1 if no node needs the piece.
 
-    What no node has is read from the original, by each node a contiguous part: with which its own
-    ranks begin.
+    Pieces that no node has are read from the original. Each node reads a contiguous part, which is
+    the part that its ranks need first.
 
     Args:
-        best: (pieces,) the largest `offer` of all nodes.
-        missing: (pieces,) whether some node needs the piece.
-        fillers: The nodes that complete their copies, ascending.
+        best: The highest `offer` for each piece.
+        missing: For each piece, whether any node needs it.
+        fillers: The nodes that fill their copies, in ascending order.
     """
     place = np.arange(len(best))
-    found = np.where(best > 0, (best - 1 - place) % nodes, -1)
+    owner = np.where(best > 0, (best - 1 - place) % nodes, -1)
     new = np.flatnonzero((best == 0) & (missing > 0))
     if len(new):
-        found[new] = fillers[np.arange(len(new)) * len(fillers) // len(new)]
-    return np.where(missing > 0, found, -1)
+        owner[new] = fillers[np.arange(len(new)) * len(fillers) // len(new)]
+    return np.where(missing > 0, owner, -1)
 
 
 class Queue:
-    """The pieces that one node hands out.
+    """The pieces that one node sends.
 
     Args:
-        own: Their numbers.
-        first: Those of all pieces that come first: HDF5 says there what a file holds.
+        own: Indices of these pieces.
+        first: Pieces to send first: the starts of files, which hold the HDF5 metadata.
     """
 
-    def __init__(self, own: Indices, first: Indices) -> None:
-        early = np.isin(own, first)
-        self._order = np.concatenate([own[early], own[~early]])
-        self._waiting = np.zeros(int(own.max(initial=-1)) + 1, bool)
-        self._waiting[own] = True
+    def __init__(self, pieces: Indices, first: Indices) -> None:
+        early = np.isin(pieces, first)
+        self._order = np.concatenate([pieces[early], pieces[~early]])
+        self._waiting = np.zeros(int(pieces.max(initial=-1)) + 1, bool)
+        self._waiting[pieces] = True
         self._next = 0
 
     def take(self, count: int) -> list[int]:
-        """The next pieces, at most `count`, ascending."""
-        found: list[int] = []
-        while len(found) < count and self._next < len(self._order):
-            found += self._claim(int(self._order[self._next]))
+        """Remove and return the next `count` pieces or fewer, in ascending order."""
+        taken: list[int] = []
+        while len(taken) < count and self._next < len(self._order):
+            taken += self._claim(int(self._order[self._next]))
             self._next += 1
-        return sorted(found)
+        return sorted(taken)
 
     def take_asked(self, count: int, wishes: Iterable[int]) -> list[int]:
-        """The pieces among `wishes` that this node has not handed out, at most `count`."""
-        found: list[int] = []
+        """Remove and return up to `count` of the requested pieces that are still queued."""
+        taken: list[int] = []
         for piece in wishes:
-            if len(found) < count and 0 <= piece < len(self._waiting):
-                found += self._claim(piece)
-        return sorted(found)
+            if len(taken) < count and 0 <= piece < len(self._waiting):
+                taken += self._claim(piece)
+        return sorted(taken)
 
     def _claim(self, piece: int) -> list[int]:
-        """The piece, unless it was taken or is not of this node."""
+        """Mark a piece as sent; return [piece] if it was still queued, otherwise []."""
         waits = bool(self._waiting[piece])
         self._waiting[piece] = False
         return [piece] if waits else []
 
 
-MOST = 16  # pieces of a node in a round
-BUFFER = 64 << 20  # bytes of a round, about, on many nodes
-AHEAD = 4  # rounds for which a node reads before they begin
-ROUNDS = 16  # at least: the first one waits for its pieces, and the last one for nothing
-SEGMENTS = 2  # messages of a block: while one is passed on the next one comes
+MOST = 16  # maximum pieces per node and round
+BUFFER = 64 << 20  # approximate limit on the bytes of a round over all nodes
+AHEAD = 4  # read-ahead in rounds
+ROUNDS = 16  # minimum number of rounds, so that reading, sending and writing overlap
+SEGMENTS = 2  # messages per block, to pipeline the ring
 
 
 class NodeMessage(NamedTuple):
-    """What a node says with its pieces.
+    """The header that a node sends with its pieces.
 
     Attributes:
-        pieces: Numbers of the pieces that it gives in the next round, ascending.
-        wishes: Numbers of the pieces that its ranks wait for.
-        stops: Its ranks need no more.
-        failed: The pieces of this round are the text of an error.
+        pieces: The pieces that the node sends in the next round, in ascending order.
+        wishes: The pieces that the node's ranks wait for.
+        stops: Whether the node's ranks need no more pieces.
+        failed: Whether this round's payload is a serialized error.
     """
 
     pieces: Indices
@@ -123,7 +122,7 @@ class NodeMessage(NamedTuple):
     failed: bool = False
 
     def pack(self) -> Bytes:
-        """(HEAD,) bytes."""
+        """Serialize the header into `HEAD` bytes."""
         raw = np.full((2, MOST + 1), -1, np.int64)
         raw[0, 0], raw[1, 0] = self.stops, self.failed
         raw[0, 1 : 1 + len(self.pieces)] = self.pieces
@@ -132,7 +131,6 @@ class NodeMessage(NamedTuple):
 
     @staticmethod
     def unpack(raw: Bytes) -> NodeMessage:
-        """From what `pack` has made."""
         numbers = raw.view(np.int64).reshape(2, MOST + 1)
         pieces, wishes = (row[1:][row[1:] >= 0] for row in numbers)
         return NodeMessage(pieces, wishes, bool(numbers[0, 0]), bool(numbers[1, 0]))
@@ -142,7 +140,7 @@ HEAD = 8 * 2 * (MOST + 1)  # bytes
 
 
 class PieceRun(NamedTuple):
-    """Consecutive pieces of one data set, and where they lie among the pieces of a round."""
+    """Consecutive pieces of one dataset, and their offset `place` among a round's pieces."""
 
     holding: CopyTask
     first: int
@@ -151,7 +149,7 @@ class PieceRun(NamedTuple):
 
 
 class RoundPieces(NamedTuple):
-    """Pieces that this node gives in one round, and their content as soon as it is read."""
+    """The pieces that this node sends in one round, and the future of their content."""
 
     pieces: Indices
     reading: Future[Bytes]
@@ -164,15 +162,15 @@ class PieceExchange:
     write threads through futures. Other threads may only set `stopping`.
 
     Args:
-        holdings: The data sets, alike on all nodes.
-        group: One rank of each node; None: this node alone.
+        holdings: The copies to fill, in the same order on all nodes.
+        group: One rank per node; None for a single node.
     """
 
     def __init__(self, holdings: Sequence[CopyTask], group: Group | None) -> None:
         self.holdings = holdings
         self.group = group
         self.node, self.nodes = (group.rank, group.size) if group else (0, 1)
-        self._starts = [0, *accumulate(len(one.copy.stream) for one in holdings)]
+        self._starts = [0, *accumulate(len(task.copy.stream) for task in holdings)]
         most = min(MOST, BUFFER // (self.nodes * PIECE), self._starts[-1] // (self.nodes * ROUNDS))
         self._most = max(1, most)
         self._queue = self._share_work()
@@ -180,10 +178,10 @@ class PieceExchange:
         self.stopping = threading.Event()
 
     def _share_work(self) -> Queue:
-        """Agree on who hands out which piece. Collective."""
+        """Agree on which node sends which piece. Collective."""
         mine, first = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
-        for one, start in zip(self.holdings, self._starts, strict=False):
-            fills, present = one.held.fills, one.copy.present.copy()
+        for task, start in zip(self.holdings, self._starts, strict=False):
+            fills, present = task.held.fills, task.copy.present.copy()
             best = offer(present, self.node, self.nodes)
             missing = ((present == 0) & fills).astype(np.int32)
             fillers = [fills]
@@ -193,43 +191,43 @@ class PieceExchange:
                 fillers = objects.allgather(self.group.comm, fills, bool)
             owner = owners(best, missing, np.flatnonzero(fillers), self.nodes)
             mine.append(np.flatnonzero(owner == self.node) + start)
-            first.append(np.array(one.copy.stream.starts[:-1], np.int64) // PIECE + start)
+            first.append(np.array(task.copy.stream.starts[:-1], np.int64) // PIECE + start)
         return Queue(np.concatenate(mine), np.concatenate(first))
 
     # --- rounds ---
     def run(self) -> None:
-        """Rounds until no node lacks anything, or all have stopped.
+        """Exchange pieces until all copies are complete or all nodes have stopped.
 
         Raises:
             MpidlError: A node has failed; on all nodes.
         """
         reader, writer = WorkerThread("mpidl-stage-read"), WorkerThread("mpidl-stage-write")
         block = self._next([], reader)
-        own = self._head(block)
-        heads = [own]
+        header = self._head(block)
+        heads = [header]
         if self.group is not None:
-            raw = objects.allgather(self.group.comm, own.pack().tobytes(), bytes)
-            heads = [NodeMessage.unpack(np.frombuffer(one, np.uint8)) for one in raw]
+            raw = objects.allgather(self.group.comm, header.pack().tobytes(), bytes)
+            heads = [NodeMessage.unpack(np.frombuffer(packed, np.uint8)) for packed in raw]
         try:
-            writing = writer.submit(_nothing)
+            writing = writer.submit(lambda: None)
             while not all(head.stops for head in heads):
                 most = max(len(head.pieces) for head in heads)
                 if not most:
                     break
                 data, error = _outcome(block.reading, writing)
                 block = self._next(heads, reader)
-                own = self._head(block)._replace(failed=error is not None)
-                found = self._exchange(own, data if error is None else _packed(error), most)
-                given, heads = heads, [NodeMessage.unpack(row[:HEAD]) for row in found]
-                _raise_failure(heads, found)
-                writing = writer.submit(self._write, [head.pieces for head in given], found)
+                header = self._head(block)._replace(failed=error is not None)
+                gathered = self._exchange(header, data if error is None else _packed(error), most)
+                given, heads = heads, [NodeMessage.unpack(row[:HEAD]) for row in gathered]
+                _raise_failure(heads, gathered)
+                writing = writer.submit(self._write, [head.pieces for head in given], gathered)
             writing.result()
         finally:
             reader.close()
             writer.close()
 
     def _next(self, heads: Sequence[NodeMessage], reader: WorkerThread) -> RoundPieces:
-        """What this node gives in the next round; others are read meanwhile."""
+        """Return the pieces for the next round, requested ones first, and start reading ahead."""
         asked = [self._wishes(), *(head.wishes for head in heads)]
         urgent = self._queue.take_asked(self._most, np.concatenate(asked).tolist())
         if urgent:
@@ -246,56 +244,52 @@ class PieceExchange:
         return NodeMessage(block.pieces, self._wishes(), stops=self.stopping.is_set())
 
     def _wishes(self) -> Indices:
-        """What the ranks of this node wait for."""
-        found = [np.empty(0, np.int64)]
-        for one, start in zip(self.holdings, self._starts, strict=False):
-            asked = one.copy.wishes[one.copy.wishes > 0] - 1
-            found.append(asked[one.copy.present[asked] == 0] + start)
-        return np.concatenate(found)[:MOST]
+        """Return the pieces that this node's ranks wait for."""
+        requests = [np.empty(0, np.int64)]
+        for task, start in zip(self.holdings, self._starts, strict=False):
+            asked = task.copy.wishes[task.copy.wishes > 0] - 1
+            requests.append(asked[task.copy.present[asked] == 0] + start)
+        return np.concatenate(requests)[:MOST]
 
-    def _exchange(self, own: NodeMessage, data: Bytes, most: int) -> Bytes:
-        """(nodes, HEAD + bytes) what each node says and gives."""
-        found = np.empty((self.nodes, HEAD + most * PIECE), np.uint8)
-        found[self.node, :HEAD] = own.pack()
-        found[self.node, HEAD : HEAD + len(data)] = data
+    def _exchange(self, header: NodeMessage, data: Bytes, most: int) -> Bytes:
+        """All-gather each node's header and pieces into an array (nodes, HEAD + bytes)."""
+        gathered = np.empty((self.nodes, HEAD + most * PIECE), np.uint8)
+        gathered[self.node, :HEAD] = header.pack()
+        gathered[self.node, HEAD : HEAD + len(data)] = data
         if self.group is not None:
-            segment = -(-found.shape[1] // SEGMENTS)
-            rounds = ring_all_gather(self.node, self.nodes, found.size, segment)
-            execute(rounds, found.reshape(-1), self.group)
-        return found
+            segment = -(-gathered.shape[1] // SEGMENTS)
+            rounds = ring_all_gather(self.node, self.nodes, gathered.size, segment)
+            execute(rounds, gathered.reshape(-1), self.group)
+        return gathered
 
     # --- disks ---
     def _runs(self, pieces: Indices) -> Iterator[PieceRun]:
-        """Ascending pieces as runs within data sets."""
+        """Split ascending pieces into consecutive runs within one dataset each."""
         borders = np.flatnonzero(np.diff(pieces, prepend=-2, append=-2) != 1).tolist()
         for place, stop in pairwise(borders):
             first, last = int(pieces[place]), int(pieces[stop - 1]) + 1
-            for one, start, end in zip(
+            for task, start, end in zip(
                 self.holdings, self._starts[:-1], self._starts[1:], strict=True
             ):
                 low, high = max(first, start), min(last, end)
                 if low < high:
-                    yield PieceRun(one, low - start, high - start, place + low - first)
+                    yield PieceRun(task, low - start, high - start, place + low - first)
 
     def _read(self, pieces: Indices) -> Bytes:
         data = np.empty(len(pieces) * PIECE, np.uint8)
-        for one, first, last, place in self._runs(pieces):
-            one.read(first, last, data[place * PIECE :])
+        for task, first, last, place in self._runs(pieces):
+            task.read(first, last, data[place * PIECE :])
         return data
 
-    def _write(self, given: Sequence[Indices], found: Bytes) -> None:
+    def _write(self, given: Sequence[Indices], gathered: Bytes) -> None:
         for node, pieces in enumerate(given):
             if node != self.node:
-                for one, first, last, place in self._runs(pieces):
-                    one.write(first, last, found[node, HEAD + place * PIECE :])
-
-
-def _nothing() -> None:
-    """What is written before the first round."""
+                for task, first, last, place in self._runs(pieces):
+                    task.write(first, last, gathered[node, HEAD + place * PIECE :])
 
 
 def _outcome(reading: Future[Bytes], writing: Future[None]) -> tuple[Bytes, MpidlError | None]:
-    """What was read, and what has failed on this node."""
+    """Wait for a read and a write; return the bytes read, and the error if either failed."""
     try:
         writing.result()
         return reading.result(), None
@@ -304,15 +298,15 @@ def _outcome(reading: Future[Bytes], writing: Future[None]) -> tuple[Bytes, Mpid
 
 
 def _packed(error: MpidlError) -> Bytes:
-    """An error in place of pieces."""
+    """Serialize an error to be sent in place of pieces."""
     short = error.replace(what=error.what[:2000], where=error.where[:2000], file=error.file[:2000])
     raw = objects.pack(ErrorRecord.of(short))
     return np.frombuffer(len(raw).to_bytes(8, "little") + raw, np.uint8)
 
 
-def _raise_failure(heads: Sequence[NodeMessage], found: Bytes) -> None:
+def _raise_failure(heads: Sequence[NodeMessage], gathered: Bytes) -> None:
     """Raise the error of the first node that has failed."""
-    for head, row in zip(heads, found, strict=True):
+    for head, row in zip(heads, gathered, strict=True):
         if head.failed:
             length = int.from_bytes(row[HEAD : HEAD + 8].tobytes(), "little")
             record: ErrorRecord = objects.unpack(

@@ -1,4 +1,4 @@
-"""The Python environment in one file, unpacked on each node.
+"""Packs a Python environment into one archive and unpacks it on each node.
 
 Thousands of small files make a shared file system slow when all ranks import them at once.
 """
@@ -27,11 +27,11 @@ from mpidl.files import partial_path, publish, sync
 
 PACK, DIGEST = "environment.tar", "sha256"
 _SCRIPT = 1 << 20  # bytes: larger files in bin/ are programs
-_LOOK = 0.5  # seconds between looks at what another job packs
-_PATIENCE = 180.0  # seconds without progress; NFS shows new sizes after up to a minute
-_UNUSED = 3600.0  # seconds after which packs of other states are deleted: jobs may copy them
-_MADE = re.compile(rb"VIRTUAL_ENV=[\"']?(/[^\"'\n]+)")  # in bin/activate: where it was made
-# of tar: ranks that start meanwhile compile modules
+_POLL = 0.5  # seconds between checks on another job that is packing
+_STALL_TIMEOUT = 180.0  # seconds without progress; NFS shows new sizes after up to a minute
+_UNUSED = 3600.0  # seconds for which outdated archives are kept: jobs may still be copying them
+_VENV_PATH = re.compile(rb"VIRTUAL_ENV=[\"']?(/[^\"'\n]+)")  # in bin/activate: where it was made
+# Harmless tar warnings, caused by ranks that compile modules during packing
 _HARMLESS = re.compile(r"(file changed as we read it|removed before we read it)$")
 
 
@@ -40,7 +40,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
 
     Args:
         prefix: The virtual environment.
-        packs: The folder for packed ones, which all nodes see.
+        packs: Folder for the archives, visible to all nodes.
 
     Returns:
         The environment on this node; its path is the same on all nodes.
@@ -62,7 +62,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
         raise ConfigError(
             f"the folder differs between nodes: {folders[0]}, {max(folders)}",
             option="--folder",
-            remedy="name one that is the same on all nodes, such as /tmp",
+            remedy="choose a folder with the same path on all nodes, such as /tmp",
             agreed=True,
         )
     return folder / UNPACKED
@@ -70,11 +70,11 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
 
 # --- packing, in a folder that many jobs see ---
 def pack(prefix: Path, packs: Path) -> Original:
-    """The file of an environment, made anew where packages have changed.
+    """Return the environment's archive, creating it if the installed packages have changed.
 
     Raises:
-        ConfigError: That is not a virtual environment.
-        DataError: It cannot be written.
+        ConfigError: `prefix` is not a virtual environment.
+        DataError: The archive cannot be written.
     """
     if not (prefix / "pyvenv.cfg").is_file():
         raise ConfigError(
@@ -103,11 +103,11 @@ def pack(prefix: Path, packs: Path) -> Original:
 
 
 def _pack_or_wait(prefix: Path, folder: Path) -> None:
-    """Pack an environment, or wait for another job that does.
+    """Pack an environment, or wait for another job that is packing it.
 
-    Jobs that start together need the same pack, and shared file systems often have no locks. Who
-    makes the folder for it packs; the others wait as long as it grows. If that job has died they
-    pack too, each by itself: a pack gets its name when it is complete, and the first one counts.
+    Shared file systems often have no locks, so the job that creates the temporary folder packs, and
+    the others wait as long as the archive grows. If that job stalls, each waiting job packs by
+    itself. An archive is renamed into place when complete, and the first rename wins.
     """
     partial = partial_path(folder)
     try:
@@ -130,7 +130,7 @@ def _pack_or_wait(prefix: Path, folder: Path) -> None:
 
 
 def _wait(partial: Path) -> bool:
-    """Wait until another job has packed; False: it makes no progress."""
+    """Wait until another job has finished packing; return False if it stalls."""
     size, since = -1, time.monotonic()
     while partial.is_dir():
         now = size
@@ -138,14 +138,14 @@ def _wait(partial: Path) -> bool:
             now = sum(path.stat().st_size for path in partial.iterdir())
         if now != size:
             size, since = now, time.monotonic()
-        elif time.monotonic() - since > _PATIENCE:
+        elif time.monotonic() - since > _STALL_TIMEOUT:
             return False
-        time.sleep(_LOOK)
+        time.sleep(_POLL)
     return True
 
 
 def _delete_unused(folder: Path) -> None:
-    """Delete the packs of other states that nobody has used for a while."""
+    """Delete outdated archives that have not been used recently."""
     now = folder.stat().st_mtime  # by the clock of the file server
     for path in folder.parent.glob(f"*/{PACK}"):
         with suppress(OSError):  # another job deletes it too
@@ -154,7 +154,7 @@ def _delete_unused(folder: Path) -> None:
 
 
 def fingerprint(prefix: Path) -> str:
-    """Changes when packages are installed or removed, but not when their modules are compiled."""
+    """Return a digest that changes with the installed packages, but not with their bytecode."""
     lines = []
     for folder in (prefix / "bin", *prefix.glob("lib/python*/site-packages")):
         for path in folder.iterdir():
@@ -167,9 +167,9 @@ def fingerprint(prefix: Path) -> str:
 
 # --- unpacking, on a node ---
 def unpack(folder: Path, prefix: Path) -> None:
-    """Unpack the file in `folder` beside it, and let its scripts find it there.
+    """Unpack the archive in `folder` and rewrite the paths in its scripts.
 
-    Other jobs on the node that want it too wait.
+    Other jobs on the node that need the same environment wait for the lock.
     """
     lock = Lock(folder / f"{UNPACKED}.lock")
     lock.take(wait=True)
@@ -186,7 +186,7 @@ def _unpack(folder: Path, prefix: Path) -> None:
     shutil.rmtree(partial, ignore_errors=True)  # of a job that was killed
     partial.mkdir()
     _tar("--extract", "--file", str(folder / PACK), "-C", str(partial))
-    before, after = _own_names(prefix, partial), str(target).encode()
+    before, after = _prefix_pattern(prefix, partial), str(target).encode()
     for script in (partial / "bin").iterdir():
         if script.is_symlink() or not script.is_file() or script.stat().st_size > _SCRIPT:
             continue
@@ -196,11 +196,11 @@ def _unpack(folder: Path, prefix: Path) -> None:
     partial.rename(target)
 
 
-def _own_names(prefix: Path, unpacked: Path) -> re.Pattern[bytes]:
-    """What scripts call their environment: links may lead to `prefix` from where it was made."""
+def _prefix_pattern(prefix: Path, unpacked: Path) -> re.Pattern[bytes]:
+    """Return a pattern for the environment's path in scripts, which may differ from `prefix`."""
     activate = unpacked / "bin/activate"
-    made = _MADE.findall(activate.read_bytes()) if activate.is_file() else []
-    return re.compile(b"|".join(map(re.escape, [str(prefix).encode(), *made])))
+    recorded = _VENV_PATH.findall(activate.read_bytes()) if activate.is_file() else []
+    return re.compile(b"|".join(map(re.escape, [str(prefix).encode(), *recorded])))
 
 
 def _verifier(folder: Path) -> Verify:
@@ -224,8 +224,8 @@ def _tar(*arguments: str) -> None:
     """Run tar.
 
     Raises:
-        PlatformError: There is none.
-        DataError: It fails.
+        PlatformError: tar is not installed.
+        DataError: tar failed.
     """
     try:
         done = subprocess.run(
@@ -236,7 +236,9 @@ def _tar(*arguments: str) -> None:
             env=os.environ | {"LC_ALL": "C"},
         )
     except FileNotFoundError as error:
-        raise PlatformError("tar is missing", remedy="install it, or ask the site") from error
+        raise PlatformError(
+            "tar is missing", remedy="install tar, or ask your administrator"
+        ) from error
     problems = [line for line in done.stderr.splitlines() if not _HARMLESS.search(line)]
     if done.returncode > 1 or (done.returncode and problems):
         raise DataError(

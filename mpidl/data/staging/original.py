@@ -1,4 +1,4 @@
-"""What is copied: the files of a data set, and how a copy is compared with them."""
+"""Describes the source dataset of a staged copy: its files, sizes and manifest."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from mpidl.data.storage.staged_copy import CopiedFile, copied_name
 from mpidl.errors import DataError, UnreadableError
 from mpidl.storage import SIGNATURE
 
-MOST = 1 << 30  # bytes of a manifest
+MOST = 1 << 30  # size limit of a manifest in bytes
 
 
 class Original(msgspec.Struct, frozen=True):
-    """A data set as it is where it comes from.
+    """The source of a staged copy.
 
     Attributes:
-        place: Its absolute folder, or URL.
-        names: Names of its files there.
-        files: The same files, as copies call them, with sizes and times.
-        small: Files that are copied at once, with their content: manifest and signature.
+        place: Absolute folder or URL.
+        names: File names at the source.
+        files: The same files with their names in a copy, sizes and modification times.
+        small: Contents of the files that are copied up front: the manifest and its signature.
     """
 
     place: str
@@ -35,7 +35,7 @@ class Original(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Names copies: data sets with equal content have equal keys."""
+        """Return the cache key of copies, which is equal for datasets with equal content."""
         digest = hashlib.sha256()
         for name, content in sorted(self.small.items()):
             digest.update(f"{name} {len(content)} ".encode() + content)
@@ -44,18 +44,15 @@ class Original(msgspec.Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """Return the total size of the files in bytes."""
         return sum(file.size for file in self.files)
 
 
 def describe_original(place: str) -> Original:
-    """Look at a data set.
-
-    Args:
-        place: Its folder or URL.
+    """Read the manifest and file sizes of the dataset at a folder or URL.
 
     Raises:
-        DataError: It is none, or out of reach.
+        DataError: `place` is not a dataset or is inaccessible.
     """
     if not is_remote(place):
         place = str(Path(place).absolute())
@@ -64,7 +61,8 @@ def describe_original(place: str) -> Original:
     manifest = parse_small(place, small)
     if manifest.in_place and is_remote(place):
         raise DataError(
-            "its files lie in folders of another machine",
+            "a dataset indexed in place cannot be read from a URL: its files are on another "
+            "machine",
             file=f"{place}/{NAME}",
             remedy="shard them with 'mpidl shard', and copy the result there",
         )
@@ -84,22 +82,14 @@ def describe_original(place: str) -> Original:
 def _read_small(source: FileSource, name: str) -> bytes:
     size, _ = source.stat(name)
     if size > MOST:
-        raise DataError(f"has {size:,} bytes", file=name, remedy="check the path")
+        raise DataError(f"is too large: it has {size:,} bytes", file=name, remedy="check the path")
     content = np.empty(size, np.uint8)
     source.read_into(name, 0, content)
     return content.tobytes()
 
 
 def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
-    """The manifest, which may be sealed, of a data set.
-
-    Args:
-        place: Its folder or URL.
-        small: Content of the manifest, by its name.
-
-    Raises:
-        DataError: It is wrong; the message says what.
-    """
+    """Parse the possibly encrypted manifest of the dataset at `place`; see `Original.small`."""
     if not is_remote(place):
         return load_manifest(place)
     with tempfile.TemporaryDirectory(prefix="mpidl-") as folder:

@@ -1,4 +1,4 @@
-"""One data set on one node while it is copied: reads pieces, writes them, checks whole files."""
+"""Fills one node-local copy: reads and writes pieces, and verifies each completed file."""
 
 from __future__ import annotations
 
@@ -24,13 +24,10 @@ T = TypeVar("T")
 
 
 class WorkerThread:
-    """A thread that does what it is given, one after another.
+    """A thread that runs submitted functions in order.
 
-    Those of concurrent.futures refuse work as soon as the interpreter begins to end, while nodes
-    still have to tell each other that they stop.
-
-    Args:
-        name: Name of the thread, for dumps of stacks.
+    A `concurrent.futures` executor rejects work once the interpreter starts to exit, but at that
+    point the nodes still have to notify each other that they stop.
     """
 
     def __init__(self, name: str) -> None:
@@ -39,7 +36,7 @@ class WorkerThread:
         self._thread.start()
 
     def submit(self, function: Callable[..., T], *args: Any) -> Future[T]:
-        """Call a function later; the future has its result or its error."""
+        """Queue a call and return its future."""
         future: Future[T] = Future()
 
         def call() -> None:
@@ -56,23 +53,23 @@ class WorkerThread:
             call()
 
     def close(self) -> None:
-        """Finish what was given, and end the thread."""
+        """Finish the queued calls and stop the thread."""
         self._work.put(None)
         self._thread.join()
 
 
-Verify = Callable[[int, Path], None]  # number of a file, and where its copy is
+Verify = Callable[[int, Path], None]  # takes a file's index and the path of its copy
 
 
 class CopyTask:
-    """A copy, and where it comes from.
+    """Fills one copy from its original.
 
     Only the staging read thread calls `read`. It and the write thread both call `write`, at
     explicit offsets; a lock ensures that each complete file is queued for the checksum thread once.
 
     Args:
         node: The name of this node, for messages.
-        verify: Raises an error where a complete file is not what it should be.
+        verify: Raises an error if a complete file is damaged.
 
     Attributes:
         bytes_read: Bytes that were read from the original.
@@ -96,13 +93,13 @@ class CopyTask:
         self._lock = threading.Lock()
 
     def start(self) -> None:
-        """Before the first piece: check files that another job has completed, but not checked."""
+        """Queue the verification of files that another job completed but did not verify."""
         self._queue_complete(np.flatnonzero(self.copy.done == 0).tolist())
 
     def read(self, first: int, last: int, out: Bytes) -> None:
-        """Fill `out` with the pieces [first, last), from the copy where it has them.
+        """Read the pieces [first, last) into `out`, from the copy if it has them.
 
-        What comes from the original is written to the copy at once.
+        Pieces that are read from the original are also written to the copy.
         """
         present = self.copy.present[first:last] > 0
         borders = [0, *(np.flatnonzero(np.diff(present)) + 1).tolist(), last - first]
@@ -118,14 +115,14 @@ class CopyTask:
             self.write(first + low, first + high, part)
 
     def _read_from(self, source: FileSource, names: Sequence[str], first: int, out: Bytes) -> None:
-        """Fill `out` with pieces from `first` on; names: of the files there."""
+        """Fill `out` with the pieces starting at `first`, from the files `names` of `source`."""
         at, last = 0, first + -(-len(out) // PIECE)
         for file, offset, length in self.copy.stream.extents(first, last):
             source.read_into(names[file], offset, out[at : at + length])
             at += length
 
     def write(self, first: int, last: int, data: Bytes) -> None:
-        """Put the pieces [first, last) into the copy, those that it lacks."""
+        """Write the pieces [first, last) to the copy, unless it has all of them."""
         new = np.flatnonzero(self.copy.present[first:last] == 0) + first
         if not len(new) or not self.held.fills:
             return
@@ -159,15 +156,15 @@ class CopyTask:
     # --- whole files ---
     def _check(self, file: int) -> None:
         """Compare a complete file with its checksum."""
-        if self.copy.done[file]:  # another job has
+        if self.copy.done[file]:  # verified by another job
             return
         path = self._path(file)
         now, begun = self._original.files[file].mtime_ns, self.copy.about.files[file].mtime_ns
         try:
             os.utime(path, ns=(now, now))
             self._verify(file, path)
-            os.utime(path, ns=(begun, begun))  # readers know it by the time of the first job
-            sync(path)  # what is done is trusted, also after a power failure
+            os.utime(path, ns=(begun, begun))  # readers expect the mtime in the copy's description
+            sync(path)  # a file marked as done must survive a power failure
         except Exception as error:
             first, last = self._first[file], self._last[file]
             self.copy.present[first:last] = 0  # the next job copies it again
@@ -176,7 +173,7 @@ class CopyTask:
         self.copy.done[file] = 1
 
     def fail(self, error: MpidlError) -> None:
-        """Tell all ranks of this node that the copy will not be completed."""
+        """Record an error so that all ranks of this node stop waiting for the copy."""
         where = error.where
         if not where.startswith("node "):
             where = f"node {self._node}, {where}" if where else f"node {self._node}"
@@ -187,7 +184,7 @@ class CopyTask:
         )
 
     def close(self) -> None:
-        """Finish the checks, and let others use the copy."""
+        """Finish the pending verifications and release the copy."""
         self._checks.close()
         self._source.close()
         self._copied.close()

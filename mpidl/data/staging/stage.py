@@ -1,4 +1,4 @@
-"""Copies the data sets of a run to its nodes; all ranks call it together."""
+"""Starts and stops the staging of a run's datasets to its nodes. Collective."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from mpidl.data.storage.shard_file import verify_shard
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import wrap
 
-_WATCH = 0.2  # seconds between looks at what another job copies
-_PATIENCE = 60.0  # seconds without a new piece, after which a copy is completed twice
+_WATCH = 0.2  # seconds between checks on a copy that another job fills
+_PATIENCE = 60.0  # seconds without progress after which this job fills the copy too
 _open: list[Staging] = []  # of this process; a run that has lost ranks closes them
 
 
@@ -33,15 +33,15 @@ MakeVerifier = Callable[[Path], Verify]
 
 
 class Staging:
-    """The copies of a run on this node, which may still be on their way.
+    """A run's copies on this node, which may still be incomplete.
 
     Made by `stage`. The staging thread owns the `PieceExchange` and its communicator. The main
     thread only sets the stop events, and joins the thread before it closes the `CopyTask`s.
 
     Args:
         folders: Folders of the copies on this node, in the order of the data sets.
-        holdings: The copies, on the one rank of the node that fills them; empty on the others.
-        spread: Copies them; None on the other ranks, and where nothing is missing.
+        holdings: The copy tasks on the node's first rank; empty on the other ranks.
+        spread: The exchange that fills the copies; None on the other ranks.
     """
 
     def __init__(
@@ -56,11 +56,7 @@ class Staging:
         _open.append(self)
 
     def start(self, *, background: bool) -> None:
-        """Begin to copy.
-
-        Args:
-            background: False: return when all is there.
-        """
+        """Start copying; unless `background` is true, return only when it is complete."""
         if self._spread is None:
             return
         mpi.before_finalize(self.close)
@@ -72,8 +68,8 @@ class Staging:
 
     @property
     def bytes_read(self) -> int:
-        """That this process has read from where the data sets come from."""
-        return sum(one.bytes_read for one in self._holdings)
+        """Return the number of bytes that this process has read from the originals."""
+        return sum(task.bytes_read for task in self._holdings)
 
     def wait(self) -> None:
         """Wait until all copies on this node are complete and compared with their checksums.
@@ -95,35 +91,35 @@ class Staging:
 
     def _copy(self, spread: PieceExchange) -> None:
         try:
-            for one in self._holdings:
-                if one.held.fills:
-                    one.start()
+            for task in self._holdings:
+                if task.held.fills:
+                    task.start()
             spread.run()
             self._take_over()
         except Exception as error:
             if losses.is_loss(error):
-                return  # those that are left go on, and so do other jobs that use the copy
-            for one in self._holdings:
-                if one.held.fills and not one.copy.is_complete:
-                    one.fail(wrap(error, "copying data sets to the nodes"))
+                return  # not a failure of the copy: surviving ranks and other jobs still use it
+            for task in self._holdings:
+                if task.held.fills and not task.copy.is_complete:
+                    task.fail(wrap(error, "copying data sets to the nodes"))
 
     def _take_over(self) -> None:
-        """Complete what another job was completing, should that job end or be suspended."""
-        others = [one for one in self._holdings if not one.held.fills]
-        arrived = {id(one): (-1, 0.0) for one in others}  # pieces, and since when so many
+        """Take over the copies that another job is filling, if that job ends or stalls."""
+        others = [task for task in self._holdings if not task.held.fills]
+        arrived = {id(task): (-1, 0.0) for task in others}  # pieces, and since when so many
         while others and not self._over.wait(_WATCH):
-            others = [one for one in others if not (one.held.fills or one.copy.is_complete)]
-            for one in others:
-                pieces, now = one.copy.count_arrived(), time.monotonic()
-                if pieces != arrived[id(one)][0]:
-                    arrived[id(one)] = pieces, now
-                waited = now - arrived[id(one)][1]
-                if one.held.try_to_fill(alone=waited < _PATIENCE):
-                    one.start()
-                    PieceExchange([one], None).run()
+            others = [task for task in others if not (task.held.fills or task.copy.is_complete)]
+            for task in others:
+                pieces, now = task.copy.count_arrived(), time.monotonic()
+                if pieces != arrived[id(task)][0]:
+                    arrived[id(task)] = pieces, now
+                waited = now - arrived[id(task)][1]
+                if task.held.try_to_fill(alone=waited < _PATIENCE):
+                    task.start()
+                    PieceExchange([task], None).run()
 
     def close(self) -> None:
-        """Stop copying, and let others delete the copies; the next run goes on from here."""
+        """Stop copying and release the copies. The next run resumes an incomplete copy."""
         if self._closed:
             return
         self._closed = True
@@ -133,30 +129,30 @@ class Staging:
             self._spread.stopping.set()
             if self._thread.ident is not None:
                 self._thread.join()
-        for one in self._holdings:
-            one.close()
+        for task in self._holdings:
+            task.close()
 
 
 def close_stagings() -> None:
-    """Close what a run has left that was interrupted by the loss of ranks."""
-    for one in list(_open):
-        one.close()
+    """Close the stagings that a rank failure left open."""
+    for staging in list(_open):
+        staging.close()
 
 
 def stage(places: Sequence[str], config: StageConfig, context: Context, *, verify: bool) -> Staging:
-    """Begin to copy data sets to the nodes of the job. Collective.
+    """Start copying datasets to the nodes of the job. Collective.
 
-    Rank 0 looks at them; then every byte is read by one node, and handed round.
+    Rank 0 reads their manifests. Each byte is then read by one node and sent to the others.
 
     Args:
-        places: Their folders or URLs.
-        verify: Whether to compare the files with their checksums.
+        places: Folders or URLs of the datasets.
+        verify: Check the copied files against their checksums.
 
     Returns:
-        The copies on this node. Whoever reads them waits for the parts that are needed.
+        The copies on this node. Readers block until the parts that they need have arrived.
 
     Raises:
-        MpidlError: A data set cannot be read, or a node has no room; on every rank.
+        MpidlError: On every rank, if a dataset is unreadable or a node lacks space.
     """
     originals = context.on_root(
         lambda: [describe_original(place) for place in places],
@@ -172,7 +168,7 @@ def distribute(
     """Begin to copy files to the nodes of the job. Collective.
 
     Args:
-        originals: What is copied, the same on every rank.
+        originals: The sources to copy, identical on every rank.
         verifier: Called once per copy. Its result raises an error if a complete file is damaged.
 
     Raises:
@@ -183,12 +179,12 @@ def distribute(
         if context.local_rank == 0:
             store = Store(config.folder, config.quota_gib)
             for original in originals:
-                held = store.hold(original)
-                holdings.append(CopyTask(held, original, store.node, verifier(held.copy.folder)))
+                copy = store.hold(original)
+                holdings.append(CopyTask(copy, original, store.node, verifier(copy.copy.folder)))
     spread = _connect(holdings, context)
-    mine = (context.node, [str(one.copy.folder) for one in holdings])
+    mine = (context.node, [str(task.copy.folder) for task in holdings])
     known = dict(
-        found for found in context.allgather_object(mine, tuple[int, list[str]]) if found[1]
+        entry for entry in context.allgather_object(mine, tuple[int, list[str]]) if entry[1]
     )
     staging = Staging([Path(folder) for folder in known[context.node]], holdings, spread)
     staging.start(background=context.threads_allowed)
@@ -196,7 +192,7 @@ def distribute(
 
 
 def _connect(holdings: Sequence[CopyTask], context: Context) -> PieceExchange | None:
-    """The nodes' first ranks, which copy. Collective."""
+    """Return the exchange on each node's first rank, and None on the others. Collective."""
     comm: Any = context.comm.Split(int(context.local_rank > 0), context.rank)
     if context.local_rank or context.nodes == 1:
         comm.Free()

@@ -1,6 +1,6 @@
-"""The folder of a node in which copies are kept: who uses them, and which make room for others.
+"""The node-local cache of staged copies, with locking and least-recently-used eviction.
 
-Locks are those of the kernel (flock): they end with the process that holds them.
+It uses flock, so a lock is released when its process dies.
 """
 
 from __future__ import annotations
@@ -21,25 +21,21 @@ from mpidl.errors import DataError, MpidlError, os_remedy
 from mpidl.files import is_own, node_folder, reserve, write_file
 
 GIB = 1 << 30
-_FOLDER = "mpidl-copies-{}"  # of a user, by number
-UNPACKED = "environment"  # in copies of packed ones
+_FOLDER = "mpidl-copies-{}"  # formatted with the user id
+UNPACKED = "environment"  # subfolder of a staged environment archive
 _STARTING = 300.0  # seconds from `mpidl stage-env` to the first process that holds the environment
-_SPARE = 0.02  # of a file system, left free
+_SPARE = 0.02  # fraction of the file system to leave free
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Lock:
-    """A lock of the kernel on a file; held until `release`, or the end of the process.
-
-    Args:
-        path: The file, made where it is missing.
-    """
+    """An flock on a file, which is created if missing. Held until `release` or process exit."""
 
     def __init__(self, path: Path) -> None:
         self._file: int | None = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     def take(self, *, shared: bool = False, wait: bool = False) -> bool:
-        """Take it; whether that was possible."""
+        """Acquire the lock and return whether that succeeded."""
         assert self._file is not None
         kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
         try:
@@ -49,22 +45,20 @@ class Lock:
         return True
 
     def release(self) -> None:
-        """Give it back."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
 
 class HeldCopy:
-    """A copy that this job uses, so that nobody deletes it.
+    """A copy that this job uses, which protects it from eviction.
 
     Args:
-        copy: The copy, complete or not.
-        using: Held by every job that uses it.
-        filling: Held by the one that completes it.
+        using: Shared lock of all jobs that use the copy.
+        filling: Exclusive lock of the job that fills the copy.
 
     Attributes:
-        fills: Whether this job completes it.
+        fills: Whether this job fills the copy.
     """
 
     def __init__(self, copy: NodeCopy, using: Lock, filling: Lock) -> None:
@@ -75,11 +69,11 @@ class HeldCopy:
         self.try_to_fill()
 
     def try_to_fill(self, *, alone: bool = True) -> bool:
-        """Become the one that completes the copy, if it is incomplete and nobody does.
+        """Try to become the job that fills an incomplete copy, and return `fills`.
 
         Args:
-            alone: False: also if another job does, which seems to be suspended. Both would write
-                the same bytes to the same places.
+            alone: If false, fill it even if a stalled job holds the lock. This is safe because both
+                jobs write the same bytes to the same offsets.
         """
         free = not self.copy.is_complete and (self._filling.take() or not alone)
         self.fills = self.fills or free
@@ -94,7 +88,7 @@ class HeldCopy:
 
 
 class Store:
-    """The copies of a node.
+    """The cache of copies on this node.
 
     Args:
         setting: `stage.folder`.
@@ -102,7 +96,7 @@ class Store:
 
     Raises:
         ConfigError: A variable in the setting is not set on this node.
-        DataError: The folder cannot be used, or others could change what is in it.
+        DataError: The folder is unusable or writable by other users.
     """
 
     def __init__(self, setting: str, quota_gib: float = 0.0) -> None:
@@ -122,7 +116,7 @@ class Store:
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
-        """Name the node in errors of its file system."""
+        """Convert an `OSError` into a `DataError` that names the node."""
         try:
             yield
         except OSError as error:
@@ -136,7 +130,7 @@ class Store:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """One process of the node at a time."""
+        """Hold the node-wide lock of the cache."""
         lock = Lock(self.folder / "lock")
         lock.take(wait=True)
         try:
@@ -145,17 +139,17 @@ class Store:
             lock.release()
 
     def hold(self, original: Original) -> HeldCopy:
-        """The copy of a data set: the one that is there, or a new, empty one.
+        """Return the existing copy of a dataset, or create an empty one.
 
         Raises:
-            DataError: There is no room for it.
+            DataError: There is not enough space.
         """
         with self._errors(), self._locked():
             names = (f"{original.key}-{number}" for number in count(1))
             return next(held for name in names if (held := self._hold(original, name)))
 
     def _hold(self, original: Original, name: str) -> HeldCopy | None:
-        """The copy of that name; None: others use it, though it cannot be trusted."""
+        """Lock the copy `name`, recreating it if invalid; None if it is invalid but in use."""
         folder = self.folder / name
         using = Lock(folder.with_suffix(".use"))
         using.take(shared=True, wait=True)
@@ -175,7 +169,7 @@ class Store:
         return HeldCopy(copy, using, Lock(folder.with_suffix(".fill")))
 
     def _existing(self, folder: Path) -> NodeCopy | None:
-        """The copy in a folder, if it can be trusted."""
+        """Return the copy in a folder, or None if it is missing or invalid."""
         try:
             copy = NodeCopy(folder)
             if copy.is_complete and _is_unchanged(copy):
@@ -206,7 +200,7 @@ class Store:
 
     # --- room ---
     def _make_room(self, original: Original) -> None:
-        """Delete copies that nobody uses, those first that were used longest ago."""
+        """Evict unused copies, least recently used first, until `original` fits."""
         if self._room() >= original.size:
             return
         old = sorted(self.folder.glob("*.use"), key=lambda path: path.stat().st_mtime_ns)
@@ -226,7 +220,7 @@ class Store:
                 self._delete_unused(folder.with_suffix(".use"))
 
     def _room(self, without: Collection[Path] = ()) -> int:
-        """Bytes that a new copy may have once the copies `without` are deleted."""
+        """Return the bytes available to a new copy if the copies `without` were deleted."""
         disk = shutil.disk_usage(self.folder)
         free = disk.free - int(_SPARE * disk.total) + sum(map(_blocks, without))
         if not self.quota:
@@ -245,7 +239,7 @@ class Store:
 
 
 def _is_unused(using: Path) -> bool:
-    """Whether no job holds the copy whose lock lies there, or is about to run from it."""
+    """Return whether no job holds or is about to use the copy with the lock file `using`."""
     is_environment = (using.with_suffix("") / UNPACKED).is_dir()
     if is_environment and time.time() - using.stat().st_mtime < _STARTING:
         return False
@@ -256,23 +250,23 @@ def _is_unused(using: Path) -> bool:
 
 
 def _blocks(folder: Path) -> int:
-    """Bytes of disk that a copy takes, with what was unpacked there."""
+    """Return the disk usage of a copy in bytes, including unpacked files."""
     return sum(512 * path.lstat().st_blocks for path in folder.rglob("*"))
 
 
 def _size(state: Path) -> int:
-    """Bytes of the copy whose state lies there."""
+    """Return the size in bytes of the copy with the state folder `state`."""
     with suppress(MpidlError, ValueError):
         return sum(file.size for file in NodeCopy(state.parent).about.files)
     return 0
 
 
 def _is_unchanged(copy: NodeCopy) -> bool:
-    """Whether the files of a complete copy have the sizes and times that they were given."""
-    found = ((copy.folder / file.name).stat() for file in copy.about.files)
+    """Return whether the files of a complete copy still have their recorded size and mtime."""
+    statuses = ((copy.folder / file.name).stat() for file in copy.about.files)
     return all(
         (now.st_size, now.st_mtime_ns) == (file.size, file.mtime_ns)
-        for file, now in zip(copy.about.files, found, strict=True)
+        for file, now in zip(copy.about.files, statuses, strict=True)
     )
 
 

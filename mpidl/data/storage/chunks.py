@@ -1,4 +1,4 @@
-"""How a dataset lies in its HDF5 file, and what reading one sample of it costs."""
+"""Estimates the cost of reading one sample from an HDF5 dataset's chunk layout."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from typing import Any
 from mpidl.data.storage.hdf5 import filters
 
 CHUNK_BYTES = 256 << 10  # a chunk holds some batches of small samples, or one large sample
-PAGE = 4096  # bytes; less is never read
-BAD_FACTOR = 4  # of the bytes of a sample, beyond which reading one is called slow ...
-BAD_BYTES = CHUNK_BYTES  # ... if it is more than this, too
+PAGE = 4096  # minimum size of a read in bytes
+BAD_FACTOR = 4  # read amplification above which a layout is slow, for reads over CHUNK_BYTES
 LARGEST_CHUNK = 1 << 30  # bytes; HDF5 takes less than 4 GiB
 NAMES = {1: "gzip", 2: "shuffle", 3: "fletcher32", 4: "szip", 5: "nbit", 6: "scaleoffset"}
 
 
 @dataclass(frozen=True)
 class ChunkLayout:
-    """Where the samples of a dataset lie.
+    """The storage layout of an HDF5 dataset.
 
     Attributes:
         shape: (samples, *shape of one sample).
-        item: Bytes of an element.
+        item: Size of an element in bytes.
         chunks: Shape of a chunk; None: the dataset is contiguous.
         filters: Names of its filters, such as compression.
     """
@@ -37,22 +36,21 @@ class ChunkLayout:
 
     @staticmethod
     def of(dataset: Any) -> ChunkLayout:
-        """The layout of an h5py dataset."""
+        """Return the layout of an h5py dataset."""
         names = [NAMES.get(code, name or str(code)) for code, name in filters(dataset).items()]
         words = tuple(name.split()[0].rstrip(";,") for name in names)
         return ChunkLayout(tuple(dataset.shape), dataset.dtype.itemsize, dataset.chunks, words)
 
     @property
     def sample_bytes(self) -> int:
-        """Bytes of one sample."""
         return self.item * math.prod(self.shape[1:])
 
     @property
     def read_bytes(self) -> int:
-        """Bytes that are read, and decompressed where they are compressed, for one sample alone.
+        """Return the number of bytes that are read (and decompressed) to get a single sample.
 
-        Compressed chunks are read as a whole, others from the first byte of the sample to its last,
-        in pages.
+        Compressed chunks are read whole. Other chunks are read in pages, from the sample's first
+        byte to its last.
         """
         if self.chunks is None:
             return self.sample_bytes
@@ -66,11 +64,11 @@ class ChunkLayout:
 
     @property
     def is_bad(self) -> bool:
-        """Whether reading one sample costs much more than its bytes."""
-        return self.read_bytes > max(BAD_FACTOR * self.sample_bytes, BAD_BYTES)
+        """Return whether reading one sample reads far more than the sample's size."""
+        return self.read_bytes > max(BAD_FACTOR * self.sample_bytes, CHUNK_BYTES)
 
     def better_chunks(self) -> tuple[int, ...]:
-        """Chunks of whole samples, as `mpidl shard` writes them."""
+        """Return a chunk shape that holds whole samples, as `mpidl shard` writes it."""
         rows = max(1, min(self.shape[0], CHUNK_BYTES // max(1, self.sample_bytes)))
         sizes = [rows, *self.shape[1:]]
         for axis in range(1, len(sizes)):
@@ -79,12 +77,12 @@ class ChunkLayout:
         return tuple(sizes)
 
     def describe(self) -> str:
-        """In words: "chunks 7x4x3, gzip"."""
+        """Return a description such as "chunks 7x4x3, gzip"."""
         where = "contiguous" if self.chunks is None else f"chunks {by(self.chunks)}"
         return ", ".join((where, *self.filters))
 
     def describe_cost(self) -> str:
-        """What reading one sample costs, in words."""
+        """Return a description of the cost of reading one sample."""
         factor = self.read_bytes / max(1, self.sample_bytes)
         verb = "reads and decompresses" if self.filters else "reads"
         return (
@@ -94,15 +92,15 @@ class ChunkLayout:
 
 
 def by(sizes: tuple[int, ...]) -> str:
-    """Sizes as 7x4x3."""
+    """Format a shape as "7x4x3"."""
     return "x".join(map(str, sizes))
 
 
 def repack_command(path: Path, layouts: Mapping[str, ChunkLayout]) -> str:
-    """The h5repack command that gives badly chunked datasets of a file better chunks.
+    """Return the h5repack command that rechunks the badly chunked HDF5 datasets of a file.
 
     Args:
-        layouts: Path of a dataset in the file -> how it lies.
+        layouts: Layout of each HDF5 dataset by path.
     """
     options = [
         word

@@ -1,4 +1,4 @@
-"""The folder of a data set: written beside its place, and moved there when it is complete."""
+"""Writes a dataset folder atomically: into a temporary sibling, which is renamed when complete."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from mpidl.errors import DataError
 from mpidl.files import partial_path, publish
 from mpidl.storage import SIGNATURE
 
-ABANDONED = 24 * 3600.0  # seconds without a change after which a job was killed
+ABANDONED = 24 * 3600.0  # seconds without a change after which a temporary folder is deleted
 _SHARD = re.compile(r"shard-\d{5,}\.h5")
 
 
 def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Path:
-    """Make an empty folder, of this job alone, in which to write the data set `folder`.
+    """Create and return a private temporary folder in which to write the dataset `folder`.
 
     Args:
-        folder: Where it is to appear; a link leads to the place.
-        inputs: Files that it is made of.
-        overwrite: Whether a data set that is there may be replaced.
-
-    Returns:
-        The empty folder.
+        folder: Final location; symbolic links are resolved.
+        inputs: Source files, which must not be inside `folder`.
+        overwrite: Allow replacing an existing dataset.
 
     Raises:
-        DataError: There is something else than a data set, or it holds an input.
+        DataError: `folder` cannot be replaced, or contains an input.
     """
     final = folder.resolve()
     _check_replaceable(final, overwrite=overwrite)
     for path in inputs:
         if final.exists() and path.resolve().is_relative_to(final):
             raise DataError(
-                f"lies in {folder}, which --overwrite deletes",
+                f"is inside {folder}, which --overwrite deletes",
                 file=path,
                 option="--overwrite",
                 remedy="choose another --out",
             )
     for path in final.parent.glob(f"{glob.escape(final.name)}-{'[0-9a-f]' * 8}.partial"):
-        if time.time() - max(one.stat().st_mtime for one in (path, *path.rglob("*"))) > ABANDONED:
+        if (
+            time.time() - max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
+            > ABANDONED
+        ):
             shutil.rmtree(path, ignore_errors=True)
     partial = partial_path(final.with_name(f"{final.name}-{secrets.token_hex(4)}"))
     partial.mkdir(parents=True)
@@ -52,16 +52,11 @@ def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Pa
 
 
 def finish_folder(partial: Path, folder: Path, *, overwrite: bool) -> None:
-    """Move a complete data set to its place; one that is there is deleted afterwards.
-
-    Args:
-        partial: What `start_folder` returned.
-        folder: Where the data set is to appear; a link leads to the place.
-        overwrite: Whether a data set that is there may be replaced.
+    """Rename the folder from `start_folder` to `folder`, then delete the replaced dataset.
 
     Raises:
-        DataError: Meanwhile there is something that may not be replaced.
-        OSError: The file system refuses; `folder` is as it was.
+        DataError: Something that cannot be replaced has appeared at `folder`.
+        OSError: The rename failed; `folder` is unchanged.
     """
     final, old = folder.resolve(), partial.with_suffix(".old")
     _check_replaceable(final, overwrite=overwrite)
@@ -98,7 +93,7 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
 
 
 def _foreign(folder: Path) -> Iterator[Path]:
-    """What is neither of a data set nor of its parts, which have folders of their own."""
+    """Yield the paths that belong neither to the dataset nor to its split subfolders."""
     is_dataset = (folder / NAME).is_file()
     for path in sorted(folder.iterdir()):
         if not path.is_symlink() and (path / NAME).is_file():

@@ -1,10 +1,9 @@
-"""Python's garbage collector, while a thread of this process brings bytes that others wait for.
+"""Pauses Python's garbage collector during staging, to avoid a deadlock with h5py.
 
-A read of a file that is still arriving waits inside HDF5, whose Python binding lets in one thread
-at a time. The collector runs in whichever thread has made the last object. If that is one that
-brings the bytes, and the garbage has an object of HDF5, this thread would wait for the reader, and
-the reader for it. So there is no automatic collection meanwhile; the training loop collects between
-steps.
+A read of a file that is still being copied blocks inside h5py and holds its global lock. Automatic
+collection can run in any thread. If it ran in the copying thread and finalized an h5py object, that
+thread would wait for the lock while the reader waits for its bytes. So automatic collection is off
+during staging, and the training loop collects between steps.
 """
 
 from __future__ import annotations
@@ -42,11 +41,10 @@ class Collector:
 
     @property
     def is_collecting(self) -> bool:
-        """Whether a collection is running, in any thread."""
         return self._running.is_set()
 
     def pause(self) -> None:
-        """Returns when no collection runs, and none will begin by itself."""
+        """Disable automatic collection and wait for a running collection to finish."""
         with self._lock:
             self._pauses += 1
             if self._pauses > 1:
@@ -58,14 +56,14 @@ class Collector:
                 time.sleep(_TICK)
 
     def resume(self) -> None:
-        """The opposite of one `pause`."""
+        """Undo one call of `pause`."""
         with self._lock:
             self._pauses -= 1
             if not self._pauses:
                 gc.set_threshold(*self._thresholds)
 
     def step(self) -> None:
-        """Collect now and then while collections are paused; not for threads that bring bytes."""
+        """Collect every `STEPS` calls while paused. Must not be called from a staging thread."""
         if self._pauses and self._was_on:
             self._steps += 1
             if self._steps % STEPS == 0:

@@ -1,4 +1,4 @@
-"""The only module that imports h5py: after MPI, and without trust in files from outside."""
+"""The only module that imports h5py. Loads MPI first, and treats files as untrusted input."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ PAGE = 4096  # bytes
 SIGNATURE = b"\x89HDF\r\n\x1a\n"
 LOCKING = hasattr(h5py.h5p.PropFAID, "set_file_locking")  # HDF5 1.10.7, or 1.12.1 and later
 if not LOCKING:
-    # Older ones have this variable only, for all files of the process
+    # Older HDF5 versions can only disable locking process-wide, through this variable
     os.environ.setdefault("HDF5_USE_FILE_LOCKING", "FALSE")
 _COPY_IN = "copy the data into the file"
 REBUILD = (
@@ -49,9 +49,10 @@ REBUILD = (
 
 
 def is_parallel(comm: Any = None) -> bool:
-    """Whether ranks can open files together, by the `mpio` driver of h5py.
+    """Return whether ranks can open files collectively with h5py's `mpio` driver.
 
-    It encrypts nothing that they exchange, and does not survive the loss of one.
+    The driver neither encrypts its messages nor survives a rank failure, so it is unavailable if
+    either is required.
     """
     return bool(h5py.get_config().mpi) and not is_protected(comm) and not losses.survivable()
 
@@ -78,7 +79,7 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
         """Close the file.
 
         Raises:
-            OSError: Something could not be written.
+            OSError: A write failed.
         """
         if not self.id:
             return
@@ -91,11 +92,7 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
 
 
 class _SealedFile(h5py.File):  # type: ignore[misc]
-    """An h5py File over a sealed one, which is closed with it.
-
-    Attributes:
-        sealed: The sealed file below it.
-    """
+    """An h5py File that reads through a `SealedFile` and closes it on close."""
 
     def __init__(self, path: Path | str, **options: Any) -> None:
         self.sealed = open_encrypted(path)
@@ -107,7 +104,6 @@ class _SealedFile(h5py.File):  # type: ignore[misc]
         _sealed_files[id(self)] = self
 
     def close(self) -> None:
-        """Close the file."""
         super().close()
         self.sealed.close()
 
@@ -117,26 +113,19 @@ _sealed_files: WeakValueDictionary[int, _SealedFile] = WeakValueDictionary()
 
 @atexit.register
 def _close_sealed_files() -> None:
-    """Close them while Python still runs: HDF5's own exit handler would call into it and crash."""
+    """Close encrypted files before exit: HDF5's exit handler would call into Python and crash."""
     for file in list(_sealed_files.values()):
         file.close()
 
 
 def check_written(file: Any) -> None:
-    """Raise the error of a write that has failed so far; closing the file does so too.
-
-    Args:
-        file: What `open_file` returned.
-
-    Raises:
-        OSError: A write failed.
-    """
+    """Raise the `OSError` of any failed write to a file from `open_file`, as closing it does."""
     if isinstance(file, _WritableFile):
         file.check()
 
 
 def sealed_of(file: Any) -> SealedFile | None:
-    """The sealed file below one from `open_file`; None: it is not sealed."""
+    """Return the `SealedFile` behind a file from `open_file`, or None if it is not encrypted."""
     return file.sealed if isinstance(file, _SealedFile) else None
 
 
@@ -150,25 +139,22 @@ def open_file(
     seal: SealingKey | None = None,
     page_aligned: bool = False,
 ) -> Any:
-    """Open an HDF5 file, sealed or not. Collective with `comm`.
+    """Open a plain or encrypted HDF5 file and return an h5py File. Collective with `comm`.
 
-    Readers take no lock: files are renamed into place when they are complete.
+    Readers take no lock, because files are renamed into place only when complete.
 
     Args:
         mode: "r", "r+" or "w".
-        comm: Its ranks open the file together through the mpio driver; None: this process alone.
-        chunk_cache: False: large reads of uncompressed chunks bypass the cache.
-        remedy: Where the file is damaged.
-        seal: For whom to seal what is written, with mode "w".
-        page_aligned: Datasets of a page or more begin with one, with mode "w".
-
-    Returns:
-        An h5py File.
+        comm: Communicator for the mpio driver; None to open the file in this process only.
+        chunk_cache: If false, large reads of uncompressed chunks bypass the chunk cache.
+        remedy: Remedy to report if the file is damaged.
+        seal: Key to encrypt the file with, in mode "w".
+        page_aligned: Align HDF5 datasets of at least one page to page boundaries, in mode "w".
 
     Raises:
-        UnreadableError: The file is out of reach now: locked, no permission, an I/O error, too many
-            open files.
-        DataError: It is missing, damaged or not HDF5, or cannot be written.
+        UnreadableError: The file is temporarily inaccessible (lock, permissions, I/O error, too
+            many open files).
+        DataError: The file is missing, damaged, not HDF5, or cannot be written.
     """
     options: dict[str, Any] = {}
     if mode == "r" and comm is None and (part := arriving(path)) is not None:
@@ -200,7 +186,7 @@ def open_file(
 
 
 def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:
-    """Open a file that is still being copied to this node; what is sealed when it is complete."""
+    """Open a file that is still being staged. An encrypted file must arrive completely first."""
     part.wait(0, len(MAGIC))
     if is_sealed(part.path):
         part.wait_done()
@@ -216,7 +202,7 @@ def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:
 def _open_sealed(path: Path | str, comm: Any, options: dict[str, Any], remedy: str) -> Any:
     if comm is not None:
         raise DataError(
-            "is sealed, and several ranks would open it together",
+            "is sealed, and the mpio driver cannot read encrypted files",
             where=str(path),
             setting="data.driver",
             file=path,
@@ -230,9 +216,9 @@ def _open_sealed(path: Path | str, comm: Any, options: dict[str, Any], remedy: s
 
 
 def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> DataError:
-    """Why HDF5 could not open a file.
+    """Return the error that explains why HDF5 could not open a file.
 
-    The mpio driver does not say, so the file is opened once more without HDF5.
+    The mpio driver reports no cause, so the file is opened again without HDF5.
     """
     code, signed = errno_of(error), True
     if not code and mode != "w":
@@ -256,7 +242,7 @@ def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> D
 
 
 def _inspect(path: Path, flags: int) -> tuple[int, bool]:
-    """The error number of opening and reading a file, 0 for none; and whether it is HDF5.
+    """Return the errno of opening and reading a file (0 on success), and whether it is HDF5.
 
     The signature is at byte 0, 512, 1024, 2048, ... (HDF5 File Format Specification, section II.A).
     """
@@ -277,7 +263,7 @@ def _inspect(path: Path, flags: int) -> tuple[int, bool]:
 
 
 def early_allocation() -> Any:
-    """Creation properties that allocate all chunks at once, as independent parallel writes need."""
+    """Return creation properties that preallocate all chunks, for independent parallel writes."""
     properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
     properties.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
@@ -287,20 +273,20 @@ def early_allocation() -> Any:
 def trusted_dataset(
     file: Any, name: str, path: Path | str, *, records: bool = False, allow_complex: bool = False
 ) -> Any:
-    """A dataset that reads no other file and holds no more data than its file.
+    """Return an HDF5 dataset after checking that it reads no other file and fits into its file.
 
     External storage, external links and virtual datasets can read any file of the user (compare
     CVE-2026-1669).
 
     Args:
-        file: What `open_file` returned.
-        name: Name of the dataset, or its path through groups.
+        file: A file from `open_file`.
+        name: Path of the HDF5 dataset within the file.
         path: Path of the file, for its size and for messages.
-        records: Whether it may hold records, whose members the caller has looked at.
-        allow_complex: Whether it may hold complex numbers.
+        records: Allow a compound dtype, whose members the caller has checked.
+        allow_complex: Allow complex numbers.
 
     Raises:
-        DataError: There is no such dataset, or it cannot be trusted.
+        DataError: The HDF5 dataset does not exist or fails a check.
     """
     dataset = _follow(file, name, path)
     if not isinstance(dataset, h5py.Dataset):
@@ -323,20 +309,17 @@ def trusted_dataset(
 
 
 def filters(dataset: Any) -> dict[int, str]:
-    """The filters of a dataset, such as compression: number -> name."""
+    """Return the names of an HDF5 dataset's filters, such as compression, by filter id."""
     properties = dataset.id.get_create_plist()
-    found = (properties.get_filter(index) for index in range(properties.get_nfilters()))
-    return {code: name.decode(errors="replace") for code, _, _, name in found}
+    entries = (properties.get_filter(index) for index in range(properties.get_nfilters()))
+    return {code: name.decode(errors="replace") for code, _, _, name in entries}
 
 
 def kind_of(item: Any) -> str:
-    """Whether a dataset or attribute holds "numbers", "texts" (or opaque bytes), or "other".
+    """Classify a low-level h5py dataset or attribute as numbers, strings (or opaque) or other.
 
-    To be asked before its dtype: h5py writes beyond its memory in reading forged enumerations of
-    wide numbers (and booleans are enumerations).
-
-    Args:
-        item: A low-level h5py object.
+    Call this before accessing the dtype: h5py overflows a buffer when it reads a forged enumeration
+    with a wide base type (and booleans are enumerations).
     """
     kind = item.get_type()
     code = kind.get_class()
@@ -353,17 +336,17 @@ def _is_complex(datatype: Any) -> bool:
 
 
 def stored_dtype(dataset: Any) -> str:
-    """The dtype that a dataset is read as: native byte order, booleans as bytes."""
+    """Return the dtype that an HDF5 dataset is read as: native byte order, uint8 for bool."""
     return "uint8" if dataset.dtype.kind == "b" else str(dataset.dtype.name)
 
 
 def is_compressed(dataset: Any) -> bool:
-    """Whether a dataset may need less space in its file than in memory."""
+    """Return whether an HDF5 dataset has a filter that can shrink it."""
     return bool(set(filters(dataset)) - {h5py.h5z.FILTER_SHUFFLE, h5py.h5z.FILTER_FLETCHER32})
 
 
 def _follow(file: Any, name: str, path: Path | str) -> Any:
-    """What lies at `name`, every step of which is a hard link: others lead out of the file."""
+    """Return the object at `name`, following only hard links: others can leave the file."""
     place = file
     for step in name.strip("/").split("/"):
         link = place.get(step, getlink=True) if isinstance(place, h5py.Group) else None
@@ -383,53 +366,43 @@ def _refused(path: Path | str, name: str, what: str, remedy: str) -> DataError:
 
 
 def read_ranges(dataset: Any, ranges: Ranges, out: NDArray[Any], part: Part = WHOLE) -> None:
-    """Read row ranges of a dataset by one H5Dread each.
+    """Read (start, stop) row ranges consecutively into `out`, with one H5Dread per range.
 
-    One read for the union of many ranges would be slower: HDF5 walks the elements of a selection
-    that is not a single block.
-
-    Args:
-        dataset: An h5py dataset.
-        ranges: (start, stop) of each.
-        out: Takes the rows one after another.
-        part: Which part of each row is read.
+    A single read of the union would be slower, because HDF5 iterates over the elements of a
+    selection that is not one block. `part` selects a slice of each row.
     """
-    here, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
+    file_space, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
     row = 0
     for start, stop in ranges:
         if stop == start:
             continue
         size = (stop - start, *rest)
-        here.select_hyperslab((start, *origin), size)
-        dataset.id.read(h5py.h5s.create_simple(size), here, out[row : row + stop - start])
+        file_space.select_hyperslab((start, *origin), size)
+        dataset.id.read(h5py.h5s.create_simple(size), file_space, out[row : row + stop - start])
         row += stop - start
 
 
 def read_ranges_collectively(
     dataset: Any, ranges: Ranges, out: NDArray[Any], part: Part = WHOLE
 ) -> None:
-    """As `read_ranges`, by exactly one collective H5Dread.
+    """Read like `read_ranges`, but with exactly one collective H5Dread.
 
-    Args:
-        dataset: An h5py dataset of a file that all ranks have opened together.
-        ranges: Ascending, not overlapping; ranks may have different numbers of them, or none.
-        out: Takes the rows one after another.
-        part: Which part of each row is read.
+    The ranges must be ascending and disjoint. Their number may differ between ranks and may be 0.
     """
-    here, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
-    here.select_none()
+    file_space, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
+    file_space.select_none()
     for start, stop in ranges:
-        here.select_hyperslab((start, *origin), (stop - start, *rest), op=h5py.h5s.SELECT_OR)
+        file_space.select_hyperslab((start, *origin), (stop - start, *rest), op=h5py.h5s.SELECT_OR)
     transfer = h5py.h5p.create(h5py.h5p.DATASET_XFER)
     transfer.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
-    there = h5py.h5s.create_simple(out.shape) if out.size else here
-    dataset.id.read(there, here, out, dxpl=transfer)
+    memory_space = h5py.h5s.create_simple(out.shape) if out.size else file_space
+    dataset.id.read(memory_space, file_space, out, dxpl=transfer)
 
 
 def uncounted_bytes(dataset: Any) -> int:
-    """Bytes at the start of a file that HDF5 does not count in the places of chunks.
+    """Return the offset to add to the chunk addresses that HDF5 reports.
 
-    Releases up to 1.14.2 count them from the end of the user block.
+    HDF5 up to 1.14.2 counts them from the end of the user block.
     """
     block = int(dataset.file.id.get_create_plist().get_userblock())
     return 0 if not block or _counts_block() else block
@@ -437,7 +410,7 @@ def uncounted_bytes(dataset: Any) -> int:
 
 @cache
 def _counts_block() -> bool:
-    """Whether this HDF5 counts the place of a chunk from the start of the file."""
+    """Return whether this HDF5 version includes the user block in chunk addresses."""
     block = 1 << 16  # bytes; more than the rest of the file
     with h5py.File(io.BytesIO(), "w", userblock_size=block) as file:
         dataset = file.create_dataset("x", data=np.zeros(1, np.uint8), chunks=(1,))

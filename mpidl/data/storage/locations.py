@@ -1,4 +1,4 @@
-"""Where data sets come from: folders of this machine, and what fsspec can read."""
+"""Dataset locations: local folders, fsspec URLs, and the `[stage]` settings."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from mpidl.options import SET, NotNegativeNumber, Section
 
 
 class StageConfig(Section, frozen=True):
-    """Copies of the data sets on each node, for file systems that many nodes share.
+    """Staging: copies datasets from a shared file system to node-local storage.
 
     Attributes:
-        folder: Where copies are kept on each node: "$TMPDIR", "/dev/shm/data", ...; each node
-            expands variables by itself. None: data are read where they are.
-        quota_gib: Most that copies may take there; those that were not used for longest make room.
-            0: as much as is free.
+        folder: Node-local folder for the copies, such as "$TMPDIR" or "/dev/shm/data". Each node
+            expands environment variables itself. Empty disables staging.
+        quota_gib: Maximum total size of the copies in GiB; the least recently used copies are
+            evicted. 0 allows all free space.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[object, ...]]]] = {"quota_gib": ("folder", SET)}
@@ -34,24 +34,24 @@ class StageConfig(Section, frozen=True):
 
 
 Bytes = NDArray[np.uint8]
-_RANGE = 1 << 20  # bytes of one request; several are under way at once
+_RANGE = 1 << 20  # bytes per range request; several requests run concurrently
 
 
 class FileSource(Protocol):
-    """Files below one folder."""
+    """Read access to the files in one folder."""
 
     def stat(self, name: str) -> tuple[int, int]:
-        """Size in bytes and time of modification in nanoseconds (0: unknown) of a file.
+        """Return a file's size in bytes and modification time in nanoseconds (0 if unknown).
 
         Raises:
-            DataError: There is no such file, or it is out of reach.
+            DataError: The file is missing or inaccessible.
         """
 
     def read_into(self, name: str, offset: int, out: Bytes) -> None:
         """Fill `out` with the bytes of a file from `offset` on.
 
         Raises:
-            DataError: They cannot be read.
+            DataError: The read failed.
         """
 
     def close(self) -> None:
@@ -59,12 +59,9 @@ class FileSource(Protocol):
 
 
 class LocalSource:
-    """A folder that this node can see.
+    """A `FileSource` for a folder on a mounted file system.
 
     Not thread-safe: it keeps the last file open, so only one thread may read through it.
-
-    Args:
-        folder: The folder, on a disk of this node or on one that nodes share.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -72,16 +69,14 @@ class LocalSource:
         self._open: tuple[str, int] = ("", -1)
 
     def stat(self, name: str) -> tuple[int, int]:
-        """See `FileSource`."""
         path = self._folder / name
         try:
-            found = path.stat()
+            status = path.stat()
         except OSError as error:
             raise read_error(error, path) from error
-        return found.st_size, found.st_mtime_ns
+        return status.st_size, status.st_mtime_ns
 
     def read_into(self, name: str, offset: int, out: Bytes) -> None:
-        """See `FileSource`."""
         path = self._folder / name
         try:
             if self._open[0] != name:
@@ -107,7 +102,7 @@ class LocalSource:
 
 
 class RemoteSource:
-    """A folder of a remote file system or an object store.
+    """A `FileSource` for a folder on a remote file system or an object store.
 
     Args:
         url: "s3://bucket/folder", "https://...", "hdfs://...", "ssh://...": see fsspec.
@@ -126,17 +121,15 @@ class RemoteSource:
             raise self._error("", error) from error
 
     def stat(self, name: str) -> tuple[int, int]:
-        """See `FileSource`."""
         try:
             size = self._files.info(f"{self._root}/{name}")["size"]
         except Exception as error:  # each protocol has its own
             raise self._error(name, error) from error
         if size is None:
-            raise self._error(name, ValueError("the server does not tell its size"))
+            raise self._error(name, ValueError("the server does not report the file size"))
         return int(size), 0
 
     def read_into(self, name: str, offset: int, out: Bytes) -> None:
-        """See `FileSource`."""
         starts = list(range(offset, offset + len(out), _RANGE))
         stops = [min(start + _RANGE, offset + len(out)) for start in starts]
         path = f"{self._root}/{name}"
@@ -149,7 +142,7 @@ class RemoteSource:
         for start, stop, part in zip(starts, stops, parts, strict=True):
             if len(part) > stop - start:
                 raise DataError(
-                    "the server sends the whole file, not the part that was asked for",
+                    "the server sent the whole file instead of the requested range",
                     file=f"{self._url}/{name}",
                     remedy="use a server that answers range requests, as nginx and Apache do "
                     "(python -m http.server does not)",
@@ -174,7 +167,7 @@ class RemoteSource:
 
 
 def _reason(error: Exception) -> Exception:
-    """What is behind an error of fsspec, which calls missing all that a web server refuses."""
+    """Return the cause of an fsspec error: fsspec reports any HTTP failure as a missing file."""
     cause = error.__cause__
     refused = isinstance(cause, OSError) or getattr(cause, "status", 404) != 404
     return cause if refused and isinstance(cause, Exception) else error
@@ -182,24 +175,24 @@ def _reason(error: Exception) -> Exception:
 
 def _too_short(where: str, at: int) -> DataError:
     return DataError(
-        f"ends at byte {at:,}, before its end when the copy was begun",
+        f"ends at byte {at:,}, but was longer when the copy started",
         file=where,
-        remedy="let no program write to it while it is copied, then start again",
+        remedy="make sure that no program writes to the file during the copy, then restart",
     )
 
 
 def is_remote(place: str) -> bool:
-    """Whether a data set is named by a URL."""
+    """Return whether a dataset location is a URL."""
     return "://" in place
 
 
 def has_secret(place: str) -> bool:
-    """Whether a URL has a password, or a query, which may be a signature."""
+    """Return whether a URL contains a password or a query string, which may be a signature."""
     return re.search(r"://([^/]*:[^/]*@|.*\?)", place) is not None
 
 
 def open_file_source(place: str) -> FileSource:
-    """The files of the folder or URL `place`."""
+    """Return the `FileSource` for a folder or URL."""
     return RemoteSource(place) if is_remote(place) else LocalSource(Path(place))
 
 

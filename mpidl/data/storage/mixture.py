@@ -1,4 +1,4 @@
-"""Several data sets read as one: samples are numbered through, one data set after another."""
+"""Concatenates several datasets behind the interface of one `Reader`."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from mpidl.errors import DataError
 
 
 class Mixture:
-    """Readers of several data sets, with the interface of one `Reader`.
+    """The concatenation of several datasets, with the interface of a `Reader`.
 
     As thread-safe as a `Reader`: reading changes no state of the mixture itself.
 
     Args:
-        readers: Open, at least one; closed with this.
+        readers: At least one open reader. Closing the mixture closes them.
 
     Attributes:
-        manifest: The manifest of all data sets together: pooled statistics, all shards.
+        manifest: The combined manifest, with pooled statistics and all shards.
 
     Raises:
-        DataError: Their fields do not agree.
+        DataError: The fields of the datasets do not match.
     """
 
     def __init__(self, readers: Sequence[Reader]) -> None:
@@ -49,28 +49,23 @@ class Mixture:
         self.driver = next((r.driver for r in readers if r.uses_mpi), readers[0].driver)
 
     def __len__(self) -> int:
-        """Samples in all data sets."""
         return self.starts[-1]
 
     @property
     def uses_mpi(self) -> bool:
-        """See `Reader.uses_mpi`."""
         return any(reader.uses_mpi for reader in self.readers)
 
     def select(self, names: Sequence[str]) -> None:
-        """See `Reader.select`."""
         for reader in self.readers:
             reader.select(names)
         self.fields = {name: field for name, field in self.fields.items() if name in names}
 
     def divide(self, names: Sequence[str], part: Part) -> None:
-        """See `Reader.divide`."""
         for reader in self.readers:
             reader.divide(names, part)
         self.fields |= {name: self.readers[0].fields[name] for name in names}
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """See `Reader.locate`."""
         index = min(bisect_right(self.starts, sample) - 1, len(self.readers) - 1)
         return self.readers[index].locate(sample - self.starts[index])
 
@@ -83,33 +78,32 @@ class Mixture:
         threads: int = 1,
     ) -> Arrays:
         """See `Reader.read`; collective with the driver "mpio-collective"."""
-        found = self.readers[0].allocate(sum(stop - start for start, stop in pieces), memory)
+        arrays = self.readers[0].allocate(sum(stop - start for start, stop in pieces), memory)
         ragged: dict[str, list[Ragged]] = {}
         row = 0
         for reader, start in zip(self.readers, self.starts, strict=False):
-            own = [
+            local = [
                 (max(low - start, 0), min(high - start, len(reader)))
                 for low, high in pieces
                 if low < start + len(reader) and high > start
             ]
-            count = sum(high - low for low, high in own)
-            here = slice(row, row + count)
+            count = sum(high - low for low, high in local)
+            rows = slice(row, row + count)
             if place is None:
-                reader.read_into(own, {name: array[here] for name, array in found.items()})
+                reader.read_into(local, {name: array[rows] for name, array in arrays.items()})
             else:
-                reader.read_into(own, found, place[here], threads=threads)
-            for name, parts in reader.read_ragged(own).items():
+                reader.read_into(local, arrays, place[rows], threads=threads)
+            for name, parts in reader.read_ragged(local).items():
                 ragged.setdefault(name, []).extend(parts)
             row += count
-        return with_ragged(self.fields, found, ragged, place)
+        return with_ragged(self.fields, arrays, ragged, place)
 
     def check_unchanged(self) -> None:
-        """See `Reader.check_unchanged`."""
         for reader in self.readers:
             reader.check_unchanged()
 
     def close(self) -> None:
-        """Close all; collective if one uses mpio."""
+        """Close all readers. Collective if any of them uses mpio."""
         for reader in self.readers:
             reader.close()
 
@@ -127,53 +121,49 @@ class Mixture:
 
 
 def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
-    """What data sets hold together: pooled statistics, all shards.
-
-    Args:
-        folders: Folders of the data sets, at least one.
-        manifests: The manifest in each folder.
+    """Return the combined manifest of the datasets in `folders`, with pooled statistics.
 
     Raises:
-        DataError: Their fields do not agree.
+        DataError: The fields of the datasets do not match.
     """
     places = zip(folders, (manifest.fields for manifest in manifests), strict=True)
-    for (one, ours), (two, theirs) in combinations(places, 2):  # only some may say units
-        _check_agree(ours, theirs, one, two)
-    found = new_manifest(
+    for (first, ours), (second, theirs) in combinations(places, 2):  # all pairs: units are optional
+        _check_agree(ours, theirs, first, second)
+    pooled = new_manifest(
         "shards",
         {name: _pooled(name, manifests) for name in manifests[0].fields},
         tuple(shard for manifest in manifests for shard in manifest.shards),
         next((manifest.plan for manifest in manifests if manifest.plan is not None), None),
     )
-    # files of series hold steps, and not samples
-    return msgspec.structs.replace(found, samples=sum(one.samples for one in manifests))
+    # Shards of windowed series count time steps, so the total cannot come from the shards
+    return msgspec.structs.replace(pooled, samples=sum(m.samples for m in manifests))
 
 
 def _check_agree(
     ours: Mapping[str, Field], theirs: Mapping[str, Field], first: str, folder: str
 ) -> None:
-    """Refuse a data set whose samples differ in kind from those of an earlier one."""
+    """Check that the fields of the dataset in `folder` match those in `first`."""
     for name in {**ours, **theirs}:
         if name not in ours or name not in theirs:
             lacking, having = (folder, first) if name in ours else (first, folder)
             raise _disagree(lacking, name, f"has no field {name!r}, which {having} has")
-        # one that lacks the highest class counts fewer
+        # Class counts may differ: a dataset without samples of the highest class counts fewer
         counted = all(_has_numbers(fields[name]) for fields in (ours, theirs))
         same = ["dtype", "axes", "row_shape" if ours[name].ragged else "shape", "role"]
         same += ["class_names"] + ["classes"] * (not counted)
         same += ["encoded"] * ("text" in (ours[name].encoded, theirs[name].encoded))
         same += ["fill"] * bool(ours[name].instead and theirs[name].instead)
         for attribute in same:
-            one, two = getattr(ours[name], attribute), getattr(theirs[name], attribute)
-            if one != two:
+            expected, actual = getattr(ours[name], attribute), getattr(theirs[name], attribute)
+            if expected != actual:
                 attribute = "variable axes" if attribute == "axes" else attribute
-                what = f"field {name!r} has {attribute} {two} here, but {one} in {first}"
+                what = f"field {name!r} has {attribute} {actual} here, but {expected} in {first}"
                 raise _disagree(folder, name, what)
         refuse_other(name, theirs[name], ours[name], str(Path(folder) / NAME), first)
 
 
 def _has_numbers(field: Field) -> bool:
-    """Whether it is a label whose classes have numbers only."""
+    """Return whether the field is a label with unnamed classes."""
     return field.role == "label" and field.classes is not None and field.class_names is None
 
 
@@ -182,13 +172,12 @@ def _disagree(folder: str, name: str, what: str) -> DataError:
         what,
         file=Path(folder) / NAME,
         column=name,
-        remedy="shard its files again as those of the other: --like DATA; or take it out of "
-        "data.train",
+        remedy="shard its files again with --like DATA, or remove it from data.train",
     )
 
 
 def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
-    """A field of all data sets together."""
+    """Return the description of a field over all datasets."""
     fields = [manifest.fields[name] for manifest in manifests]
     extents = [field.extent for field in fields if field.extent is not None]
     classes = max((field.classes for field in fields if field.classes), default=None)
@@ -219,24 +208,26 @@ def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
 
 
 def _pooled_gaps(fields: Sequence[Field]) -> Gaps | None:
-    found = [field.gaps for field in fields if field.gaps is not None]
-    if not found:
+    all_gaps = [field.gaps for field in fields if field.gaps is not None]
+    if not all_gaps:
         return None
-    first = next((gaps for gaps in found if gaps.samples), found[0])
-    samples, filled = (sum(getattr(gaps, key) for gaps in found) for key in ("samples", "filled"))
+    first = next((gaps for gaps in all_gaps if gaps.samples), all_gaps[0])
+    samples, filled = (
+        sum(getattr(gaps, key) for gaps in all_gaps) for key in ("samples", "filled")
+    )
     return replace(first, samples=samples, filled=filled)
 
 
 def _pooled_statistics(name: str, manifests: Sequence[Manifest]) -> Statistics | None:
-    """Mean and deviation over all elements, where all data sets have them; channels likewise."""
+    """Return the pooled overall and per-channel statistics, or None if any dataset lacks them."""
     known = [manifest.fields[name].statistics for manifest in manifests]
     statistics = [s for s in known if s is not None]
     total = sum(manifest.samples for manifest in manifests)
     if len(statistics) < len(known) or not total:
         return None
     shares = np.array([manifest.samples / total for manifest in manifests])
-    # (data sets, 1 + channels): of all elements, and of each channel; older data sets of series
-    # have none of channels
+    # Shape (datasets, 1 + channels): overall first, then per channel. Time series from older
+    # releases have no channel statistics.
     width = min(len(s.channel_means) for s in statistics)
     means = np.array([(s.mean, *s.channel_means[:width]) for s in statistics])
     stds = np.array([(s.std, *s.channel_stds[:width]) for s in statistics])

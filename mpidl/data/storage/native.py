@@ -1,8 +1,7 @@
-"""The loader's work in C: permutations of many rows and many reads, each by one call.
+"""Bindings for the loader's C kernels, which shuffle or read many rows in one call.
 
-A call through ctypes does not hold Python's global lock, so that a window is ordered and read while
-batches are made from the one before. Without a C library NumPy gives the same order, and `preadv`
-the same data.
+ctypes releases the GIL, so the next window is shuffled and read while the current one is batched.
+Without the C library, NumPy gives the same order and `preadv` the same data.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def _bound(name: str) -> tuple[Binder, Any] | None:
 
 
 def bind(name: str, kernel: Kernel) -> tuple[Binder, Any] | None:
-    """The checks of a call and the function `mpidl_NAME`; None without a C library."""
+    """Return the argument binder and the C function `mpidl_NAME`, or None without the C library."""
     loaded = load_library()
     if loaded is None:
         return None
@@ -63,34 +62,35 @@ def bind(name: str, kernel: Kernel) -> tuple[Binder, Any] | None:
 
 
 def _mix(z: Keys) -> Keys:
-    """The finalizer of SplitMix64, as in kernels/cpu/loader.c; arithmetic modulo 2^64."""
+    """Apply the SplitMix64 finalizer modulo 2^64, as in kernels/cpu/loader.c."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return np.asarray(z ^ (z >> np.uint64(31)))
 
 
 def keys(seed: int, *numbers: Indices | int) -> Keys:
-    """Keys of permutations: a hash of `seed` and of numbers that arrays broadcast against."""
-    found = np.atleast_1d(np.asarray(seed % (1 << 64), np.uint64))
+    """Return permutation keys: the hash of `seed` and `numbers`, which are broadcast."""
+    state = np.atleast_1d(np.asarray(seed % (1 << 64), np.uint64))
     for number in numbers:
-        found = _mix((found + _GOLDEN) ^ _mix(np.atleast_1d(np.asarray(number)).astype(np.uint64)))
-    return found
+        state = _mix((state + _GOLDEN) ^ _mix(np.atleast_1d(np.asarray(number)).astype(np.uint64)))
+    return state
 
 
 def shuffle_rows(x: Indices, starts: Indices, row_keys: Keys, *, use_c: bool = True) -> None:
     """Shuffle the rows x[starts[r] : starts[r + 1]] in place.
 
     Args:
-        x: (n,) numbers.
-        starts: (rows + 1,), not falling, within x; a row has fewer than 2^32 elements.
-        row_keys: (rows,) decide the permutations, with the lengths.
-        use_c: False: by NumPy, for tests.
+        x: 1-D array of indices.
+        starts: Non-decreasing offsets (rows + 1,) into `x`; a row has fewer than 2^32 elements.
+        row_keys: Key of each row; the key and the row length determine the permutation.
+        use_c: If false, use the NumPy implementation (for tests).
     """
     bound = _bound("shuffle_rows") if use_c else None
     if bound is not None:
         binder, function = bound
         function(*binder.pointers((x, starts, row_keys, len(row_keys))))
         return
+    # Fisher-Yates on all rows at once, with the same random numbers as the C kernel
     lengths = np.diff(starts)
     for i in range(int(lengths.max(initial=0)), 1, -1):
         live = np.flatnonzero(lengths >= i)
@@ -112,21 +112,20 @@ def read_rows(
     threads: int = 1,
     use_c: bool = True,
 ) -> None:
-    """Read ranges of rows of a chunked dataset.
+    """Read row ranges of a chunked HDF5 dataset directly from the file.
 
     Args:
-        file: Descriptor of the file.
-        ranges: (count, 2): start and stop of each.
-        offsets: (chunks,) bytes from the start of the file to each chunk.
-        out: (room, bytes of a row).
-        place: (rows,) the row of `out` that each of the rows becomes; None: one after another, of
-            which there are as many as `out` has room for.
-        threads: Number of threads that read at once, where there are places.
-        use_c: False: by `os.preadv`, for tests.
+        file: File descriptor.
+        ranges: (start, stop) pairs, of shape (count, 2).
+        offsets: Byte offset of each chunk in the file.
+        out: Destination of shape (capacity, bytes per row).
+        place: Destination row of each row read; None fills all of `out` in order.
+        threads: Number of reader threads; used only with `place`.
+        use_c: If false, use `os.preadv` (for tests).
 
     Raises:
-        OSError: The file ends too early, or cannot be read.
-        ValueError: The rows do not fit into `out`, or a range lies outside of the chunks.
+        OSError: The file is truncated or unreadable.
+        ValueError: The rows do not fit into `out`, or a range is outside the chunks.
     """
     rows = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
     bound = _bound("read_rows" if place is None else "place_rows") if use_c else None
@@ -151,7 +150,7 @@ def read_rows(
 def runs(
     ranges: Indices, offsets: Indices, chunk_rows: int, row_bytes: int
 ) -> Iterator[tuple[int, int]]:
-    """Where rows lie in a file: offset and size in bytes of what lies together."""
+    """Yield (byte offset, size) of each contiguous extent that the row ranges occupy."""
     offset = size = 0
     for start, stop in ranges.tolist():
         while start < stop:
@@ -169,11 +168,7 @@ def runs(
 
 
 def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indices | None) -> int:
-    """The number of rows in ranges of at most `most` rows.
-
-    Raises:
-        ValueError: They, or their places, do not fit into `out`; for the arguments see `read_rows`.
-    """
+    """Validate the arguments of `read_rows` for a file of `most` rows; return the rows to read."""
     inside = not len(ranges) or (ranges[:, 0].min() >= 0 and ranges[:, 1].max() <= most)
     if not inside or (ranges[:, 1] < ranges[:, 0]).any():
         raise ValueError(f"the ranges do not fit into {most} rows")
@@ -186,7 +181,7 @@ def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indi
 
 
 def raise_failed(failed: int) -> None:
-    """The error for what a reading function returned."""
+    """Raise an `OSError` for a C read status: -errno, or the end-of-file offset plus 1."""
     if failed < 0:
         raise OSError(-failed, os.strerror(-failed))
     if failed > 0:

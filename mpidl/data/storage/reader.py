@@ -1,4 +1,4 @@
-"""Reads ranges of samples from a data set, across the boundaries of its files."""
+"""Reads ranges of samples from a dataset, across shard boundaries."""
 
 from __future__ import annotations
 
@@ -33,22 +33,31 @@ DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 
 
 class Reader:
-    """A data set in shards or in place, open for reading. Collective with a context.
+    """An open dataset, sharded or indexed in place. Collective if `context` is given.
 
-    Several threads may read at once, except with the driver "mpio-collective". `select` and
-    `divide` must be called before they start. Open files are kept in a `ShardCache`.
+    Several threads may read at once, except with the driver "mpio-collective". Call `select` and
+    `divide` before they start. Open files are kept in an LRU cache.
 
     Args:
-        folder: Where the manifest is.
-        context: The ranks that read it together; None: this process alone.
+        folder: Folder that contains manifest.json.
+        context: The ranks that open the dataset together; None for this process only.
         driver: "posix" (each rank opens the files it needs), "mpio" (all ranks open the shared file
-            together, reads are independent), "mpio-collective" (every rank must call `read` equally
-            often), or "auto": mpio for a shared file where h5py is parallel, else posix.
-        verify: Whether to check the SHA-256 of every shard first; ranks divide the shards.
-        fields: The fields to read; None: all.
+            together and read independently), "mpio-collective" (all ranks must call `read` equally
+            often), or "auto" (mpio for a shared file if h5py is parallel, otherwise posix).
+        verify: Check the SHA-256 of every shard first, splitting the work among the ranks.
+        fields: Names of the fields to read; None for all.
 
     Raises:
-        DataError: The data set or the driver cannot be used; on every rank.
+        DataError: On every rank, if the dataset or the driver cannot be used.
+
+    Example:
+        >>> import numpy as np
+        >>> from pathlib import Path
+        >>> from mpidl.cli.main import main
+        >>> np.savez("raw.npz", x=np.arange(20.0).reshape(10, 2), y=np.arange(10) % 2)
+        >>> with Reader("shards") as reader:
+        ...     len(reader), reader.read([(0, 2), (7, 8)])["y"].tolist()
+        (10, [0, 1, 1])
     """
 
     def __init__(
@@ -103,7 +112,7 @@ class Reader:
 
     @property
     def _stored(self) -> dict[str, Field]:
-        """The fields as they are in the files: of samples, or of steps."""
+        """Return the selected fields as stored: without the time axis for windowed series."""
         return {name: self._steps[name] for name in self.fields}
 
     def _choose(self, driver: str) -> str:
@@ -131,7 +140,7 @@ class Reader:
                 )
             if not shared or self.context is None:
                 raise DataError(
-                    "mpio reads one shared file on all ranks, and this is not one",
+                    "the mpio driver needs a dataset in one shared file, opened by all ranks",
                     where=str(self.folder),
                     setting="data.driver",
                     file=self.folder,
@@ -140,13 +149,13 @@ class Reader:
         return driver
 
     def path(self, index: int) -> Path:
-        """Where a file of the data set lies."""
+        """Return the path of shard `index`."""
         name = self.manifest.shards[index].file
         return self.folder / (name if self.copy is None else copied_name(index, name))
 
     @property
     def place(self) -> str:
-        """Where the data set comes from: its folder, or that or the URL that it was copied from."""
+        """Return the dataset's folder, or for a staged copy the folder or URL of the original."""
         return str(self.folder.absolute()) if self.copy is None else self.copy.about.source
 
     @property
@@ -157,32 +166,27 @@ class Reader:
             return hashlib.sha256(unseal_bytes(path.read_bytes(), path)).hexdigest()
 
     def wait_checked(self) -> None:
-        """Wait until the files that this rank has read are compared with their checksums.
+        """Wait until the staged files that this rank has read have passed their checksums.
 
-        Those of copies that are still being made; others were compared when they were opened.
+        Files that are not staged were verified when the dataset was opened.
 
         Raises:
-            DataError: One is damaged.
+            DataError: A file is damaged.
         """
         if self.copy is not None:
             for index in self._stamps.copy():
                 self.copy.wait_done(index)
 
     def select(self, names: Sequence[str]) -> None:
-        """Read these fields only from now on; those that the data set does not have are left out.
-
-        Args:
-            names: Names of the fields.
-        """
+        """Restrict later reads to these fields. Names that the dataset lacks are ignored."""
         self.fields = {name: field for name, field in self.fields.items() if name in names}
 
     def divide(self, names: Sequence[str], part: Part) -> None:
-        """Read a part of each sample only from now on.
+        """Restrict later reads of these fields to one slice of each sample.
 
         Args:
-            names: Names of the fields that are divided; their first axis is a multiple of the
-                parts.
-            part: What is read of them.
+            names: Fields to slice. Their first axis must be divisible by `part.total`.
+            part: The slice to read.
         """
         for name in names:
             field = self.fields[name]
@@ -190,21 +194,21 @@ class Reader:
             self._parts[name] = part
 
     def __len__(self) -> int:
-        """Samples in the data set."""
+        """Return the number of samples."""
         return self.manifest.samples
 
     @property
     def uses_mpi(self) -> bool:
-        """Whether reading calls MPI, so that a prefetch thread needs MPI_THREAD_MULTIPLE."""
+        """Return whether reads call MPI, in which case prefetching needs MPI_THREAD_MULTIPLE."""
         return self.driver != "posix"
 
     @property
     def files_read(self) -> list[str]:
-        """The files that this rank has opened so far, in the order of their first use."""
+        """Return the files that this rank has opened so far, in order of first use."""
         return [self.manifest.shards[index].file for index in self._stamps.copy()]
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """The file of a sample and its row there, of a series that of its first step."""
+        """Return the file and row of a sample; for a windowed series, of its first step."""
         first = sample if self._cutter is None else int(self._cutter.firsts[sample])
         index, row = self.manifest.locate(first)
         return str(self.path(index)), row
@@ -221,11 +225,9 @@ class Reader:
 
         Args:
             pieces: (start, stop) ranges, ascending.
-            memory: What an earlier read returned and is no longer in use; reused where it is large
-                enough.
-            place: (n,), which row of the result each sample becomes, a permutation; None: one after
-                another.
-            threads: Number of threads that read at once, where HDF5 is not needed.
+            memory: Result of an earlier read that is no longer in use; reused if large enough.
+            place: Permutation that gives each sample's row in the result; None keeps the order.
+            threads: Number of reader threads, for reads that bypass HDF5.
 
         Returns:
             The samples, (n, *shape) for each dense field and a `Ragged` for each ragged field.
@@ -276,8 +278,8 @@ class Reader:
         self._read_rows(ranges, steps, None, threads=threads)
         for name, array in arrays.items():
             part = self._parts.get(name, WHOLE).slab(self.manifest.fields[name].shape)
-            found = self._cutter.cut(name, steps[name], firsts, part)
-            array[slice(len(found)) if place is None else place] = found
+            windows = self._cutter.cut(name, steps[name], firsts, part)
+            array[slice(len(windows)) if place is None else place] = windows
 
     def _read_rows(
         self,
@@ -296,7 +298,17 @@ class Reader:
             shard_place = None if place is None else place[rows]
             row += count
             with self._using(index) as file:
-                self._read_file(file, ranges, targets, shard_place, threads)
+                for name, array in targets.items():
+                    part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
+                    file.read(
+                        name,
+                        ranges,
+                        array,
+                        shard_place,
+                        collective=self._is_collective,
+                        threads=threads,
+                        part=part,
+                    )
 
     @contextmanager
     def _using(self, index: int) -> Iterator[ShardFile]:
@@ -313,21 +325,9 @@ class Reader:
         finally:
             self._cache.release(entry)
 
-    def _read_file(
-        self,
-        file: ShardFile,
-        ranges: Sequence[tuple[int, int]],
-        arrays: Arrays,
-        place: Indices | None,
-        threads: int,
-    ) -> None:
-        collective = self._is_collective
-        for name, array in arrays.items():
-            part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
-            file.read(name, ranges, array, place, collective=collective, threads=threads, part=part)
 
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
-        """The pieces as row ranges within each shard."""
+        """Split sample ranges into row ranges by shard index."""
         ranges: dict[int, list[tuple[int, int]]] = {0: []} if self._is_collective else {}
         for start, stop in pieces:
             while start < stop:
@@ -351,11 +351,7 @@ class Reader:
         return self.driver == "mpio-collective"
 
     def check_unchanged(self) -> None:
-        """Refuse files that have changed since this rank has opened them.
-
-        Raises:
-            DataError: One has; the message names it.
-        """
+        """Raise a `DataError` if a file has changed since this rank opened it."""
         for file in [self._shared_file] if self._shared_file else self._cache.open_files():
             file.check_unchanged()
 
@@ -404,14 +400,14 @@ def with_ragged(
 
 
 def _allocate(memory: Arrays | None, name: str, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
-    """An array of `shape`, in the memory of an earlier one where that is large enough.
+    """Return an array of `shape`, reusing `memory[name]` if it is large enough.
 
     The page faults of fresh memory cost as much as the read.
     """
-    held = memory.get(name) if memory else None
-    while held is not None and isinstance(held.base, np.ndarray):
-        held = held.base
-    if held is not None and len(held) >= shape[0]:
-        held.flags.writeable = True
-        return held[: shape[0]]
+    buffer = memory.get(name) if memory else None
+    while buffer is not None and isinstance(buffer.base, np.ndarray):
+        buffer = buffer.base
+    if buffer is not None and len(buffer) >= shape[0]:
+        buffer.flags.writeable = True
+        return buffer[: shape[0]]
     return np.empty(shape, dtype)

@@ -1,7 +1,7 @@
-"""Reads rows of a sealed file at their offsets in its plaintext.
+"""Reads rows of unfiltered HDF5 datasets by file offset, bypassing HDF5.
 
-In C by one call, outside of Python's lock, with the AES-GCM of the OpenSSL that Python itself has
-loaded (for hashlib); where there is none, or no C library, by `mpidl.storage.SealedFile`.
+Encrypted files are decrypted in one C call without the GIL, using AES-GCM from the OpenSSL that
+Python loaded for hashlib. Without that or the C library, `mpidl.storage.SealedFile` is used.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mpidl.storage import SealedFile
 
 
-# The place of one chunk is searched from the first one on: 18 ns a chunk, for each of them
+# HDF5 finds a chunk's address by a linear search (18 ns per chunk), so locating all is quadratic
 MOST_CHUNKS = 20_000
 
 
@@ -44,18 +44,15 @@ class RowReader(Protocol):
 
 
 class DirectRows:
-    """The rows of one dataset; made by `make`, where that is possible.
+    """Direct access to the rows of one HDF5 dataset. Create it with `make`.
 
     Thread-safe without a lock: a chunk's offset changes once, from -1 to the value that every
     thread computes for it, and a thread locates all chunks that it needs before it reads.
 
     Args:
-        dataset: An h5py dataset.
-        read: Reads rows of its file.
-        rows_per_chunk: Rows that are contiguous in the file.
-        row_bytes: Size of one row.
-        base: Offset of a contiguous dataset, None for a chunked one.
-        block: Bytes of the file that HDF5 does not count in the places of chunks.
+        rows_per_chunk: Number of rows that are contiguous in the file.
+        base: File offset of a contiguous HDF5 dataset; None if it is chunked.
+        block: Offset to add to chunk addresses, see `uncounted_bytes`.
     """
 
     def __init__(
@@ -80,17 +77,10 @@ class DirectRows:
     def make(
         dataset: Any, read: RowReader, wanted: np.dtype[Any], block: int = 0
     ) -> DirectRows | None:
-        """Direct access to a dataset.
+        """Return direct access to an h5py dataset, or None if reads must go through HDF5.
 
-        Args:
-            dataset: An h5py dataset.
-            read: Reads rows of its file.
-            wanted: The dtype to read.
-            block: Bytes of the file that HDF5 does not count in the places of chunks.
-
-        Returns:
-            None where HDF5 has to do the work: filters, another byte order, chunks that divide
-            samples or are many, data not stored yet.
+        HDF5 is needed for filters, a dtype other than `wanted`, chunks that split samples, too many
+        chunks, and unallocated storage.
         """
         row_bytes = dataset.dtype.itemsize * int(np.prod(dataset.shape[1:], dtype=np.int64))
         if (
@@ -113,7 +103,7 @@ class DirectRows:
         return DirectRows(dataset, read, dataset.chunks[0], row_bytes, None, block)
 
     def _locate(self, ranges: Indices) -> None:
-        """Ask HDF5, once for each, where the chunks of row ranges lie in the file."""
+        """Query and cache the file offsets of the chunks that the row ranges touch."""
         for start, stop in (ranges // self._rows).tolist():
             missing = np.flatnonzero(self._offsets[start : stop + 1] < 0) + start
             for chunk in missing.tolist():
@@ -132,23 +122,12 @@ class DirectRows:
         threads: int = 1,
         part: Part = WHOLE,
     ) -> None:
-        """Read row ranges.
-
-        Args:
-            ranges: (start, stop) of each.
-            out: C-contiguous; takes the rows.
-            place: (n,) the row of `out` that each becomes; None: one after another.
-            threads: Number of threads that read at once, where there are places.
-            part: Which part of each row is read.
-
-        Raises:
-            OSError: The file ends too early, or cannot be read.
-        """
+        """Read the slice `part` of each row into the C-contiguous `out`; see `native.read_rows`."""
         flat = np.array(ranges, np.int64).reshape(-1, 2)
         if not self._located:
             self._locate(flat)
         rows, row_bytes = self._rows, self._row_bytes
-        if part != WHOLE:  # rows that are as many times shorter: of each, one is wanted
+        if part != WHOLE:  # treat each slice as a short row, and read every `total`-th of them
             samples = np.concatenate([np.arange(0), *(np.arange(*each) for each in flat)])
             flat = samples[:, None] * part.total + np.array([part.number, part.number + 1])
             rows, row_bytes = rows * part.total, row_bytes // part.total
@@ -181,15 +160,15 @@ UNSEAL = Kernel(
 
 @cache
 def _functions() -> NDArray[np.int64] | None:
-    """(7,) addresses of OpenSSL's functions; None where Python has no OpenSSL to share."""
+    """Return the addresses of the `EVP` functions, or None if Python's OpenSSL is unavailable."""
     try:
         import _hashlib
 
         library = ctypes.CDLL(_hashlib.__file__)  # finds what that module is linked with
-        found = [ctypes.cast(getattr(library, name), ctypes.c_void_p).value for name in EVP]
+        addresses = [ctypes.cast(getattr(library, name), ctypes.c_void_p).value for name in EVP]
     except (ImportError, AttributeError, OSError):
         return None
-    return np.array(found, np.uint64).view(np.int64)
+    return np.array(addresses, np.uint64).view(np.int64)
 
 
 @cache
@@ -204,7 +183,7 @@ class SealedRows:
     Thread-safe: the object is immutable, and scratch buffers belong to a call or to a thread.
 
     Args:
-        use_c: False: by Python, for tests.
+        use_c: If false, decrypt in Python (for tests).
     """
 
     def __init__(self, file: SealedFile, *, use_c: bool = True) -> None:
@@ -214,8 +193,8 @@ class SealedRows:
         header = file.header
         keys = file.keys.segments + header.identity + header.prefix
         self._keys = np.frombuffer(keys, np.uint8)
-        self._numbers = np.array([one.number for one in header.rewritten], np.int64)
-        prefixes = b"".join(one.prefix for one in header.rewritten)
+        self._numbers = np.array([segment.number for segment in header.rewritten], np.int64)
+        prefixes = b"".join(segment.prefix for segment in header.rewritten)
         self._prefixes = np.frombuffer(prefixes, np.uint8)
 
     def read_rows(
@@ -234,14 +213,14 @@ class SealedRows:
             return
         row_bytes, row = out.shape[1], 0
         most = max(1, PIECE // row_bytes)
-        held = np.empty((min(most, rows), row_bytes), np.uint8)
+        buffer = np.empty((min(most, rows), row_bytes), np.uint8)
         for offset, size in runs(ranges, offsets, chunk_rows, row_bytes):
             for start in range(0, size // row_bytes, most):
                 count = min(most, size // row_bytes - start)
-                self._file.read_into(held[:count].reshape(-1).data, offset + start * row_bytes)
-                out[slice(row, row + count) if place is None else place[row : row + count]] = held[
-                    :count
-                ]
+                self._file.read_into(buffer[:count].reshape(-1).data, offset + start * row_bytes)
+                out[slice(row, row + count) if place is None else place[row : row + count]] = (
+                    buffer[:count]
+                )
                 row += count
 
     def _call(
@@ -254,7 +233,7 @@ class SealedRows:
         chunk_rows: int,
         threads: int,
     ) -> bool:
-        """Read by C; False where there is none."""
+        """Read with the C kernel; return False if it is unavailable."""
         if self._bound is None:
             return False
         binder, function = self._bound
@@ -270,8 +249,8 @@ class SealedRows:
         )
         about = (len(self._numbers), self._file.size, ROOM, len(ranges), len(offsets))
         counts = (*about, chunk_rows, out.shape[1], rows, threads)
-        found = int(function(*binder.pointers((self._file.descriptor, *arrays, *counts))))
-        if found <= -NOT_AUTHENTIC:
-            raise NotAuthentic(-found - NOT_AUTHENTIC)
-        raise_failed(found)
+        status = int(function(*binder.pointers((self._file.descriptor, *arrays, *counts))))
+        if status <= -NOT_AUTHENTIC:
+            raise NotAuthentic(-status - NOT_AUTHENTIC)
+        raise_failed(status)
         return True

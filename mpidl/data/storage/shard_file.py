@@ -1,4 +1,4 @@
-"""One file of a data set, open for reading; it notices when the file changes."""
+"""Reads samples from one shard file, and detects changes to the file."""
 
 from __future__ import annotations
 
@@ -42,63 +42,57 @@ if TYPE_CHECKING:
 
 Ranges = Sequence[tuple[int, int]]
 OFFSETS_AT_ONCE = 1 << 20
-_COPY = MessageText(
+_COPY_REMEDY = MessageText(
     "copy the file again from where it was made, or ", Phrase("shard_again", "shard the data again")
 )
-_INDEX = (
-    "let no program write to it while it is used; when it is complete, run 'mpidl index' again "
-    "and start the training anew"
+_INDEX_REMEDY = (
+    "make sure that no program writes to the file during training; when it is complete, run "
+    "'mpidl index' again and restart the training"
 )
 
 
 def remedy_for(shard: Shard) -> str:
-    """What to do about a file that is not as it should be."""
-    return _COPY if shard.mtime_ns is None else _INDEX
+    """Return the remedy for a damaged or changed file."""
+    return _COPY_REMEDY if shard.mtime_ns is None else _INDEX_REMEDY
 
 
 @dataclass(frozen=True)
 class Stamp:
-    """What tells one state of a file from another without reading it.
-
-    Attributes:
-        mtime_ns: When it was modified last, in nanoseconds since 1970.
-    """
+    """A file's size and modification time, which reveal a change without reading the file."""
 
     bytes: int
     mtime_ns: int
 
     @staticmethod
     def of(path: Path) -> Stamp:
-        """The stamp of a file as it is now."""
-        found = path.stat()
-        return Stamp(found.st_size, found.st_mtime_ns)
+        status = path.stat()
+        return Stamp(status.st_size, status.st_mtime_ns)
 
     def difference(self, now: Stamp) -> str:
-        """What has changed since this stamp, in words; empty: nothing."""
+        """Return a description of what has changed since this stamp, or ""."""
         if now.bytes != self.bytes:
             return f"it had {self.bytes:,} bytes, now it has {now.bytes:,}"
         if now.mtime_ns != self.mtime_ns:
-            return f"it was modified at {_moment(now)}, before at {_moment(self)}"
+            return f"it was modified at {_format_time(now)}, before at {_format_time(self)}"
         return ""
 
 
-def _moment(stamp: Stamp) -> str:
+def _format_time(stamp: Stamp) -> str:
     whole, rest = divmod(stamp.mtime_ns, 10**9)
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(whole))}.{rest // 10**6:03d}"
 
 
 def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
-    """Compare a file with its manifest.
+    """Check a file's size, modification time and checksum against its manifest entry.
 
-    A file in place may have another time where its SHA-256 is checked and fits.
+    A file used in place may have another modification time if its SHA-256 is checked and matches.
 
     Args:
-        shard: What the manifest says of it.
-        checksum: Whether to compare its SHA-256, if the manifest has one.
+        checksum: Compare the SHA-256, if the manifest has one.
 
     Raises:
-        UnreadableError: The file is out of reach now.
-        DataError: It is missing, or has another size, time or checksum.
+        UnreadableError: The file is temporarily inaccessible.
+        DataError: The file is missing or does not match.
     """
     remedy = remedy_for(shard)
     checksum = checksum and shard.sha256 is not None
@@ -109,16 +103,16 @@ def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
         now = Stamp.of(path)
         in_place = shard.mtime_ns is not None
         size = content_size(path, now.bytes) if checksum and not in_place else now.bytes
-        found = content_sha256(path) if checksum and size == shard.bytes else ""
+        digest = content_sha256(path) if checksum and size == shard.bytes else ""
     if size != shard.bytes and (checksum or shard.mtime_ns is not None):
         raise DataError(
             f"the {what} has {size} bytes where the manifest says {shard.bytes}",
             file=path,
             remedy=remedy,
         )
-    if checksum and found != shard.sha256:
+    if checksum and digest != shard.sha256:
         raise DataError(
-            f"the {what} is damaged: its SHA-256 is {found[:16]}..., "
+            f"the {what} is damaged: its SHA-256 is {digest[:16]}..., "
             f"the manifest says {(shard.sha256 or '')[:16]}...",
             file=path,
             remedy=remedy,
@@ -133,17 +127,17 @@ def _check_time(path: Path, shard: Shard, now: Stamp) -> None:
     if change:
         remedy = remedy_for(shard)
         if shard.sha256 is not None:
-            remedy += "; with data.verify = true its SHA-256 decides"
+            remedy += "; or set data.verify = true to compare its SHA-256 instead"
         what = f"has changed since it was indexed: {change}"
         raise DataError(what, file=path, remedy=remedy)
 
 
 def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:
-    """Compare the datasets of a file with the manifest.
+    """Check a file's HDF5 datasets against the manifest.
 
     Raises:
-        DataError: One is missing, cannot be trusted, or has another dtype or shape; or the offsets
-            of a ragged field are invalid.
+        DataError: An HDF5 dataset is missing, unsafe, or has the wrong dtype or shape; or the
+            offsets of a ragged field are invalid.
     """
     if shard.groups:
         return  # there may be millions: each is checked when it is read
@@ -157,7 +151,7 @@ def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:
             shape = dataset.shape
             if shard.datasets is not None and shape:  # a range of its rows
                 shape = (min(shape[0] - shard.first, shard.samples), *shape[1:])
-            if shape != wanted or not _holds(dataset, field.dtype):
+            if shape != wanted or not _dtype_matches(dataset, field.dtype):
                 raise _mismatch(path, name, dataset, f"{field.dtype}{list(wanted)}")
 
 
@@ -211,13 +205,13 @@ def _valid_sizes(
             f"{rows:,} and agree with its shape {field.type_name}",
             file=path,
             column=name,
-            remedy=_COPY,
+            remedy=_COPY_REMEDY,
         )
     return sizes
 
 
-def _holds(dataset: Any, dtype: str) -> bool:
-    """Whether a dataset has this dtype, or that with or without a sign (`_Unsigned`)."""
+def _dtype_matches(dataset: Any, dtype: str) -> bool:
+    """Return whether an HDF5 dataset has this dtype, ignoring signedness (`_Unsigned`)."""
     stored, wanted = np.dtype(stored_dtype(dataset)), np.dtype(dtype)
     signs = {stored.kind, wanted.kind} == {"i", "u"} and stored.itemsize == wanted.itemsize
     return stored == wanted or signs
@@ -247,10 +241,10 @@ class ShardFile:
     during a read. `check_unchanged` is safe at any time, also after `close`.
 
     Args:
-        shard: What the manifest says of it.
+        shard: The file's manifest entry.
         fields: The fields to read.
-        stamp: Size and time of the file when it was opened first; None: it was not.
-        comm: Its ranks open the file together; None: this process alone.
+        stamp: Size and modification time from an earlier open, if there was one.
+        comm: Communicator for the mpio driver; None to open the file in this process only.
     """
 
     def __init__(
@@ -281,7 +275,7 @@ class ShardFile:
         try:
             self._file = open_file(path, comm=comm, chunk_cache=self._shared)
         except DataError:
-            self.check_unchanged()  # the reason, where it has changed just now
+            self.check_unchanged()  # report a concurrent change as the cause
             raise
         self._setup_lock = Lock()
         self._access: dict[str, _FieldAccess] = {}
@@ -299,18 +293,16 @@ class ShardFile:
         threads: int = 1,
         part: Part = WHOLE,
     ) -> None:
-        """Read samples of one field.
+        """Read (start, stop) ranges of samples of one field into `out`.
 
         Args:
-            ranges: (start, stop) of samples of this file.
-            out: Takes the samples.
-            place: (n,) the row of `out` that each of them becomes; None: one after another.
-            collective: Whether all ranks of `comm` read together.
-            threads: Number of threads that read at once, where HDF5 is not needed.
-            part: Which part of each sample is read.
+            place: Destination row of each sample; None fills `out` in order.
+            collective: Read collectively on all ranks of `comm`.
+            threads: Number of reader threads, for reads that bypass HDF5.
+            part: The slice of each sample to read.
 
         Raises:
-            DataError: The file cannot be read, or has changed.
+            DataError: The file is unreadable or has changed.
         """
         first = self.shard.first
         rows = [(start + first, stop + first) for start, stop in ranges] if first else ranges
@@ -365,7 +357,7 @@ class ShardFile:
         field = self.fields[name]
         for sample in chain.from_iterable(range(*span) for span in ranges):
             dataset = self._dataset(self.shard.dataset(name, sample))
-            if not (field.admits(dataset.shape) and _holds(dataset, field.dtype)):
+            if not (field.admits(dataset.shape) and _dtype_matches(dataset, field.dtype)):
                 raise _mismatch(self.path, name, dataset, field.type_name)
             yield np.asarray(dataset[()]).astype(field.dtype, copy=False)
 
@@ -427,11 +419,7 @@ class ShardFile:
         return partial(read_rows, descriptor)
 
     def check_unchanged(self) -> None:
-        """Refuse a file that is no longer what it was when it was opened first.
-
-        Raises:
-            DataError: Its size or time has changed, or it is gone.
-        """
+        """Raise a `DataError` if the file has changed or vanished since it was first opened."""
         if self._arriving is not None:
             self._arriving.copy.raise_failure()
             if not self._arriving.is_done:

@@ -1,4 +1,8 @@
-"""Reads a file of which only a part has arrived: each read waits for its own bytes."""
+"""A node-local copy of a dataset that can be read while staging still fills it.
+
+The files form one byte stream that is cut into fixed-size pieces. A memory-mapped state file
+records which pieces have arrived and which ones readers request; a read waits for its own bytes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm import losses
 from mpidl.comm.objects import ErrorRecord
-from mpidl.data.storage.native import Indices, read_rows
+from mpidl.data.storage.native import Indices, read_rows, runs
 from mpidl.errors import DataError
 from mpidl.files import reading, write_file
 from mpidl.log import logger
@@ -32,12 +36,7 @@ PIECE = 1 << 18  # bytes
 
 
 class Extent(NamedTuple):
-    """A range of bytes of one file.
-
-    Attributes:
-        offset: The first byte.
-        length: Number of bytes.
-    """
+    """A byte range within the file with index `file`."""
 
     file: int
     offset: int
@@ -45,28 +44,28 @@ class Extent(NamedTuple):
 
 
 class PieceStream:
-    """Files one after another; a piece may hold the end of one and the start of the next.
+    """The concatenation of files, cut into pieces. A piece may span several files.
 
     Args:
-        sizes: Bytes of each file.
+        sizes: Size of each file in bytes.
 
     Attributes:
-        starts: Where each file starts in the stream; the last entry is the length of the stream.
+        starts: Offset of each file in the stream, followed by the length of the stream.
     """
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self.starts = [0, *accumulate(sizes)]
 
     def __len__(self) -> int:
-        """Number of pieces."""
+        """Return the number of pieces."""
         return -(-self.starts[-1] // PIECE)
 
     def length(self, first: int, last: int) -> int:
-        """Bytes of the pieces [first, last)."""
+        """Return the size in bytes of the pieces [first, last)."""
         return max(0, min(last * PIECE, self.starts[-1]) - first * PIECE)
 
     def extents(self, first: int, last: int) -> Iterator[Extent]:
-        """What the pieces [first, last) consist of, in their order."""
+        """Yield the file ranges that make up the pieces [first, last)."""
         at, stop = first * PIECE, min(last * PIECE, self.starts[-1])
         while at < stop:
             file = bisect_right(self.starts, at) - 1
@@ -75,7 +74,7 @@ class PieceStream:
             at = end
 
     def covering(self, file: int, low: int, high: int) -> tuple[int, int]:
-        """The range of pieces that hold the bytes [low, high) of a file."""
+        """Return the range of pieces that contains the bytes [low, high) of a file."""
         start = self.starts[file]
         high = min(high, self.starts[file + 1] - start)
         if low >= high:
@@ -83,9 +82,9 @@ class PieceStream:
         return (start + low) // PIECE, -(-(start + high) // PIECE)
 
 
-STATE = ".staging"  # folder of what is below
+STATE = ".staging"  # subfolder of a copy that holds the following state files
 FILES, MAP, ERROR = "files.json", "pieces.map", "error.json"
-WISHES = 512  # pieces that readers can ask for at once
+WISHES = 512  # slots in the table of pieces that readers request
 _HEAD = 8  # int64
 _FAILED = 0
 _NAP, _LONGEST_NAP = 0.0005, 0.02  # seconds
@@ -99,13 +98,7 @@ def cancel_waits_on(event: threading.Event) -> None:
 
 
 class CopiedFile(msgspec.Struct, frozen=True):
-    """A file of a copy.
-
-    Attributes:
-        name: In the folder of the copy.
-        size: Bytes.
-        mtime_ns: When the original was modified last.
-    """
+    """Name of a file in the copy, with the size and modification time of its original."""
 
     name: str
     size: Count
@@ -113,17 +106,17 @@ class CopiedFile(msgspec.Struct, frozen=True):
 
 
 def copied_name(index: int, name: str) -> str:
-    """What a file of a manifest is called in a copy: files in place come from many folders."""
+    """Return a shard's file name in a copy; absolute paths get a prefix to stay unique."""
     return f"{index:06d}-{Path(name).name}" if Path(name).is_absolute() else name
 
 
 class CopyDescription(msgspec.Struct, frozen=True):
-    """What a copy is of.
+    """The origin and the files of a copy.
 
     Attributes:
-        source: The folder or URL of the original.
-        boot: The boot of the node in which it was begun: after another one the disk may lack what
-            was marked as written.
+        source: Folder or URL of the original.
+        boot: Boot id of the node when copying began. After a reboot, pieces that are marked as
+            written may never have reached the disk.
     """
 
     source: str
@@ -132,19 +125,16 @@ class CopyDescription(msgspec.Struct, frozen=True):
 
 
 class NodeCopy:
-    """A copy that is complete or on its way.
+    """The shared state of a complete or incomplete copy in `folder`.
 
-    Threads and processes share it without a lock. Each flag is one byte that is set only after the
-    data it stands for are written, and a waiting reader repeats a request that was overwritten.
-
-    Args:
-        folder: Where it is.
+    Threads and processes share it without a lock. Each flag is one byte that is set only after its
+    data are written, and a waiting reader repeats a request that was overwritten.
 
     Attributes:
-        stream: Its files as one stream.
-        done: (files,) whether each is complete and was compared with its checksum.
-        present: (pieces,) whether each has arrived.
-        wishes: (WISHES,) one more than the number of a piece that a reader waits for; 0: none.
+        stream: The files as one stream of pieces.
+        done: For each file, whether it is complete and verified.
+        present: For each piece, whether it has arrived.
+        wishes: Request slots: 1 + the index of a piece that a reader waits for, or 0.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -168,7 +158,7 @@ class NodeCopy:
 
     @staticmethod
     def create(folder: Path, about: CopyDescription) -> NodeCopy:
-        """An empty copy in a new folder."""
+        """Create an empty copy in a new folder."""
         (folder / STATE).mkdir(parents=True)
         size = 8 * (_HEAD + WISHES) + len(about.files)
         size += len(PieceStream([file.size for file in about.files]))
@@ -180,14 +170,13 @@ class NodeCopy:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all files are."""
         return bool(self.done.all())
 
     def count_arrived(self) -> int:
-        """Pieces that have arrived, and files that were compared."""
+        """Return a progress counter: arrived pieces plus verified files."""
         return int(self.present.sum(dtype=np.int64) + self.done.sum(dtype=np.int64))
 
-    # --- for who reads ---
+    # --- readers ---
     def wait(self, file: int, low: int, high: int) -> None:
         """Wait until the bytes [low, high) of a file have arrived.
 
@@ -198,11 +187,11 @@ class NodeCopy:
             self.wait_pieces(np.arange(*self.stream.covering(file, low, high)))
 
     def wait_pieces(self, pieces: NDArray[np.int64]) -> None:
-        """Wait until these pieces have arrived, and ask for them meanwhile.
+        """Request these pieces and wait until they have arrived.
 
         Raises:
             DataError: Copying has failed.
-            RankLostError: Ranks were lost meanwhile: the one that copies may be among them.
+            RankLostError: A rank failed during the wait; it may be the rank that copies.
         """
         nap, losses_before = _NAP, losses.count()
         while len(pieces := pieces[self.present[pieces] == 0]):
@@ -213,7 +202,7 @@ class NodeCopy:
             nap = min(2 * nap, _LONGEST_NAP)
 
     def wait_done(self, file: int) -> None:
-        """Wait until a file is complete and compared with its checksum."""
+        """Wait until a file is complete and verified."""
         losses_before = losses.count()
         self.wait(file, 0, self.about.files[file].size)
         while not self.done[file]:
@@ -221,7 +210,7 @@ class NodeCopy:
             time.sleep(_LONGEST_NAP)
 
     def _check_waiting(self, losses_before: int) -> None:
-        """Raise why it is of no use to wait any longer, if that is so."""
+        """Raise if copying failed, a rank was lost, or the wait was canceled."""
         self.raise_failure()
         if losses.happened(losses_before):
             raise losses.error()
@@ -230,22 +219,22 @@ class NodeCopy:
 
     # --- failures ---
     def fail(self, error: DataError) -> None:
-        """Tell all processes of the node that this copy will not be completed."""
+        """Record an error so that all processes on the node stop waiting for this copy."""
         try:
             write_file(self.folder / STATE / ERROR, msgspec.json.encode(ErrorRecord.of(error)))
-        except OSError:  # the disk is full; the others have to know nevertheless
+        except OSError:  # the disk is full; the flag below must still be set
             logger.error(str(error))
         self._head[_FAILED] = 1
 
     def raise_failure(self) -> None:
-        """Raise why copying has failed, if it has."""
+        """Raise the recorded error, if there is one."""
         if not self._head[_FAILED]:
             return
         try:
             raw = (self.folder / STATE / ERROR).read_bytes()
         except FileNotFoundError:
             raise DataError(
-                "copying has failed, and the reason cannot be written there: it is printed above",
+                "staging failed, and the error could not be saved: it is printed above",
                 where=f"node {socket.gethostname()}, {self.folder}",
                 file=self.folder,
                 remedy="free space on that disk, then start again",
@@ -253,7 +242,7 @@ class NodeCopy:
         raise msgspec.json.decode(raw, type=ErrorRecord).error()
 
     def forget_failure(self) -> None:
-        """Begin once more."""
+        """Clear the recorded error and all requests before a new attempt."""
         self._head[_FAILED] = 0
         (self.folder / STATE / ERROR).unlink(missing_ok=True)
         self.wishes[:] = 0
@@ -265,7 +254,7 @@ def _open(folder: Path, inode: int) -> NodeCopy:
 
 
 def find_copy(folder: Path) -> NodeCopy | None:
-    """The copy in a folder; None: the folder is no copy."""
+    """Return the copy in `folder`, or None if the folder is not a staged copy."""
     try:
         return _open(folder, (folder / STATE / MAP).stat().st_ino)
     except OSError:
@@ -273,12 +262,7 @@ def find_copy(folder: Path) -> NodeCopy | None:
 
 
 class ArrivingFile(NamedTuple):
-    """A file of a copy that may still be incomplete.
-
-    Attributes:
-        copy: What it belongs to.
-        number: Number of the file in the copy.
-    """
+    """A possibly incomplete file, with its index `number` in `copy`."""
 
     path: Path
     copy: NodeCopy
@@ -286,25 +270,24 @@ class ArrivingFile(NamedTuple):
 
     @property
     def about(self) -> CopiedFile:
-        """What it will be."""
         return self.copy.about.files[self.number]
 
     @property
     def is_done(self) -> bool:
-        """Whether it is complete and was compared with its checksum."""
+        """Return whether the file is complete and verified."""
         return bool(self.copy.done[self.number])
 
     def wait(self, low: int, high: int) -> None:
-        """Wait until its bytes [low, high) have arrived."""
+        """Wait until the bytes [low, high) have arrived."""
         self.copy.wait(self.number, low, high)
 
     def wait_done(self) -> None:
-        """Wait until it is complete and compared with its checksum."""
+        """Wait until the file is complete and verified."""
         self.copy.wait_done(self.number)
 
 
 def arriving(path: Path | str) -> ArrivingFile | None:
-    """A file of a copy, if it is incomplete; None for all other files."""
+    """Return the `ArrivingFile` for a path that is still being staged, otherwise None."""
     path = Path(path)
     copy = find_copy(path.parent)
     if copy is None or path.name not in copy.numbers:
@@ -314,7 +297,7 @@ def arriving(path: Path | str) -> ArrivingFile | None:
 
 
 class PartialFile(io.RawIOBase):
-    """A file object, for HDF5."""
+    """A file object for h5py whose reads block until their bytes have arrived."""
 
     def __init__(self, part: ArrivingFile) -> None:
         super().__init__()
@@ -323,25 +306,20 @@ class PartialFile(io.RawIOBase):
         self._file = os.open(part.path, os.O_RDONLY)
 
     def readable(self) -> bool:
-        """Yes."""
         return True
 
     def seekable(self) -> bool:
-        """Yes."""
         return True
 
     def tell(self) -> int:
-        """The position."""
         return self._at
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Set the position."""
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._part.about.size}[whence]
         self._at = base + offset
         return self._at
 
     def readinto(self, buffer: Any) -> int:
-        """Read from the position on, as soon as the bytes are there."""
         view = memoryview(buffer).cast("B")
         self._part.wait(self._at, self._at + len(view))
         count = os.preadv(self._file, [view], self._at)
@@ -349,19 +327,13 @@ class PartialFile(io.RawIOBase):
         return count
 
     def close(self) -> None:
-        """Close the file."""
         if not self.closed:
             os.close(self._file)
         super().close()
 
 
 class PartialRows:
-    """Reads rows that may not have arrived yet, and waits for them.
-
-    Args:
-        file: An open file descriptor.
-        part: The file, of which some bytes may be missing.
-    """
+    """A `RowReader` for the open descriptor `file` that waits for rows that have not arrived."""
 
     def __init__(self, file: int, part: ArrivingFile) -> None:
         self._file = file
@@ -387,13 +359,8 @@ class PartialRows:
         copy = self._part.copy
         start = copy.stream.starts[self._part.number]
         wanted = np.zeros(len(copy.stream) + 1, np.int64)
-        for low, high in ranges.tolist():
-            while low < high:
-                chunk = low // chunk_rows
-                end = min(high, (chunk + 1) * chunk_rows)
-                first = start + int(offsets[chunk]) + low % chunk_rows * row_bytes
-                last = first + (end - low) * row_bytes
-                wanted[first // PIECE] += 1
-                wanted[-(-last // PIECE)] -= 1
-                low = end
+        # A difference array: its cumulative sum is positive for each piece that a run touches
+        for offset, size in runs(ranges, offsets, chunk_rows, row_bytes):
+            wanted[(start + offset) // PIECE] += 1
+            wanted[-(-(start + offset + size) // PIECE)] -= 1
         copy.wait_pieces(np.flatnonzero(np.cumsum(wanted)))

@@ -1,4 +1,4 @@
-"""The file that HDF5 writes to, plain or sealed."""
+"""A file object through which HDF5 writes plain or encrypted files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class _Target(Protocol):
-    """What is written to, at offsets."""
+    """A file that supports positioned reads and writes."""
 
     file: int
 
@@ -30,7 +30,7 @@ class _Target(Protocol):
 
 
 class _PlainFile:
-    """A file as it is."""
+    """An unencrypted `_Target`."""
 
     def __init__(self, path: Path | str, mode: str) -> None:
         self.file = os.open(path, os.O_RDWR | (os.O_CREAT if mode == "w" else 0), 0o666)
@@ -55,7 +55,7 @@ class _PlainFile:
         os.ftruncate(self.file, size)
 
     def finish(self) -> None:
-        """Nothing is left to do."""
+        """Do nothing: a plain file needs no trailer."""
 
     def close(self) -> None:
         if self.file >= 0:
@@ -64,15 +64,14 @@ class _PlainFile:
 
 
 class WrittenFile(io.RawIOBase):
-    """The file that HDF5 writes to; writing never fails.
+    """A file object for h5py whose writes never raise, since HDF5 crashes if a flush fails.
 
-    HDF5 crashes where it cannot flush its cache.
-    The first error is kept in `error`, and nothing is written after it. The file is locked against
-    other writers where the file system has locks.
+    The first error is kept in `error`, and later writes are dropped. The file is locked against
+    other writers if the file system supports locks.
 
     Args:
         mode: "r+" or "w".
-        seal: For whom it is sealed, with mode "w"; None: it is not.
+        seal: Key to encrypt the file with, in mode "w".
     """
 
     def __init__(self, path: Path | str, mode: str, seal: SealingKey | None = None) -> None:
@@ -91,16 +90,13 @@ class WrittenFile(io.RawIOBase):
                 self.error = error
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """See `io.RawIOBase`."""
         self._position = offset + (0, self._position, self._target.size)[whence]
         return self._position
 
     def tell(self) -> int:
-        """See `io.RawIOBase`."""
         return self._position
 
     def readinto(self, memory: Any) -> int:
-        """See `io.RawIOBase`."""
         count = self._target.read_into(memory, self._position)
         self._position += count
         return count
@@ -113,13 +109,12 @@ class WrittenFile(io.RawIOBase):
         return size
 
     def truncate(self, size: int | None = None) -> int:
-        """See `io.RawIOBase`; does nothing after the first error."""
         wanted = self._position if size is None else size
         self._write(lambda: self._target.truncate(wanted))
         return wanted
 
     def finish(self) -> None:
-        """Complete the file, once HDF5 has closed it; not after an error."""
+        """Finalize the file after HDF5 has closed it, unless a write failed."""
         self._write(self._target.finish)
 
     def close(self) -> None:
@@ -133,16 +128,16 @@ def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _Target:
     if seal is None:
         return _PlainFile(path, mode)
     if mode != "w":
-        raise ValueError("a sealed file is written at once")
+        raise ValueError("a sealed file cannot be modified: mode must be 'w'")
     from mpidl.storage import SealedWriter
 
     return SealedWriter(path, seal)
 
 
 def _lock(target: _Target) -> None:
-    """Lock an open file against other writers, where the file system has locks.
+    """Lock an open file against other writers, if the file system supports locks.
 
-    HDF5_USE_FILE_LOCKING=FALSE means here what it means to HDF5.
+    HDF5_USE_FILE_LOCKING=FALSE disables the lock, as it does in HDF5.
 
     Raises:
         BlockingIOError: Another process holds the lock.
