@@ -1,4 +1,4 @@
-"""Lets data sets, checkpoints and weights in: signed and sealed ones, and what the policy grants.
+"""Checks signatures, encryption and access policy of datasets, as the settings require.
 
 Each where the settings ask for it.
 """
@@ -23,15 +23,15 @@ class Admission(Access):
     """The checks of `Access`, and the verification of signed datasets."""
 
     def data_set(self, folder: Path | str) -> str:
-        """Refuse a data set whose manifest, or the checksums in it, nobody trusted has signed.
+        """Verify that a trusted key has signed a dataset's manifest and the checksums in it.
 
-        The files themselves are compared with these checksums by the `Reader`, with `data.verify`.
+        The `Reader` compares the files themselves with these checksums if `data.verify` is set.
 
         Returns:
-            SHA-256 of the manifest as it was signed; empty: nothing needs to be signed.
+            The SHA-256 of the signed manifest, or "" if no signature is required.
 
         Raises:
-            SecurityError: It is not signed.
+            SecurityError: The signature is missing or does not cover the dataset.
             DataError: The manifest cannot be read.
         """
         statement = self.signed_statement(Path(folder))
@@ -42,8 +42,8 @@ class Admission(Access):
         if statement.predicate.serialization.hash_type != "sha256" or NAME not in signed:
             raise _not_covered(f"the signature holds no SHA-256 of {NAME}", where)
         manifest, digest, stored = _read(folder)
-        # Where it was sealed first, the signature is of the sealed files; then the checksums of
-        # their contents are those in the manifest, which it covers
+        # If the dataset was encrypted before signing, the signature covers the encrypted files.
+        # The plaintext checksums are then trusted through the signed manifest.
         as_sealed = digest != signed[NAME]
         if as_sealed and stored != signed[NAME]:
             raise _not_covered("has changed since it was signed", where)
@@ -60,11 +60,7 @@ class Admission(Access):
         return digest
 
     def check_verifies(self, verify: bool) -> None:
-        """Refuse to leave out the comparison with checksums that signatures rely on.
-
-        Raises:
-            ConfigError: It is left out.
-        """
+        """Raise a `ConfigError` if signatures are required but checksum verification is off."""
         if self._trusted is not None and not verify:
             raise ConfigError(
                 "data.verify is false, but only signed data may be used",
@@ -81,16 +77,15 @@ def admit_data(
     verify: bool,
     copies: Sequence[str] = (),
 ) -> list[str]:
-    """`Admission.data_set` of several, on rank 0 for all ranks. Collective.
+    """Check access to datasets and verify their signatures, on rank 0. Collective.
 
     Args:
-        gate: What the settings of the run ask for.
-        folders: Folders of the data sets, as the policy names them.
-        verify: `data.verify`.
-        copies: Folders that are read in place of them.
+        folders: The dataset folders, as named by the policy.
+        verify: The setting `data.verify`.
+        copies: Staged copies that are read instead of `folders`.
 
     Returns:
-        SHA-256 of each manifest, for `check_opened`.
+        The SHA-256 of each manifest, for `check_opened`.
     """
 
     def check() -> list[str]:
@@ -103,18 +98,14 @@ def admit_data(
 
 
 def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Context) -> None:
-    """Refuse data sets whose manifest was replaced between its verification and here. Collective.
-
-    Raises:
-        SecurityError: One was; on every rank.
-    """
+    """Raise a `SecurityError` if a manifest was replaced after its verification. Collective."""
     with context.fail_together("verifying signatures"):
-        for one, digest in zip(readers_of(reader), digests, strict=True):
+        for opened, digest in zip(readers_of(reader), digests, strict=True):
             if not digest:
                 continue
-            manifest, now, _ = _read(one.folder)
-            if now != digest or manifest != one.manifest:
-                raise _not_covered("was replaced meanwhile", str(one.folder / NAME))
+            manifest, now, _ = _read(opened.folder)
+            if now != digest or manifest != opened.manifest:
+                raise _not_covered("was replaced after its verification", str(opened.folder / NAME))
 
 
 def open_signed(
@@ -125,17 +116,17 @@ def open_signed(
     copy: str | None = None,
     **options: Any,
 ) -> Reader:
-    """Open a data set, which is signed and sealed where that is asked for. Collective.
+    """Open a dataset, enforcing the required signature and encryption. Collective.
 
     Args:
-        folder: The folder of the data set, as the policy names it.
-        security: None: the site's.
-        copy: The folder that is read in place of it.
-        options: Arguments of the `Reader`.
+        folder: The dataset folder, as named by the policy.
+        security: Security settings; None for the site's defaults.
+        copy: A staged copy that is read instead of `folder`.
+        options: Arguments for `Reader`.
 
     Raises:
-        SecurityError: It is not sealed, or not signed by anybody trusted; on every rank.
-        DataError: It cannot be used; on every rank.
+        SecurityError: On every rank, if a required signature or encryption is missing.
+        DataError: On every rank, if the dataset is unusable.
     """
     with context.fail_together("reading security.trusted"):
         gate = Admission.of_site() if security is None else Admission.of(security)
@@ -150,19 +141,19 @@ def open_signed(
 
 
 def readers_of(reader: Reader | Mixture) -> tuple[Reader, ...]:
-    """The single data sets."""
+    """Return the readers of a mixture, or a 1-tuple of a single reader."""
     return reader.readers if isinstance(reader, Mixture) else (reader,)
 
 
 def manifest_digest(folder: Path | str) -> str:
-    """SHA-256 of a manifest, in hexadecimal: it stands for the whole data set."""
+    """Return the hex SHA-256 of a manifest, which identifies the whole dataset."""
     return _read(folder)[1]
 
 
 def _read(folder: Path | str) -> tuple[Manifest, str, str]:
-    """A manifest, and SHA-256 of its content and of its file, all of the bytes of one reading.
+    """Read a manifest once; return it with the SHA-256 of its plaintext and of its file.
 
-    The first stands for the data set: a signature stays valid when it is sealed later.
+    The plaintext digest identifies the dataset, so a signature survives later encryption.
     """
     path = Path(folder) / NAME
     with reading(path):

@@ -1,1 +1,1 @@
-"""What the formats share: a `Source` of samples, and its arrays, images, labels and texts."""
+"""Defines `Source`, the format-independent view of raw data, and the code that importers share."""

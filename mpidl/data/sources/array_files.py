@@ -1,4 +1,4 @@
-"""Arrays that lie in one file: samples, names of features and classes, and what is neither."""
+"""Builds a source from the named arrays of one file, including splits such as x_train and x_test."""
 
 from __future__ import annotations
 
@@ -30,39 +30,35 @@ class PartOptions(Section, frozen=True):
     """Which samples to read.
 
     Attributes:
-        part: Which data set of a file with arrays such as x_train and x_test: train, validation or
-            test (default: 'mpidl shard' makes a data set of each, other commands take the first).
+        part: Split to read from a file with arrays such as x_train and x_test: train, validation or
+            test (default: 'mpidl shard' writes every split, other commands read the first).
     """
 
     part: str | None = None
 
 
 def divide_names(names: Iterable[str]) -> dict[str, dict[str, str]]:
-    """The data sets that arrays belong to: part -> field -> name of the array.
+    """Group array names by split, as {split: {field: array name}}.
 
-    Args:
-        names: Names of arrays, or their paths in a file.
-
-    Returns:
-        Empty where there are not two parts with the same fields.
+    Returns {} unless there are at least two splits and all have the same fields.
     """
-    found: dict[str, dict[str, str]] = {}
+    splits: dict[str, dict[str, str]] = {}
     for name in names:
         part, field = _read_name(name)
         if part:
-            found.setdefault(part, {})[field] = name
-    fields = {frozenset(one) for one in found.values()}
-    complete = len(found) > 1 and len(fields) == 1
-    return {part: found[part] for part in PARTS if part in found} if complete else {}
+            splits.setdefault(part, {})[field] = name
+    fields = {frozenset(members) for members in splits.values()}
+    complete = len(splits) > 1 and len(fields) == 1
+    return {part: splits[part] for part in PARTS if part in splits} if complete else {}
 
 
 def plain_field(name: str) -> str:
-    """The name of a field without the part that it belongs to: "y" of "y_train"."""
+    """Return a field name without its split, such as "y" for "y_train"."""
     return _read_name(name)[1]
 
 
 def _read_name(name: str) -> tuple[str, str]:
-    """The part that an array belongs to, if it says so, and its name without."""
+    """Return the split in an array's name ("" if none), and the name without it."""
     words, part = [], ""
     for word in re.findall(r"[^\W_]+", re.sub(r"([a-z])([A-Z])", r"\1_\2", name)):
         stem, low = _split_word(word.lower())
@@ -75,7 +71,7 @@ def _read_name(name: str) -> tuple[str, str]:
 
 
 def _split_word(word: str) -> tuple[str, str]:
-    """ "x" and "train" of "xtrain", "y" and "test" of "testy"; other words stay whole."""
+    """Split a word like "xtrain" or "testy" into (field, split); otherwise return ("", word)."""
     for short in _SHORT:
         for rest in (word.removeprefix(short), word.removesuffix(short)):
             if rest != word and rest in _WORDS:
@@ -84,35 +80,36 @@ def _split_word(word: str) -> tuple[str, str]:
 
 
 def choose_part(
-    found: Mapping[str, Mapping[str, str]], wanted: str | None, known: Collection[str], where: str
+    splits: Mapping[str, Mapping[str, str]], wanted: str | None, known: Collection[str], where: str
 ) -> tuple[str, str]:
-    """The part to read, and a note where nobody chose it.
+    """Return the split to read, and a note if it was chosen by default.
 
     Args:
-        found: What `divide_names` returned.
-        wanted: By the user.
-        known: What a trained model takes: it is not given training data by chance.
+        splits: The result of `divide_names`.
+        wanted: The value of --part.
+        known: Input fields of a trained model. If there are any, --part is required, so that a
+            model is not evaluated on its training data by accident.
 
     Raises:
-        DataError: There is no such part, or it has to be chosen.
+        DataError: The split does not exist, or --part is required.
     """
-    names = ", ".join(found)
+    names = ", ".join(splits)
     wanted = _WORDS.get(wanted or "", wanted)
     if wanted is None and not known:
-        part = next(iter(found))
-        return part, f"holds the data sets {names}: this is {part} (--part names another)"
-    if wanted is None or wanted not in found:
+        part = next(iter(splits))
+        return part, f"holds the data sets {names}: this is {part} (--part selects another)"
+    if wanted is None or wanted not in splits:
         what = f"has no part {wanted!r}" if wanted else "holds several data sets"
         raise DataError(
-            f"{what}: {names or 'none of its arrays says its part'}",
+            f"{what}: {names or 'no array name contains a split'}",
             file=where,
             option="--part",
-            remedy=f"choose one: --part {list(found)[-1]}" if found else "leave out --part",
+            remedy=f"choose one: --part {list(splits)[-1]}" if splits else "remove --part",
         )
     return wanted, ""
 
 
-# What scikit-learn and others call the names of columns and classes
+# Arrays in which scikit-learn and others store column and class names
 FEATURE_NAMES = ("feature_names", "features_names", "column_names", "columns", "var_names")
 CLASS_NAMES = (
     "target_names",
@@ -132,24 +129,22 @@ def source_of_arrays(
     part: str | None = None,
     turn: Callable[[Arrays], Arrays] = lambda arrays: arrays,
 ) -> Source:
-    """The samples in the arrays of one file.
+    """Return a source over the named arrays of one file.
 
     Args:
-        arrays: By name.
-        roles: What the user, or a trained model, says.
-        part: "train", "validation" or "test", where the file has arrays of each.
-        turn: Puts the samples of the arrays of one part along their first axis.
+        part: "train", "validation" or "test", if the file has several splits.
+        turn: Moves the sample axis of the split's arrays to the front.
 
     Raises:
-        DataError: They have no common length, or a part has to be chosen.
+        DataError: The arrays have no common length, or --part is required.
     """
-    kept = {name: one for name, one in arrays.items() if roles.plan.array(name).kind != "drop"}
+    kept = {name: array for name, array in arrays.items() if roles.plan.array(name).kind != "drop"}
     notes, parts = [], divide_names(kept)
     if parts or part:
         part, note = choose_part(parts, part, roles.known, where)
         notes += [note] if note else []
-        others = {name for found in parts.values() for name in found.values()}
-        aside = {name: one for name, one in kept.items() if name not in others}
+        others = {name for members in parts.values() for name in members.values()}
+        aside = {name: array for name, array in kept.items() if name not in others}
         kept = {field: arrays[name] for field, name in parts[part].items()} | aside
     names, before = _take_names(kept)
     turned = turn(before)
@@ -157,7 +152,7 @@ def source_of_arrays(
     samples, left = _divide(kept)
     left += [name for name in before if name not in turned]
     if left:
-        notes.append(f"left out, as they have no value for each sample: {', '.join(left[:_SHOWN])}")
+        notes.append(f"skipped arrays without a value for each sample: {', '.join(left[:_SHOWN])}")
     source = source_from_arrays(samples or kept, where)
     fields = {name: plans[name] for name in samples if name in plans}
     source = replace(source, notes=tuple(notes), parts=tuple(parts))
@@ -165,58 +160,62 @@ def source_of_arrays(
 
 
 def _take_names(arrays: Arrays) -> tuple[dict[str, tuple[str, ...]], Arrays]:
-    """Names of features and classes, and the other arrays."""
-    found = {}
+    """Separate the arrays of feature and class names from the other arrays."""
+    names = {}
     for role, usual in (("features", FEATURE_NAMES), ("classes", CLASS_NAMES)):
         for name in usual:
             array = arrays.get(name)
             if array is not None and array.ndim == 1 and array.dtype.kind in "SUi":
                 words = [
-                    one.decode(errors="replace") if isinstance(one, bytes) else str(one)
-                    for one in array.tolist()
+                    item.decode(errors="replace") if isinstance(item, bytes) else str(item)
+                    for item in array.tolist()
                 ]
                 if len(set(words)) == len(words):
-                    found[role] = tuple(words)
-                    arrays = {key: one for key, one in arrays.items() if key != name}
+                    names[role] = tuple(words)
+                    arrays = {key: item for key, item in arrays.items() if key != name}
                     break
-    return found, arrays
+    return names, arrays
 
 
 def _samples_first(arrays: Arrays, roles: Roles, where: str) -> tuple[Arrays, dict[str, ArrayPlan]]:
-    """The arrays with the axis of samples in front, where the user says which it is."""
-    found, plans = dict(arrays), {}
+    """Move the sample axis to the front in arrays whose axes the user has named."""
+    moved, plans = dict(arrays), {}
     for name, array in arrays.items():
         plan = read_axes(name, array.ndim, roles.plan, where)
         if plan is not None:
             place = sample_axis(plan.axes)
-            found[name] = array[None] if place is None else np.moveaxis(array, place, 0)
+            moved[name] = array[None] if place is None else np.moveaxis(array, place, 0)
             plans[name] = plan
-    return found, plans
+    return moved, plans
 
 
 def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
-    """The arrays of samples, and the names of single numbers, texts and lists of others."""
-    lengths = Counter(len(one) for one in arrays.values() if one.ndim and one.dtype.kind in "biuf")
-    if len(lengths) != 1:  # none, or a fault that is said elsewhere
-        texts = {name for name, one in arrays.items() if one.dtype.kind in "SU" and not one.ndim}
-        return {name: one for name, one in arrays.items() if name not in texts}, sorted(texts)
+    """Return the arrays that have one entry per sample, and the names of the others."""
+    lengths = Counter(
+        len(array) for array in arrays.values() if array.ndim and array.dtype.kind in "biuf"
+    )
+    if len(lengths) != 1:  # no numeric arrays, or a mismatch that the caller reports
+        texts = {
+            name for name, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim
+        }
+        return {name: array for name, array in arrays.items() if name not in texts}, sorted(texts)
     (length,) = lengths
-    fitting = {name: one for name, one in arrays.items() if one.ndim and len(one) == length}
+    fitting = {name: array for name, array in arrays.items() if array.ndim and len(array) == length}
     return fitting, [name for name in arrays if name not in fitting]
 
 
 def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan) -> Source:
-    """The source with the names of its features and classes, where they fit."""
+    """Attach feature and class names to the source's fields if they fit unambiguously."""
     known: dict[str, FieldMetadata] = {}
     columns = tuple(names.get("features", ()))
-    wide = [name for name, one in source.fields.items() if one.shape == (len(columns),)]
+    wide = [name for name, field in source.fields.items() if field.shape == (len(columns),)]
     if len(wide) == 1:
         known[wide[0]] = {"columns": columns}
     classes = tuple(names.get("classes", ()))
     labels = [
         name
-        for name, one in source.fields.items()
-        if np.dtype(one.dtype).kind in "iu" and not one.shape and name.lower() in LABEL_NAMES
+        for name, field in source.fields.items()
+        if np.dtype(field.dtype).kind in "iu" and not field.shape and name.lower() in LABEL_NAMES
     ]
     if classes and len(labels) == 1:
         numbers = source.read_field(labels[0], 0, source.samples)
@@ -226,11 +225,7 @@ def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan
 
 
 def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) -> tuple[str, ...]:
-    """A note on arrays of Python objects, which are never read.
-
-    Raises:
-        DataError: There is nothing else.
-    """
+    """Return a note on skipped object arrays; raise a `DataError` if there are no `others`."""
     if names and not others:
         raise DataError(
             f"cannot be read: {names[0]!r} holds Python objects",
@@ -238,4 +233,4 @@ def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) ->
             column=names[0],
             remedy=remedy,
         )
-    return (f"left out, as they hold Python objects: {', '.join(names)}",) if names else ()
+    return (f"skipped arrays of Python objects: {', '.join(names)}",) if names else ()

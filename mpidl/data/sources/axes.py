@@ -1,4 +1,4 @@
-"""What the axes of arrays are: by the CF conventions, by usual names, by their sizes."""
+"""Identifies the axes of arrays from CF attributes, common dimension names and sizes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _COLUMNS = """
     xt xu xgrid_0 lon_0 gridlon_0 grid_xt grid_x ni i col cols column columns pixel pixels
     slon nx x_2 lon_rho lsmlon longitude0 ground_pixel across_track xtrack x_grid_t width
 """
-# All points of a map in one axis
+# Dimensions of unstructured grids, which put all points of a map on one axis
 _CELLS = """
     ncol ncells ncell cell cells node nodes nmesh2_face nmesh2d_face face faces nele element
     elements nedges nvertices lndgrid gridcell landpoints land values vertex vertices point
@@ -65,7 +65,7 @@ for _axis, _names in (
 ):
     NAMES |= dict.fromkeys(_names.split(), _axis)  # type: ignore[arg-type]
 
-# In the attribute `standard_name` of coordinates; verticals: see `VERTICAL`
+# Axis by the `standard_name` of its coordinate; `VERTICAL` has the prefixes of vertical axes
 STANDARD: dict[str, Axis] = {
     "time": "time",
     "forecast_period": "time",
@@ -97,34 +97,29 @@ DEGREES: dict[str, Axis] = {
 }
 
 
-SAID = "as you say"  # the reason for what a user says
+SAID = "as you say"  # `ArrayPlan.why` of axes that the user named; stored in plans
 _LETTERS: dict[str, Axis] = {"T": "time", "Z": "channel", "Y": "y", "X": "x"}
-# name -> (names of its dimensions, attributes), of the variables of a file
+# The variables of a file: name -> (dimension names, attributes)
 Described = Mapping[str, tuple[tuple[str, ...], Mapping[str, Any]]]
 
 
 @dataclass(frozen=True)
 class Dimension:
-    """One axis of an array, as its file describes it.
-
-    Attributes:
-        name: Name of the axis, maybe of its coordinate variable.
-        attributes: Attributes of its coordinate variable, where there is one.
-    """
+    """The name of an axis, and the attributes of its coordinate variable if it has one."""
 
     name: str
     attributes: Mapping[str, Any] = field(default_factory=dict)
 
 
 def recognize(dimension: Dimension) -> tuple[Axis, str] | None:
-    """What an axis is, and what says so; None: nothing does."""
-    said = {key: _text(value) for key, value in dimension.attributes.items()}
-    if axis := _LETTERS.get(said.get("axis", "").upper()):
-        return axis, f"axis = {said['axis']}"
-    standard, units = said.get("standard_name", ""), said.get("units", "")
+    """Return the meaning of an axis and the evidence for it, or None if it is unknown."""
+    attributes = {key: _text(value) for key, value in dimension.attributes.items()}
+    if axis := _LETTERS.get(attributes.get("axis", "").upper()):
+        return axis, f"axis = {attributes['axis']}"
+    standard, units = attributes.get("standard_name", ""), attributes.get("units", "")
     if axis := STANDARD.get(standard):
         return axis, f"standard_name = {standard}"
-    if standard.startswith(VERTICAL) or "positive" in said or "formula_terms" in said:
+    if standard.startswith(VERTICAL) or "positive" in attributes or "formula_terms" in attributes:
         return "channel", "a vertical coordinate"
     if " since " in units:
         return "time", f"units = {units}"
@@ -140,17 +135,14 @@ def recognize(dimension: Dimension) -> tuple[Axis, str] | None:
 
 
 def find_dimension(name: str, variables: Described) -> Dimension:
-    """An axis with what says the most of it.
+    """Return the dimension `name` with the attributes that describe it best.
 
-    That is its coordinate variable; else, for a name that nothing knows, an auxiliary coordinate of
-    time or height along it, or latitudes and longitudes of two dimensions.
-
-    Args:
-        variables: All of the file.
+    These come from its coordinate variable. For an unknown name without one, they come from an
+    auxiliary time or height coordinate along it, or from 2-D latitudes and longitudes.
     """
-    held = variables.get(name)
-    if held is not None and held[0] == (name,):
-        return Dimension(name, held[1])
+    coordinate = variables.get(name)
+    if coordinate is not None and coordinate[0] == (name,):
+        return Dimension(name, coordinate[1])
     if recognize(Dimension(name)):
         return Dimension(name)
     for dimensions, attributes in variables.values():
@@ -165,7 +157,7 @@ def find_dimension(name: str, variables: Described) -> Dimension:
 
 
 def is_coordinate(attributes: Mapping[str, Any]) -> bool:
-    """Whether a variable says itself that it holds times, latitudes or longitudes."""
+    """Return whether the attributes declare times, latitudes or longitudes."""
     said = {key: _text(attributes.get(key, "")) for key in ("standard_name", "units")}
     places = ("time", "latitude", "longitude", "grid_latitude", "grid_longitude")
     units = said["units"].lower()
@@ -173,29 +165,29 @@ def is_coordinate(attributes: Mapping[str, Any]) -> bool:
 
 
 def auxiliary(variables: Described) -> set[str]:
-    """Variables that describe others: bounds, areas of cells, latitudes, terms of a height."""
-    found = {name for name, (_, attributes) in variables.items() if is_coordinate(attributes)}
+    """Return the variables that only describe others: bounds, cell areas, coordinates."""
+    names = {name for name, (_, attributes) in variables.items() if is_coordinate(attributes)}
     for _, attributes in variables.values():
         for key in ("bounds", "climatology", "grid_mapping", "coordinates", "cell_measures"):
             words = _text(attributes.get(key, "")).split()
-            found |= {word for word in words if not word.endswith(":")}
+            names |= {word for word in words if not word.endswith(":")}
         terms = _text(attributes.get("formula_terms", "")).split()
         # but not the surface pressure or the height of the sea, which are maps
-        found |= {term for term in terms if len(variables.get(term, ((),))[0]) < 2}
-    return found & set(variables)
+        names |= {term for term in terms if len(variables.get(term, ((),))[0]) < 2}
+    return names & set(variables)
 
 
 def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
-    """What the axes of an array are; "other" where nothing says so.
+    """Return the plan of an array's axes, with "other" for unrecognized ones.
 
-    A vertical axis is one of channels beside whole maps. In a section, as over latitude and depth,
-    it stays where it is.
+    A vertical axis becomes the channel axis of full maps. In a cross section, such as latitude by
+    depth, it stays in place.
     """
-    names = [one.name.lower() for one in dimensions]
-    found = [recognize(one) for one in dimensions]
+    names = [entry.name.lower() for entry in dimensions]
+    recognized = [recognize(entry) for entry in dimensions]
     if "width" in names and "height" in names:  # an image, not a height above ground
-        found[names.index("height")] = "y", "beside width"
-    axes: list[Axis] = [one[0] if one else "other" for one in found]
+        recognized[names.index("height")] = "y", "beside width"
+    axes: list[Axis] = [entry[0] if entry else "other" for entry in recognized]
     whole = {"x", "y"} <= set(axes) or not CELLS.isdisjoint(names)
     if "time" in axes and "sample" in axes[axes.index("time") :]:
         axes[axes.index("sample", axes.index("time"))] = "other"
@@ -206,40 +198,38 @@ def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
     for place in levels[:-1]:
         axes[place] = "other"
     why = ", ".join(
-        f"{one.name}: {axis}{f' ({known[1]})' if known and known[1] else ''}"
-        for one, axis, known in zip(dimensions, axes, found, strict=True)
+        f"{entry.name}: {axis}{f' ({known[1]})' if known and known[1] else ''}"
+        for entry, axis, known in zip(dimensions, axes, recognized, strict=True)
     )
     return ArrayPlan(tuple(axes), why=why[:1000])
 
 
 def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan | None:
-    """What a user says of the axes of an array; None: nothing, or a trained model speaks.
+    """Return the axes that the user named for an array with `axes` dimensions, or None.
 
-    Args:
-        name: Name of the array.
-        said: By the user, or a model, whose plan gives reasons.
+    Entries of `said` that have a `why` come from a trained model, not from the user.
 
     Raises:
-        DataError: The array has more axes than were named, or fewer.
+        DataError: The user named the wrong number of axes.
     """
-    own = said.array(name)
-    if own.axes and not own.why:
-        if len(own.axes) != axes:
+    plan = said.array(name)
+    if plan.axes and not plan.why:
+        if len(plan.axes) != axes:
             raise DataError(
-                f"{name!r} has {axes} axes, and {len(own.axes)} are named: {', '.join(own.axes)}",
+                f"{name!r} has {axes} axes, and {len(plan.axes)} are named: {', '.join(plan.axes)}",
                 file=where,
                 column=name,
                 option="--axes",
                 remedy=f"name each of them in --axes {name}=...",
             )
-        return ArrayPlan(own.axes, why=SAID)
+        return ArrayPlan(plan.axes, why=SAID)
     return ArrayPlan(said.axes, why=SAID) if said.axes and len(said.axes) == axes else None
 
 
 def sample_axis(axes: Sequence[Axis]) -> int | None:
-    """Which axis numbers the samples: that of samples, of time, or a first one that nothing names.
+    """Return the position of the sample axis: "sample", else "time", else a leading "other".
 
-    None: none does; the array is one sample, as a map without time is.
+    Returns None if the array is a single sample, such as a map without time.
     """
     for axis in ("sample", "time"):
         if axis in axes:
@@ -248,46 +238,39 @@ def sample_axis(axes: Sequence[Axis]) -> int | None:
 
 
 def of_samples(axes: Sequence[Axis]) -> tuple[Axis, ...]:
-    """The axes of one sample, in the order of the file."""
+    """Return the axes without the sample axis, in file order."""
     place = sample_axis(axes)
     return tuple(axis for index, axis in enumerate(axes) if index != place)
 
 
 def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, ...]:
-    """The order in which training takes the axes of a sample: channels last.
+    """Return the permutation that puts a sample's axes into training order, channels last.
 
     Args:
-        axes: The axes of one sample, in the order of the file.
-        like: The axes of a sample that a model was trained on, in the order of its file, which
-            counts where it has the same axes; "other" may be any.
-
-    Returns:
-        The places of the axes.
+        axes: The axes of one sample, in file order.
+        like: The sample axes of a trained model's data, in file order. If they match `axes`
+            ("other" matches any), the result reproduces the model's order.
     """
     usual = tuple(sorted(range(len(axes)), key=lambda place: axes[place] == "channel"))
     if not like or len(like) != len(axes):
         return usual
     wanted = [like[place] for place in arrangement(like)]
-    left, found = list(range(len(axes))), {}
+    left, places = list(range(len(axes))), {}
     for index, axis in enumerate(wanted):
         place = next((place for place in left if axes[place] == axis), None)
         if place is not None:
-            found[index] = place
+            places[index] = place
             left.remove(place)
-    for index in (index for index in range(len(axes)) if index not in found):
+    for index in (index for index in range(len(axes)) if index not in places):
         place = left.pop(0)
         if "other" not in (axes[place], wanted[index]):
             return usual
-        found[index] = place
-    return tuple(found[index] for index in range(len(axes)))
+        places[index] = place
+    return tuple(places[index] for index in range(len(axes)))
 
 
 def seems_first(shape: Sequence[int]) -> bool:
-    """Whether the axis in front of two others seems to be that of channels, steps or levels.
-
-    Args:
-        shape: Shape of a sample with three axes.
-    """
+    """Return whether a 3-D sample shape looks channels-first (or steps or levels first)."""
     first, *plane = shape
     if first in (1, 3, 4):
         return min(plane) > 4
@@ -295,5 +278,4 @@ def seems_first(shape: Sequence[int]) -> bool:
 
 
 def _text(value: Any) -> str:
-    """An attribute in words."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

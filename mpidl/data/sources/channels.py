@@ -1,4 +1,4 @@
-"""The order of axes in samples: mpidl takes channels last, as in (height, width, channels)."""
+"""Transposes samples to channels-last order, as in (height, width, channels)."""
 
 from __future__ import annotations
 
@@ -39,46 +39,44 @@ def channels_last(
     said: ReadingPlan = OPEN,
     training: TrainingData = UNTRAINED,
 ) -> Source:
-    """The source with the channels of its samples as their last axis.
+    """Return the source with channels as the last axis of its samples.
 
     Args:
-        source: Its plan says what the axes of arrays are, where the files or the user do.
-        channels: "first": images are (c, h, w); "last": they are (h, w, c), and levels and bands
-            stay where they are.
-        said: By the user, or by a trained model, which gives its reasons: samples get the order
-            that those of the model have.
-        training: The sample shapes of a trained model decide if no plan does.
+        channels: "first" if images are (c, h, w); "last" if they are (h, w, c), which also keeps
+            levels and bands in place; None to infer the order.
+        said: The plan from the user or a trained model. Samples get the model's axis order.
+        training: The sample shapes of a trained model, which decide if no plan does.
 
     Raises:
-        DataError: Images may have their channels first, or there are none to transpose.
+        DataError: The channel order is ambiguous, or there are no images to transpose.
     """
     first = source.read(0, min(1, source.samples))
     first = {name: array for name, array in first.items() if name not in source.sizes}
     if channels is None and training.features:
         source = _with_trained_axes(source, first, said, training)
-    found = _find_axes(source, first, channels, where, said)
-    if channels == "first" and not any("channel" in one.axes[:-1] for one in found.values()):
+    plans = _find_axes(source, first, channels, where, said)
+    if channels == "first" and not any("channel" in entry.axes[:-1] for entry in plans.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
         raise DataError(
             f"has no images (c, h, w) to transpose, only {shapes}",
             file=where,
             option="--channels-first",
-            remedy="leave out --channels-first",
+            remedy="remove --channels-first",
         )
     places = {
-        name: arrangement(of_samples(plan.axes), _like(name, plan, said))
-        for name, plan in found.items()
+        name: arrangement(of_samples(plan.axes), _trained_axes(name, plan, said))
+        for name, plan in plans.items()
     }
     moved = {name: place for name, place in places.items() if list(place) != sorted(place)}
-    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=found))
+    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=plans))
     notes = [
-        f"{name!r} is ({', '.join(found[name].axes)}): channels become the last axis "
+        f"{name!r} is ({', '.join(plans[name].axes)}): channels become the last axis "
         "(--channels-last keeps them in place)"
         for name in moved
-        if found[name].why != SAID and not _model(name, 0, said).why
+        if plans[name].why != SAID and not _trained_plan(name, 0, said).why
     ]
     source = replace(source, plan=plan, notes=(*source.notes, *notes))
-    return _turned(source, moved) if moved else source
+    return _transposed(source, moved) if moved else source
 
 
 def _with_trained_axes(
@@ -92,7 +90,7 @@ def _with_trained_axes(
     plans = {}
     for name, array in first.items():
         shape = array.shape[1:]
-        planned = said.array(name).axes or _model(name, array.ndim, said).axes
+        planned = said.array(name).axes or _trained_plan(name, array.ndim, said).axes
         if len(shape) < 2 or planned or len(said.axes) == array.ndim:
             continue
         named = of_samples((source.plan or OPEN).array(name).axes)
@@ -113,55 +111,52 @@ def _with_trained_axes(
 def _find_axes(
     source: Source, first: Arrays, channels: Channels | None, where: str, said: ReadingPlan
 ) -> dict[str, ArrayPlan]:
-    """What the axes of each array are; tables have none that matter, but for images in cells."""
+    """Return the axes of each array. Table fields are skipped unless their cells are images."""
     known = source.plan or OPEN
-    tabular = any(one.columns for one in source.fields.values())
-    found = {}
+    tabular = any(field.columns for field in source.fields.values())
+    plans = {}
     for name, array in first.items():
         plan = known.array(name)
         if plan.axes and channels == "last":
             stays = (*("other" if axis == "channel" else axis for axis in plan.axes[:-1]),)
             plan = structs.replace(plan, axes=(*stays, plan.axes[-1]), why=SAID)
         elif not plan.axes:
-            plan = read_axes(name, array.ndim, said, where) or _model(name, array.ndim, said)
+            plan = read_axes(name, array.ndim, said, where) or _trained_plan(name, array.ndim, said)
             if plan.axes and sample_axis(plan.axes) != 0:
                 raise DataError(
-                    f"samples of {name!r} lie along its first axis in this format, not as in "
+                    f"samples of {name!r} must be along its first axis in this format, but the "
+                    "axes are "
                     f"{', '.join(plan.axes)}",
                     file=where,
                     column=name,
                     option="--axes",
-                    remedy="save the array as .npy, .npz or .h5, which may have them elsewhere",
+                    remedy="save the array as .npy, .npz or .h5, which allow any sample axis",
                 )
             if not plan.axes:
                 labeled = bool(source.labels)
-                plan = _by_size(name, array, channels, where, labeled=labeled)
+                plan = _guess_axes(name, array, channels, where, labeled=labeled)
         if array.ndim > 3 or not tabular:
-            found[name] = structs.replace(plan, role=source.fields[name].role)
-    return found
+            plans[name] = structs.replace(plan, role=source.fields[name].role)
+    return plans
 
 
-def _model(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
-    """The plan of a trained model for an array, also where it has another name but is alone."""
-    own = said.array(name)
-    if not own.axes and len(said.arrays) == 1:
-        (own,) = said.arrays.values()
-    return own if own.why and (not axes or len(own.axes) == axes) else ArrayPlan()
+def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
+    """Return a trained model's plan for an array; a model's only array matches any name."""
+    plan = said.array(name)
+    if not plan.axes and len(said.arrays) == 1:
+        (plan,) = said.arrays.values()
+    return plan if plan.why and (not axes or len(plan.axes) == axes) else ArrayPlan()
 
 
-def _like(name: str, plan: ArrayPlan, said: ReadingPlan) -> Axes:
-    """The axes of a sample that a model was trained on."""
-    return () if plan.why == SAID else of_samples(_model(name, 0, said).axes)
+def _trained_axes(name: str, plan: ArrayPlan, said: ReadingPlan) -> Axes:
+    """Return the sample axes that a model was trained on, unless the user named the axes."""
+    return () if plan.why == SAID else of_samples(_trained_plan(name, 0, said).axes)
 
 
-def _by_size(
+def _guess_axes(
     name: str, array: NDArray[Any], channels: Channels | None, where: str, *, labeled: bool
 ) -> ArrayPlan:
-    """What the axes of an array are that nothing names: images, steps, or anything else.
-
-    Raises:
-        DataError: They may be either.
-    """
+    """Guess unnamed axes from the array's shape; raise a `DataError` if it is ambiguous."""
     shape = array.shape[1:]
     before: Axes = ("sample",) if len(shape) == 3 else ("sample", "other")
     if len(shape) < 3 or len(shape) > 4:
@@ -174,8 +169,8 @@ def _by_size(
         return ArrayPlan((*before, *_TURNED), why=SIZES)
     if labeled or shape[-3] in _FEW:
         raise DataError(
-            f"{name!r} has samples of shape {shape}, as images with their channels first, or maps "
-            "one after the other; mpidl takes (height, width, channels)",
+            f"{name!r} has samples of shape {shape}, which may be images with channels first or a "
+            "sequence of maps; mpidl expects (height, width, channels)",
             file=where,
             column=name,
             remedy="add --channels-first to transpose them, or --channels-last if they are "
@@ -185,8 +180,7 @@ def _by_size(
     return ArrayPlan((*before, *steps), why=SIZES)
 
 
-def _turned(source: Source, places: Mapping[str, tuple[int, ...]]) -> Source:
-    """The source with the axes of its samples in another order."""
+def _transposed(source: Source, places: Mapping[str, tuple[int, ...]]) -> Source:
     orders = {name: (0, *(place + 1 for place in order)) for name, order in places.items()}
 
     def turn(name: str, array: NDArray[Any], start: int) -> NDArray[Any]:

@@ -1,4 +1,4 @@
-"""Finds what can be trained on in HDF5 and NetCDF-4 files of others, for use where they are."""
+"""Discovers the usable fields of existing HDF5 and NetCDF-4 files, without reading their data."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from mpidl.messages import MessageText, Option
 from mpidl.own.python_state import list_names
 
 Variable = TypeVar("Variable")
-# Attributes of CF conventions without which numbers of two files cannot be compared
+# CF attributes that must match for the values of two files to be comparable
 MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add_offset", "crs")
 LARGEST_SAMPLE = 1 << 36  # bytes
 MOST_OBJECTS = 10_000  # datasets and groups of a file
@@ -47,13 +47,13 @@ REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of it
 
 @dataclass(frozen=True)
 class Hdf5Variable:
-    """One dataset of a file.
+    """One HDF5 dataset of a file.
 
     Attributes:
-        dtype: NumPy name of the type that it is read as.
-        plan: What its axes are, where the file names them.
-        coordinate: Whether it describes others: an axis, where cells end, latitudes.
-        meaning: Attributes that say what its numbers stand for, see `MEANING`.
+        dtype: NumPy name of the dtype that it is read as.
+        plan: Its axes, if the file names them.
+        coordinate: Whether it only describes other variables, as coordinates and bounds do.
+        meaning: Its `MEANING` attributes and coordinate reference system.
     """
 
     dtype: str
@@ -65,58 +65,51 @@ class Hdf5Variable:
 
     @property
     def is_map(self) -> bool:
-        """Whether its first axis is one of space or channels, and none of samples."""
+        """Return whether the first axis is spatial or channels instead of samples."""
         return bool(self.plan.axes) and sample_axis(self.plan.axes) != 0
 
     @property
     def samples(self) -> int:
-        """Length of the first axis."""
         return self.layout.shape[0]
 
     @property
     def kind(self) -> tuple[str, tuple[int, ...]]:
-        """What must be equal in all files: dtype, and shape of a sample."""
+        """Return the dtype and the sample shape, which must be equal in all files."""
         return self.dtype, self.layout.shape[1:]
 
     @property
     def units(self) -> str | None:
-        """The unit of its numbers, where the file says so."""
         return str(self.meaning["units"]) if self.meaning.get("units") else None
 
     def describe(self, *, packed: bool) -> FieldMetadata:
-        """What is known of the field.
-
-        Args:
-            packed: Whether packed numbers stay as they are stored.
-        """
+        """Return the field's metadata; `packed` means that values are read without unpacking."""
         aside = {"units", "grid_mapping", *(() if packed else UNPACKED)}  # the second is a path
         return {
             "units": self.units,
-            "reference": {name: one for name, one in self.meaning.items() if name not in aside},
+            "reference": {name: value for name, value in self.meaning.items() if name not in aside},
             "fill": self.packing.fill if packed or self.packing.unpacked is None else None,
         }
 
     @property
     def stands_for(self) -> dict[str, float | str]:
-        """What must be equal in all files, in words."""
+        """Return the attributes that must be equal in all files."""
         return {**self.meaning, "missing values": str(self.packing.marks)}
 
     @property
     def packed(self) -> bool:
-        """Whether its numbers stand for others."""
+        """Return whether the variable has a `scale_factor` or an `add_offset`."""
         return not {"scale_factor", "add_offset"}.isdisjoint(self.meaning)
 
 
 @dataclass(frozen=True)
 class ExaminedFile:
-    """What one file holds.
+    """The fields of one file.
 
     Attributes:
-        path: Absolute.
-        mtime_ns: When it was modified last.
-        variables: Field -> what it is.
-        paths: Field -> path of its dataset in the file.
-        left_out: Datasets that are no fields, and why.
+        path: Absolute path.
+        variables: The variable of each field.
+        paths: The HDF5 path of each field.
+        left_out: For each unusable HDF5 dataset, the reason.
     """
 
     path: Path
@@ -128,11 +121,10 @@ class ExaminedFile:
 
     @property
     def samples(self) -> int:
-        """Samples in the file."""
         return next(iter(self.variables.values())).samples
 
     def field(self, name: str) -> str:
-        """The field that a user names by its dataset's name or path."""
+        """Return the field that matches a field name, HDF5 dataset name or HDF5 path."""
         for key, path in self.paths.items():
             if name.strip("/") in (path, key, path.rpartition("/")[2]):
                 return key
@@ -144,11 +136,7 @@ class ExaminedFile:
         )
 
     def called(self, names: Mapping[str, str]) -> ExaminedFile:
-        """With other names of fields.
-
-        Args:
-            names: Path of a dataset -> the name; empty: as it is.
-        """
+        """Return a copy with fields renamed; `names` maps HDF5 paths to new names."""
         new = {name: names.get(path) or name for name, path in self.paths.items()}
         return dataclasses.replace(
             self,
@@ -157,15 +145,15 @@ class ExaminedFile:
         )
 
     def lacking(self, said: ReadingPlan) -> ExaminedFile:
-        """With what a user calls missing."""
-        found = {
+        """Return a copy with the user's additional missing values."""
+        variables = {
             name: dataclasses.replace(var, packing=var.packing.lacking(said.missing_in(name)))
             for name, var in self.variables.items()
         }
-        return dataclasses.replace(self, variables=found)
+        return dataclasses.replace(self, variables=variables)
 
     def only(self, names: Sequence[str]) -> ExaminedFile:
-        """With these fields alone."""
+        """Return a copy with only these fields."""
         return dataclasses.replace(
             self,
             variables={name: self.variables[name] for name in names},
@@ -173,19 +161,19 @@ class ExaminedFile:
         )
 
     def shard(self, low: int, high: int) -> Shard:
-        """The manifest's entry for its rows from `low` to `high`."""
+        """Return the manifest entry for the rows [low, high)."""
         shard = Shard(str(self.path), high - low, self.bytes)
         return replace(shard, mtime_ns=self.mtime_ns, first=low, datasets=self.paths)
 
 
 def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
-    """Look into a file without reading its data.
+    """Return the fields of a file without reading its data.
 
     Args:
-        wanted: Names of datasets, or their paths in the file; empty: all that fit together.
+        wanted: Names or paths of HDF5 datasets; empty for all that have a sample axis.
 
     Raises:
-        DataError: It cannot be read, lacks what is wanted, or its datasets do not fit together.
+        DataError: The file is unreadable, lacks a wanted HDF5 dataset, or has mismatched lengths.
     """
     path = absolute_path(path)
     with reading(path):
@@ -233,15 +221,15 @@ def list_variables(path: Path, group: str = "") -> tuple[dict[str, Hdf5Variable]
     with reading(path), open_file(path) as file:
         known = dict(_walk(file[group] if group else file, path))
     return (
-        {name: found for name, found in known.items() if isinstance(found, Hdf5Variable)},
-        {name: found for name, found in known.items() if isinstance(found, str)},
+        {name: entry for name, entry in known.items() if isinstance(entry, Hdf5Variable)},
+        {name: entry for name, entry in known.items() if isinstance(entry, str)},
     )
 
 
 def _check_lengths(
     chosen: Mapping[str, Hdf5Variable], maps: Mapping[str, Hdf5Variable], path: Path
 ) -> None:
-    """Refuse datasets that do not have one sample for each of another, or none at all."""
+    """Check that there is at least one field and that all have the same number of samples."""
     whole = [name for name in chosen or maps if name in maps]
     if whole and len(whole) == len(chosen or maps):
         raise DataError(
@@ -284,9 +272,9 @@ def _writable_in_json(text: str) -> bool:
 
 
 def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
-    """All datasets of a file by path: what each is, or why it is none of numbers.
+    """Yield each HDF5 dataset's path with its variable, or with the reason that it is unusable.
 
-    Only hard links are followed, and no group twice.
+    Only hard links are followed, and each group is visited once.
     """
     groups, seen, count = [("", top)], set(), 0
     while groups:
@@ -324,13 +312,11 @@ def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
 def _describe(
     dataset: Any, name: str, described: Described, beside: Collection[str]
 ) -> Hdf5Variable | str:
-    """What a dataset is, or why it cannot be a field.
+    """Return the variable of an h5py dataset, or the reason that it cannot be a field.
 
     Args:
-        dataset: The dataset of h5py.
-        name: Its name in its group.
-        described: All datasets of the group.
-        beside: Those that describe others.
+        described: All HDF5 datasets of its group.
+        beside: The auxiliary variables of its group.
     """
     if not dataset.shape:
         return SCALAR
@@ -347,7 +333,7 @@ def _describe(
     plan = ArrayPlan()
     if any(dimensions):
         plan = name_axes([find_dimension(each, described) for each in dimensions])
-    # The NetCDF library says what it fills new cells with; of real numbers nothing else is that
+    # NetCDF float variables are assumed to use the default fill value: no real data are that large
     unwritten = None if plan.axes and dataset.dtype.kind == "f" else dataset.fillvalue
     packing = Packing.of(dataset.dtype, packing_attributes(dataset), unwritten=unwritten)
     is_scale = dataset.ndim == 1 and bool(h5py.h5ds.is_scale(dataset.id))
@@ -409,7 +395,7 @@ def field_names(paths: Collection[str]) -> list[str]:
 
 
 def _check_readable(dataset: Any, file: Path) -> None:
-    """Refuse a dataset whose compression this HDF5 does not know."""
+    """Check that this HDF5 library has the filters of an HDF5 dataset."""
     for code, name in filters(dataset).items():
         if not h5py.h5z.filter_avail(code):
             raise DataError(
@@ -422,19 +408,15 @@ def _check_readable(dataset: Any, file: Path) -> None:
 
 
 def check_alike(files: Sequence[ExaminedFile]) -> None:
-    """Refuse files whose fields differ, or that are given twice.
-
-    Raises:
-        DataError: They do; the message names the file that differs from the first.
-    """
+    """Raise a `DataError` if a file is given twice or its fields differ from the first file's."""
     first = files[0]
     seen: set[Path] = set()
-    for found in files:
-        if found.path in seen:
-            raise DataError("is given twice", file=found.path, remedy="name each file once")
-        seen.add(found.path)
-        for name in {**first.variables, **found.variables}:
-            ours, other = first.variables.get(name), found.variables.get(name)
+    for file in files:
+        if file.path in seen:
+            raise DataError("is given twice", file=file.path, remedy="name each file once")
+        seen.add(file.path)
+        for name in {**first.variables, **file.variables}:
+            ours, other = first.variables.get(name), file.variables.get(name)
             if ours is None or other is None or ours.kind != other.kind:
                 words = [
                     "no such field" if var is None else f"{var.dtype}{list(var.kind[1])}"
@@ -442,7 +424,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                 ]
                 raise DataError(
                     f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
-                    file=found.path,
+                    file=file.path,
                     column=name,
                     remedy=MessageText(
                         "index files of one kind together; name their common fields with ",
@@ -452,13 +434,13 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                         f"; {PER_SAMPLE}",
                     ),
                 )
-            _check_meaning(name, ours, other, (first.path, found.path))
+            _check_meaning(name, ours, other, (first.path, file.path))
 
 
 def _check_meaning(
     name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path]
 ) -> None:
-    """Refuse a variable whose numbers stand for other things than those of the first file."""
+    """Check that a variable's units, grid and packing match the first file's."""
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
         if here != there:
@@ -502,17 +484,15 @@ def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
     return [note] if packed else []
 
 
-def remarks(
-    found: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False
-) -> list[str]:
-    """What people should know of the datasets of a file.
+def remarks(file: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False) -> list[str]:
+    """Return notes for the user on packed and unusable HDF5 datasets of a file.
 
     Args:
-        used: Datasets that are left out of it, and used all the same.
-        unpacked: Packed numbers are read as what they stand for.
+        used: Entries of `left_out` that are used anyway.
+        unpacked: Whether packed values get unpacked.
     """
-    notes = [] if unpacked else note_packed(found.variables)
-    left = [f"{name} ({why})" for name, why in found.left_out.items() if name not in used]
+    notes = [] if unpacked else note_packed(file.variables)
+    left = [f"{name} ({why})" for name, why in file.left_out.items() if name not in used]
     if left:
         more = f" and {len(left) - 8} others" if len(left) > 8 else ""
         notes.append(f"cannot be fields: {', '.join(left[:8])}{more}")

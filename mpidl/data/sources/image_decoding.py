@@ -1,4 +1,4 @@
-"""Masks of images: files whose pixels are numbers of classes."""
+"""Finds and decodes image files and their segmentation masks into arrays of one shape."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mpidl.extras import load_extra
 from mpidl.options import Section
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm", ".webp"}
-_LARGEST = 1 << 14  # height and width that one may ask for
+_LARGEST = 1 << 14  # limit for --size
 _GRAY = {"1", "L", "LA", "P"}  # modes of Pillow; P only without a palette
 _TRANSPARENT = {"LA", "PA", "RGBA"}
 
@@ -30,9 +30,9 @@ class ImageOptions(Section, frozen=True):
     """How to read images.
 
     Attributes:
-        size: Height and width, as 224 or 480x640: images are scaled until they cover it, and cut at
-            their center (default: as they are, which must be alike).
-        colors: Make all images gray or RGB (default: as the first one).
+        size: Height and width, as 224 or 480x640. Images are resized to cover this size and
+            center-cropped (default: no resizing; all images must have the same size).
+        colors: Convert all images to gray or RGB (default: like the first image).
     """
 
     size: str | None = None
@@ -40,16 +40,13 @@ class ImageOptions(Section, frozen=True):
 
 
 class ImageReader:
-    """Reads images as (height, width) gray values or (height, width, 3) RGB, all like the first.
+    """Reads images as (height, width) gray or (height, width, 3) RGB arrays, all like the first.
 
-    These are bytes; gray values of more bits keep their type: uint16, int32 or float32. Photos are
-    turned upright. RGB, once chosen, holds for gray images too.
+    The dtype is uint8, except that deeper gray images keep theirs: uint16, int32 or float32. EXIF
+    orientation is applied. Once RGB is chosen, gray images are converted to it.
 
     Args:
-        known: How the images were made that a model was trained on: for what is not wanted.
-
-    Raises:
-        ConfigError: The size is none.
+        known: The `reference` of a trained model's images; supplies defaults for `options`.
     """
 
     def __init__(self, options: ImageOptions, known: Reference | None = None) -> None:
@@ -68,25 +65,21 @@ class ImageReader:
 
     @property
     def reference(self) -> Reference:
-        """How images are made, once there are some, for `known` of a later reader."""
+        """Return the colors, dtype and size of the images read so far, for a later `known`."""
         if self._first is None:
             return {}
-        found = {
+        settings = {
             "colors": self._colors or "gray",  # RGB is noted when the first image is read
             "dtype": self._first.dtype,
             "image_size": self._size and "{}x{}".format(*self._size),
         }
-        return {name: str(value) for name, value in found.items() if value}
+        return {name: str(value) for name, value in settings.items() if value}
 
     def read(self, path: Path, file: BinaryIO | None = None) -> NDArray[Any]:
-        """An image.
-
-        Args:
-            path: The file, or a name for messages.
-            file: Its content, where it is part of another file.
+        """Decode the image at `path`, or from `file` with `path` as its name in messages.
 
         Raises:
-            DataError: Pillow cannot read it, it holds several images, or it is not like the first.
+            DataError: The image is unreadable, has several frames, or differs from the first.
         """
         with self.opened(path, file) as image:
             array = self._convert(image)
@@ -94,23 +87,15 @@ class ImageReader:
             self._first = array
             if array.ndim == 3:
                 self._colors = "rgb"
-        return _alike(array, self._first, path)
+        return _check_like_first(array, self._first, path)
 
     @contextmanager
     def opened(self, path: Path, file: BinaryIO | None = None) -> Iterator[Any]:
-        """An image of Pillow, open.
-
-        Args:
-            path: The file, or a name for messages.
-            file: Its content, where it is part of another file.
-
-        Raises:
-            DataError: Pillow cannot read it, maybe only in the body, or it holds several images.
-        """
+        """Open a single-frame Pillow image, converting errors in the block to `DataError`."""
         try:
             with self._pillow.open(path if file is None else file) as image:
                 frames = getattr(image, "n_frames", 1)
-                if frames > 1 and image.format != "MPO":  # photos of phones, with a preview behind
+                if frames > 1 and image.format != "MPO":  # MPO: a photo with embedded previews
                     raise DataError(
                         f"holds {frames} images",
                         file=path,
@@ -144,7 +129,7 @@ class ImageReader:
         return np.asarray(self.fit(upright.convert("L" if gray else "RGB")))
 
     def _on_white(self, image: Any) -> Any:
-        """An image as it is seen on paper: what is transparent has any color, mostly black."""
+        """Composite an image on white: transparent pixels have arbitrary colors, often black."""
         layer = image.convert("RGBA")
         return self._pillow.alpha_composite(self._pillow.new("RGBA", layer.size, "white"), layer)
 
@@ -160,12 +145,7 @@ class ImageReader:
         return np.stack([deep] * 3, axis=-1) if self._colors == "rgb" else deep
 
     def fit(self, image: Any, *, between: bool = True) -> Any:
-        """An image of Pillow in the size that is wanted.
-
-        Args:
-            image: Upright.
-            between: New values may lie between those of the image, which classes cannot.
-        """
+        """Resize and center-crop a Pillow image: bilinear if `between`, else nearest neighbor."""
         if not self._size or image.size == self._size[::-1]:
             return image
         method = self._pillow.Resampling
@@ -176,12 +156,12 @@ class ImageReader:
 
 @dataclass
 class SkippedFiles:
-    """Files in folders of images that are not read.
+    """The files in image folders that are skipped.
 
     Attributes:
-        hidden: Files and folders that a program keeps for itself.
-        others: Suffixes of files that are no images, and how many have them.
-        loose: Images that lie beside the folders of the classes.
+        hidden: Images in hidden files or folders.
+        others: Number of non-image files by suffix.
+        loose: Images outside the class folders.
     """
 
     hidden: list[str] = field(default_factory=list)
@@ -189,37 +169,39 @@ class SkippedFiles:
     loose: list[str] = field(default_factory=list)
 
     def notes(self) -> tuple[str, ...]:
-        """What to tell people."""
-        notes = [f"hidden files and folders are left out, as {name}" for name in self.hidden[:1]]
+        notes = [
+            f"hidden files and folders are skipped, such as {name}" for name in self.hidden[:1]
+        ]
         if self.others:
             kinds = ", ".join(name or "none" for name, _ in self.others.most_common(4))
             notes.append(
-                f"{self.others.total():,} file(s) are left out, which are no images by their "
+                f"{self.others.total():,} file(s) are skipped because they have non-image "
                 f"suffixes: {kinds}"
             )
         if self.loose:
             notes.append(
-                f"{len(self.loose):,} image(s) in no class folder are left out, as {self.loose[0]}"
+                f"{len(self.loose):,} image(s) in no class folder are skipped, such as "
+                f"{self.loose[0]}"
             )
         return tuple(notes)
 
 
 def find_images(folder: Path, left_out: SkippedFiles) -> list[Path]:
-    """The images in a folder and below it, also behind links; adds other files to `left_out`.
+    """Return the images below a folder, following links, and add other files to `left_out`.
 
     Raises:
         DataError: A folder cannot be read.
     """
-    found = []
+    images = []
     for path in sorted(_files(folder)):
         if any(map(is_hidden, path.relative_to(folder).parts)):
             if path.suffix.lower() in IMAGE_SUFFIXES:
                 left_out.hidden.append(str(path.relative_to(folder.parent)))
         elif path.suffix.lower() in IMAGE_SUFFIXES:
-            found.append(path)
+            images.append(path)
         else:
             left_out.others[path.suffix] += 1
-    return found
+    return images
 
 
 def _files(folder: Path) -> Iterator[Path]:
@@ -228,7 +210,7 @@ def _files(folder: Path) -> Iterator[Path]:
 
     for name, folders, files in os.walk(folder, onerror=refuse, followlinks=True):
         place = Path(name)
-        around = {place.resolve(), *place.resolve().parents}  # links to these would have no end
+        around = {place.resolve(), *place.resolve().parents}  # links to these would be cycles
         folders[:] = [
             each
             for each in folders
@@ -238,16 +220,16 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def is_hidden(name: str) -> bool:
-    """Whether a program keeps it for itself: notebooks their checkpoints, macOS its data."""
+    """Return whether a name is hidden, such as .ipynb_checkpoints or __MACOSX."""
     return name.startswith(".") or name == "__MACOSX"
 
 
 def _parse_size(text: str) -> tuple[int, int] | None:
-    """(height, width) of "224" or "480x640"; None of nothing."""
+    """Parse "224" or "480x640" into (height, width); return None for ""."""
     if not text:
         return None
-    found = re.fullmatch(r"(\d{1,6})(?:\s*[xX×]\s*(\d{1,6}))?", text.strip())
-    size = (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
+    match = re.fullmatch(r"(\d{1,6})(?:\s*[xX×]\s*(\d{1,6}))?", text.strip())
+    size = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not all(0 < length <= _LARGEST for length in size):
         raise ConfigError(
             f"is {text!r}, not a height and width from 1 to {_LARGEST:,}",
@@ -257,14 +239,14 @@ def _parse_size(text: str) -> tuple[int, int] | None:
     return size
 
 
-def _alike(image: NDArray[Any], first: NDArray[Any], path: Path) -> NDArray[Any]:
-    """The image, if it has the shape and the dtype of the first one."""
+def _check_like_first(image: NDArray[Any], first: NDArray[Any], path: Path) -> NDArray[Any]:
+    """Return the image after checking that it has the first image's shape and dtype."""
     if image.shape[:2] != first.shape[:2]:
         remedy = f"scale all images, for example with --size {min(first.shape[:2])}"
     elif image.dtype != first.dtype:
         remedy = "save all of them with the same number of bits"
     elif image.shape != first.shape:
-        remedy = "make all of them alike with --colors gray or --colors rgb"
+        remedy = "convert all of them with --colors gray or --colors rgb"
     else:
         return image
     raise DataError(
@@ -275,47 +257,47 @@ def _alike(image: NDArray[Any], first: NDArray[Any], path: Path) -> NDArray[Any]
 
 
 _WHITE = (255, 65535)  # of 8 bits and of 16
-_LOOKED_AT = 32  # masks that say whether all are black and white
-_ORIENTATION, _LYING = 0x0112, 5  # a tag of photos, and the first value that exchanges the sides
+_SAMPLED_MASKS = 32  # masks that are sampled to detect black-and-white masks
+_ORIENTATION, _TRANSPOSED = 0x0112, 5  # EXIF tag, and its first value that swaps the sides
 _SAVE = "save masks as PNG files, gray or with a palette, whose values are numbers of classes"
-_SCALE = "scale it to that size, to the nearest neighbor so that no new values arise"
-_TURN = "turn it as the photo, which is turned upright as the camera noted (EXIF)"
+_SCALE = "resize the mask to its image with nearest-neighbor interpolation"
+_TURN = "rotate the mask to match the photo after its EXIF orientation is applied"
 _THRESHOLD = (
-    "save masks as PNG files; of black and white ones with Pillow: "
+    "save masks as PNG files; convert black-and-white masks with Pillow: "
     'Image.open("a.jpg").convert("L").point(lambda v: 255 * (v > 127)).save("a.png")'
 )
 
 
 class Masks:
-    """The masks of images, by the names of the files: of a.jpg that is a.png, or a_mask.png.
+    """Segmentation masks, matched to images by name: a.jpg has the mask a.png or a_mask.png.
 
-    Masks of black and white only have two classes, 0 and 1.
+    Pure black-and-white masks become the classes 0 and 1.
 
     Args:
-        folder: Where they lie, also in folders within it.
-        reader: What reads the images: masks are scaled and cut as they are.
+        folder: Folder that is searched recursively for masks.
+        reader: The reader of the images; masks get the same resizing and cropping.
 
     Raises:
-        DataError: An image has no mask, or the masks that are looked at cannot be read.
+        DataError: An image has no mask, or a sampled mask is unreadable.
     """
 
     def __init__(self, folder: Path, images: Sequence[Path], reader: ImageReader) -> None:
         self._reader = reader
         self._pairs = _pairs(folder, images)
-        self._white = 0  # the value of it, in masks that have nothing else but black
-        step = -(-len(images) // _LOOKED_AT)
-        found = [np.unique(self._read(*pair)) for pair in self._pairs[::step]]
-        if not any(map(np.any, found)):  # what is rare may be in others
+        self._white = 0  # the value of white if the masks are black and white, else 0
+        step = -(-len(images) // _SAMPLED_MASKS)
+        sampled = [np.unique(self._read(*pair)) for pair in self._pairs[::step]]
+        if not any(map(np.any, sampled)):  # all sampled masks are empty: find one that is not
             others = (np.unique(self._read(*pair)) for pair in self._pairs)
-            found.append(next(filter(np.any, others), found[0]))
-        values = set(np.concatenate(found).tolist()) - {0}
-        self._dtype = np.result_type(*found)
+            sampled.append(next(filter(np.any, others), sampled[0]))
+        values = set(np.concatenate(sampled).tolist()) - {0}
+        self._dtype = np.result_type(*sampled)
         if len(values) == 1 and values <= set(_WHITE):
             (self._white,) = values
             self._dtype = np.dtype(np.uint8)
 
     def read(self, start: int, stop: int) -> NDArray[Any]:
-        """The masks of the images [start, stop), (n, height, width), uint8 or uint16."""
+        """Return the masks of the images [start, stop) as (n, height, width) uint8 or uint16."""
         masks = [self._read(*pair) for pair in self._pairs[start:stop]]
         for (_, path), mask in zip(self._pairs[start:stop], masks, strict=True):
             if mask.max() > np.iinfo(self._dtype).max:
@@ -324,10 +306,10 @@ class Masks:
 
     def _read(self, image: Path, path: Path) -> NDArray[Any]:
         with self._reader.opened(image) as photo, self._reader.opened(path) as file:
-            lies = photo.getexif().get(_ORIENTATION, 1) >= _LYING
-            size = photo.size[::-1] if lies else photo.size
+            transposed = photo.getexif().get(_ORIENTATION, 1) >= _TRANSPOSED
+            size = photo.size[::-1] if transposed else photo.size
             if file.size != size:
-                remedy = _TURN if lies and file.size == photo.size else _SCALE
+                remedy = _TURN if transposed and file.size == photo.size else _SCALE
                 raise _error(path, f"has {file.size} pixels, its image {size}", remedy)
             if file.format == "JPEG":
                 raise _error(path, "is a JPEG file, which does not keep exact values", _THRESHOLD)
@@ -337,7 +319,7 @@ class Masks:
             if (colors == colors[..., :1]).all():
                 mask = colors[..., 0]  # gray, saved as RGB
         if mask.ndim != 2 or mask.dtype.kind not in "bui" or mask.min() < 0 or mask.max() >> 16:
-            raise _error(path, "holds colors or amounts, not numbers of classes")
+            raise _error(path, "holds colors or continuous values, but must hold class indices")
         mask = mask.astype(np.uint8 if mask.dtype.itemsize == 1 else np.uint16)
         if not self._white:
             return mask
@@ -349,14 +331,14 @@ class Masks:
 
 
 def _pairs(folder: Path, images: Sequence[Path]) -> list[tuple[Path, Path]]:
-    """Each image and its mask."""
+    """Return (image, mask) for each image."""
     known: dict[str, list[Path]] = defaultdict(list)
     for path in find_images(folder, SkippedFiles()):
         known[path.stem].append(path)
-    found = []
+    pairs = []
     for image in images:
         masks = known.get(image.stem) or known.get(f"{image.stem}_mask") or []
-        if len(masks) > 1:  # images of one name in several folders, and their masks in such too
+        if len(masks) > 1:  # equal names in several folders: match the folder name too
             masks = [path for path in masks if path.parent.name == image.parent.name]
         if len(masks) != 1:
             raise DataError(
@@ -364,8 +346,8 @@ def _pairs(folder: Path, images: Sequence[Path]) -> list[tuple[Path, Path]]:
                 file=folder,
                 remedy=f"name it {image.stem}.png",
             )
-        found.append((image, masks[0]))
-    return found
+        pairs.append((image, masks[0]))
+    return pairs
 
 
 def _error(path: Path, what: str, remedy: str = _SAVE) -> DataError:

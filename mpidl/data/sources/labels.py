@@ -1,4 +1,4 @@
-"""Labels as people keep them: (n, 1), one-hot, words, or whole numbers that are amounts."""
+"""Normalizes labels: (n, 1) columns, one-hot vectors, strings, -1/1 and integer targets."""
 
 from __future__ import annotations
 
@@ -21,22 +21,19 @@ from mpidl.data.sources.source import MISSING, Source
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
-BLOCKS, ROWS = 16, 256  # of samples that tell whether labels are one-hot
+BLOCKS, ROWS = 16, 256  # blocks, and rows per block, sampled to detect the label encoding
 SIGNS = ("-1", "1")  # names of two classes
 _PIECE = 1 << 16  # samples at a time
-_Change = Callable[[NDArray[Any], int], NDArray[Any]]  # (labels, number of the first)
+_Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the first one's index
 
 
 def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool = False) -> Source:
-    """The source with one number or word for each label, where there is one.
+    """Return the source with (n, 1), one-hot and -1/1 labels converted to class indices.
 
     Args:
-        source: Raw data that are no table.
-        said: What the user, or a trained model, says of arrays.
-        trained: A model is to read the samples: labels are one-hot only if its plan says so.
-
-    Raises:
-        DataError: A label is no class where it has to be.
+        source: A source that is not a table.
+        said: The plan from the user or a trained model.
+        trained: Whether a trained model reads the samples. One-hot labels are then not guessed.
     """
     changes: dict[str, _Change] = {}
     plans: dict[str, ArrayPlan] = {}
@@ -45,24 +42,24 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
     for name, field in source.labels.items():
         kind, real = said.array(name).kind or said.labels, np.dtype(field.dtype).kind == "f"
         if kind != "number" and _has_signs(source, name):
-            changes[name], known[name] = _signs(name, where), {"class_names": SIGNS}
+            changes[name], known[name] = _signs_to_classes(name, where), {"class_names": SIGNS}
         elif len(field.shape) in (1, 3) and field.shape[-1] == 1 and not real:
-            changes[name] = lambda found, start: found[..., 0]
+            changes[name] = lambda labels, start: labels[..., 0]
         elif _is_one_hot(source, name, kind, trained=trained):
-            changes[name], plans[name] = _one_hot(name, where), ArrayPlan(kind="class")
+            changes[name], plans[name] = _one_hot_to_classes(name, where), ArrayPlan(kind="class")
             if kind is None:
                 notes.append(
                     f"{name!r} is one-hot: each sample has one class ("
                     f"{write_option('--read', name, 'number')} keeps the numbers)"
                 )
         elif kind == "class" and real and math.prod(field.shape) == 1:
-            changes[name], plans[name] = _whole(name, where), ArrayPlan(kind="class")
+            changes[name], plans[name] = _floats_to_classes(name, where), ArrayPlan(kind="class")
     plans |= {name: _with_axes(source, name, plans.get(name, ArrayPlan())) for name in changes}
-    return _changed(source, changes, plans, notes).with_metadata(known)
+    return _with_changes(source, changes, plans, notes).with_metadata(known)
 
 
 def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
-    """The plan with the axes that a label has in its file, of which it may lose the last."""
+    """Add a label's original axes to its plan, since the conversion may drop the last one."""
     shape = source.fields[name].shape
     if not shape or (source.plan or OPEN).array(name).axes:
         return plan
@@ -71,17 +68,13 @@ def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
 
 
 def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
-    """The source with real numbers for whole ones in labels that are amounts.
-
-    Args:
-        source: Raw data whose labels are known.
-        said: What the user, or a trained model, says: of an array, of a column, or of all labels.
+    """Return the source with integer labels cast to float if `said` declares them continuous.
 
     Raises:
-        DataError: All labels are to be amounts, and there are none, or they hold words.
+        DataError: --real-labels is set, but there is no label or the label holds strings.
     """
     labels, columns = source.labels, (source.plan or OPEN).columns
-    words = [name for name, one in labels.items() if one.class_names is not None]
+    words = [name for name, entry in labels.items() if entry.class_names is not None]
     if said.labels == "number" and (words or not labels):
         raise DataError(
             f"{f'the label {words[0]!r} holds words' if words else 'has no label'}, which cannot "
@@ -92,47 +85,47 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
             remedy=MessageText(
                 "name a label of numbers with ",
                 Option("--label"),
-                ", or leave out ",
+                ", or remove ",
                 Option("--real-labels"),
             ),
         )
-    # what an importer says of a column has a reason
-    own = [said.column(name) for name, one in columns.items() if one.role == "label"]
-    told = [one.kind for one in own if one.kind and not one.why]
-    amounts = [
+    # Only a kind without a `why` comes from the user; importers always give a reason
+    label_columns = [said.column(name) for name, entry in columns.items() if entry.role == "label"]
+    user_kinds = [entry.kind for entry in label_columns if entry.kind and not entry.why]
+    continuous = [
         name
-        for name, one in labels.items()
-        if next(iter(told), said.array(name).kind or said.labels) == "number"
-        and np.dtype(one.dtype).kind in "iu"
+        for name, entry in labels.items()
+        if next(iter(user_kinds), said.array(name).kind or said.labels) == "number"
+        and np.dtype(entry.dtype).kind in "iu"
     ]
-    plans = {} if columns else dict.fromkeys(amounts, ArrayPlan(kind="number"))
-    return _changed(source, dict.fromkeys(amounts, _to_real), plans)
+    plans = {} if columns else dict.fromkeys(continuous, ArrayPlan(kind="number"))
+    return _with_changes(source, dict.fromkeys(continuous, _to_real), plans)
 
 
-def _to_real(found: NDArray[Any], start: int) -> NDArray[Any]:
-    """Whole numbers as real ones that are equal."""
-    return found.astype(np.float32 if found.itemsize <= 2 else np.float64)
+def _to_real(labels: NDArray[Any], start: int) -> NDArray[Any]:
+    """Cast integers to a float dtype that is wide enough for them."""
+    return labels.astype(np.float32 if labels.itemsize <= 2 else np.float64)
 
 
 def without_missing(source: Source, said: ReadingPlan) -> Source:
-    """The source with NaN for what the user calls missing; classes stay what they are."""
+    """Return the source with the user's missing values as NaN, except in class labels."""
     changes: dict[str, _Change] = {}
     for name, field in source.fields.items():
         dtype, missing = np.dtype(field.dtype), said.missing_in(name)
         whole = dtype.kind in "iu" and field.fill is None and field.role != "label"
         if missing and (whole or dtype.kind == "f") and not (field.ragged or field.encoded):
             packing = Packing.of(dtype, {}, unwritten=0).lacking(missing)
-            changes[name] = lambda found, start, packing=packing: packing.decode(found)  # type: ignore[misc]
-    return _changed(source, changes)
+            changes[name] = lambda array, start, packing=packing: packing.decode(array)  # type: ignore[misc]
+    return _with_changes(source, changes)
 
 
-def _changed(
+def _with_changes(
     source: Source,
     changes: Mapping[str, _Change],
     plans: Mapping[str, ArrayPlan] | None = None,
     notes: Sequence[str] = (),
 ) -> Source:
-    """The source with changed fields, and what its plan and notes say of them."""
+    """Return the source with transformed fields and the matching plan entries and notes."""
     if not changes:
         return source
     if plans:
@@ -144,17 +137,19 @@ def _changed(
 
 
 def _is_one_hot(source: Source, name: str, kind: Kind | None, *, trained: bool) -> bool:
-    """Whether labels have a number for each class, as they say or samples all over them show."""
+    """Return whether a label is one-hot, as declared by `kind` or seen in sampled rows."""
     field = source.fields[name]
     numbers = np.dtype(field.dtype).kind in "iuf"
     wide = numbers and len(field.shape) in (1, 3) and field.shape[-1] > 1
     if not wide or kind not in (None, "class") or (kind is None and trained):
         return False
-    return kind == "class" or all(bool(_fit(found).all()) for found in _sampled(source, name))
+    return kind == "class" or all(
+        bool(_one_hot_rows(block).all()) for block in _sampled(source, name)
+    )
 
 
 def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
-    """A field of some samples all over a source."""
+    """Yield blocks of one field that are evenly spread over the source."""
     rows = ROWS
     if source.separate:
         rows = min(ROWS, 1 + _PIECE // source.fields[name].sample_bytes)
@@ -162,72 +157,66 @@ def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
         yield source.read_field(name, start, min(start + rows, source.samples))
 
 
-def _fit(found: NDArray[Any]) -> NDArray[np.bool_]:
-    """Of which elements of the last axis one is 1 and all others are 0."""
+def _one_hot_rows(found: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return a mask of the vectors along the last axis that are one-hot."""
     ones = found == 1
     return np.asarray((ones.sum(axis=-1) == 1) & ((found == 0) | ones).all(axis=-1))
 
 
 def _has_signs(source: Source, name: str) -> bool:
-    """Whether a label of whole numbers is -1 or 1, as that of support vector machines."""
+    """Return whether the sampled integer labels are -1 and 1, as for SVMs."""
     field = source.fields[name]
     if np.dtype(field.dtype).kind != "i" or math.prod(field.shape) != 1 or field.class_names:
         return False
-    found = np.concatenate([*_sampled(source, name)], axis=None)
-    return bool((found == -1).any() and (np.abs(found) == 1).all())
+    labels = np.concatenate([*_sampled(source, name)], axis=None)
+    return bool((labels == -1).any() and (np.abs(labels) == 1).all())
 
 
-def _signs(name: str, where: str) -> _Change:
-    """What makes numbers of classes of -1 and 1."""
-
-    def change(found: NDArray[Any], start: int) -> NDArray[Any]:
-        found = found.reshape(len(found))
-        if not (np.abs(found) == 1).all():
-            row = int((np.abs(found) != 1).argmax())
+def _signs_to_classes(name: str, where: str) -> _Change:
+    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
+        labels = labels.reshape(len(labels))
+        if not (np.abs(labels) == 1).all():
+            row = int((np.abs(labels) != 1).argmax())
             raise DataError(
-                f"sample {start + row} has {name!r} = {found[row]}, where others have -1 or 1",
+                f"sample {start + row} has {name!r} = {labels[row]}, where others have -1 or 1",
                 file=where,
                 column=name,
-                remedy="number the classes from 0; if these are amounts, add "
+                remedy="number the classes from 0; for a continuous target, add "
                 f"{write_option('--read', name, 'number')}",
             )
-        return np.asarray((found + 1) // 2, np.int64)
+        return np.asarray((labels + 1) // 2, np.int64)
 
     return change
 
 
-def _one_hot(name: str, where: str) -> _Change:
-    """What makes numbers of classes of one-hot labels."""
-
-    def change(found: NDArray[Any], start: int) -> NDArray[Any]:
-        fitting = _fit(found)
+def _one_hot_to_classes(name: str, where: str) -> _Change:
+    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
+        fitting = _one_hot_rows(labels)
         if not fitting.all():
-            row = start + int(np.argmin(fitting.reshape(len(found), -1).all(axis=1)))
+            row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
             raise DataError(
                 f"sample {row} does not have exactly one class in {name!r}, as the others have",
                 file=where,
                 column=name,
-                remedy="several classes, or shares of them, are numbers: "
+                remedy="for multi-label or soft targets, add "
                 f"{write_option('--read', name, 'number')}",
             )
-        return np.asarray(found.argmax(axis=-1), np.int64)
+        return np.asarray(labels.argmax(axis=-1), np.int64)
 
     return change
 
 
-def _whole(name: str, where: str) -> _Change:
-    """What makes numbers of classes of real numbers."""
-
-    def change(found: NDArray[Any], start: int) -> NDArray[Any]:
-        whole = np.rint(found)
-        if not (whole == found).all():
-            row = int((whole != found).argmax())
+def _floats_to_classes(name: str, where: str) -> _Change:
+    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
+        whole = np.rint(labels)
+        if not (whole == labels).all():
+            row = int((whole != labels).argmax())
             raise DataError(
-                f"sample {start + row} has {name!r} = {found.reshape(-1)[row]}, which is not a "
+                f"sample {start + row} has {name!r} = {labels.reshape(-1)[row]}, which is not a "
                 "class",
                 file=where,
                 column=name,
-                remedy="number the classes from 0, or say "
+                remedy="number the classes from 0, or add "
                 f"{write_option('--read', name, 'number')}",
             )
         return np.asarray(whole, np.int64)
@@ -236,19 +225,17 @@ def _whole(name: str, where: str) -> _Change:
 
 
 def number_words(source: Source, where: str) -> Source:
-    """The source with the words of its label numbered in alphabetical order.
+    """Return the source with its string label replaced by class indices in alphabetical order.
 
-    Args:
-        source: Raw data, whose roles are known; anything but one label of one word for each sample
-            stays as it is.
+    A source is unchanged unless it has exactly one label with one string per sample.
 
     Raises:
-        DataError: A label is missing, or no text in UTF-8.
+        DataError: A label is empty or not valid UTF-8.
     """
     labels = [
         name
-        for name, one in source.labels.items()
-        if np.dtype(one.dtype).kind in "SUO" and not one.shape
+        for name, field in source.labels.items()
+        if np.dtype(field.dtype).kind in "SUO" and not field.shape
     ]
     if len(labels) != 1:
         return source
@@ -271,23 +258,23 @@ def number_words(source: Source, where: str) -> Source:
 
 
 def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:
-    """A note where a name says that there is none, or names differ only in case, spaces or a stop.
-
-    The latter are mostly one, mistyped.
+    """Return a note if a class name looks like a missing value or like a misspelled duplicate.
 
     Args:
-        names: Different ones.
-        kind: What they are, for people.
+        names: Distinct names.
+        kind: What the names are, for the note.
     """
     seen: dict[str, str] = {}
     for name in names:
         if name.lower() in MISSING:
             if kind != "classes":
                 return [f"{name!r} is one of them"]
-            return [f"{name!r} is a class; if it stands for no label, leave its samples out"]
+            return [f"{name!r} is a class; if it means a missing label, remove its samples"]
         key = re.sub(r"(?<!^)[\s_-]+", " ", normalize("NFKC", name.strip()).casefold()).strip(" .")
         if key in seen:
-            return [f"{seen[key]!r} and {name!r} are two {kind}; if they are one, write them alike"]
+            return [
+                f"{seen[key]!r} and {name!r} are two {kind}; if they are the same, fix the spelling"
+            ]
         seen[key] = name
     return []
 
@@ -297,20 +284,20 @@ def _all_words(source: Source, label: str, where: str) -> NDArray[Any]:
     for start in range(0, source.samples, _PIECE):
         stop = min(start + _PIECE, source.samples)
         for text in source.read_field(label, start, stop).tolist():
-            word = _plain(text)
+            word = _class_name(text)
             if not word:
                 raise DataError(
                     f"sample {len(words)} has {text!r} as its label {label!r}",
                     file=where,
                     column=label,
-                    remedy="give it a class, or leave the sample out",
+                    remedy="give it a class, or remove the sample",
                 )
             words.append(word)
     return np.array(words)
 
 
-def _plain(text: object) -> str:
-    """A name of a class, without spaces around it; empty if this is none."""
+def _class_name(text: object) -> str:
+    """Return a stripped, NFC-normalized class name, or "" if the value is not a string."""
     if isinstance(text, bytes):
         try:
             text = text.decode()

@@ -1,4 +1,4 @@
-"""Some of the samples of a source, or all in another order; columns in the order of a model."""
+"""Selects and reorders the samples and columns of a source."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.ragged import join_samples
 from mpidl.data.sources.source import Source
 
-READ_BYTES = 32 << 20  # of samples that are copied, at a time
-HELD_BYTES = 2 << 30  # of samples that are held to be read in another order
+READ_BYTES = 32 << 20  # bytes per read while reordering
+HELD_BYTES = 2 << 30  # largest source that is reordered in memory
 Numbers = NDArray[np.int64]
 
 
 def subset(source: Source, numbers: Numbers) -> Source:
-    """The samples `numbers` (ascending) of a source, read in long ranges."""
+    """Return the samples with the ascending indices `numbers`, read in long ranges."""
 
     def read(start: int, stop: int) -> Arrays:
         return _gather(source, numbers[start:stop])
@@ -38,16 +38,11 @@ def subset(source: Source, numbers: Numbers) -> Source:
 
 
 def reordered(source: Source, rows: Numbers) -> Source:
-    """All samples of a source in another order; in memory, where they are at most `HELD_BYTES`.
-
-    Args:
-        source: Raw data, whose samples may lie anywhere in its files.
-        rows: (n,), a permutation.
-    """
+    """Return the samples permuted by `rows`; cached in memory if they fit `HELD_BYTES`."""
     first = source.read(0, min(1, source.samples))
     size = sum(array.nbytes for array in first.values())
     if size * source.samples <= HELD_BYTES:
-        return replace(source, read=_Held(source, rows, size).read, column=None)
+        return replace(source, read=_ReorderedCache(source, rows, size).read, column=None)
 
     def read(start: int, stop: int) -> Arrays:
         wanted = rows[start:stop]
@@ -58,15 +53,14 @@ def reordered(source: Source, rows: Numbers) -> Source:
     return replace(source, read=read, column=None)
 
 
-class _Held:
-    """The samples of a source in another order, read when they are first wanted."""
+class _ReorderedCache:
+    """The permuted samples of a source, loaded at the first read."""
 
     def __init__(self, source: Source, rows: Numbers, size: int) -> None:
         self._source, self._rows, self._size = source, rows, max(1, size)
         self._arrays: Arrays = {}
 
     def read(self, start: int, stop: int) -> Arrays:
-        """Views of the samples [start, stop)."""
         if not self._arrays:
             self._load()
         return {name: array[start:stop] for name, array in self._arrays.items()}
@@ -84,10 +78,10 @@ class _Held:
 
 
 def _gather(source: Source, wanted: Numbers) -> Arrays:
-    """Some samples, whose numbers ascend."""
+    """Read the samples with the ascending indices `wanted`."""
     if not len(wanted):
         return source.read(0, 0)
-    # As many samples at a time as are wanted: no more memory, also where they lie far apart
+    # Read at most len(wanted) samples at a time, to bound the memory if they are far apart
     edges = np.arange(wanted[0], wanted[-1] + 1, len(wanted))
     cuts = np.searchsorted(wanted, edges[1:])
     if source.separate:
@@ -102,11 +96,7 @@ def _gather(source: Source, wanted: Numbers) -> Arrays:
 
 
 def order_columns(source: Source, wanted: Mapping[str, tuple[str, ...]]) -> Source:
-    """The source with these columns in this order, in each field that has all of them.
-
-    Args:
-        wanted: Field -> names of columns.
-    """
+    """Return the source with each field's columns in the order `wanted`, if it has them all."""
     fields = source.fields
     orders = {
         name: _order(fields[name].columns, columns)
@@ -123,7 +113,7 @@ def order_columns(source: Source, wanted: Mapping[str, tuple[str, ...]]) -> Sour
 
 
 def _order(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
-    """The places of columns; none where one is missing, or a name is there twice."""
+    """Return the positions of the wanted columns; [] if a name is missing or duplicated."""
     places = {name: column for column, name in enumerate(names)}
     clear = len(places) == len(names) and len(set(wanted)) == len(wanted)
     return [places[name] for name in wanted] if clear and places.keys() >= set(wanted) else []

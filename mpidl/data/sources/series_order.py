@@ -1,9 +1,7 @@
-"""Steps of series in their order: sorted by time, several series apart, gaps between runs.
+"""Sorts the steps of time series, separates the series and finds gaps in them.
 
-What orders steps and what tells series apart is said by the user or a trained model
-(`ReadingPlan.series`), or found: the columns that hold the time
-(`mpidl.data.sources.series_order`); and
-what each time is there once for: a file, or a value of one or two columns.
+The time columns and series identifiers come from `ReadingPlan.series` or are inferred. An inferred
+identifier is the file, or one or two columns, within which each time occurs once.
 """
 
 from __future__ import annotations
@@ -21,10 +19,10 @@ from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, nearest
 
-# Names of numbers that count time, in lower case
+# Lowercase names of numeric time columns
 CLOCKS = {"time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame"}
 DAY = 86400.0
-# Parts of the time -> seconds of 1, for those behind the day, and the range of their numbers
+# Length in seconds of the fixed-length date parts, and the valid range of each part
 _SECONDS = {"day": DAY, "hour": 3600.0, "minute": 60.0, "second": 1.0}
 _RANGES = {
     "year": (0, 9999),
@@ -41,24 +39,26 @@ _SHORT |= {"doy": "day", "hr": "hour"}
 
 
 def find_clock(source: Source) -> tuple[str, ...]:
-    """The columns that hold the time of steps, the longest part first; none if there is no time.
+    """Return the time columns, most significant first, or () if there are none.
 
-    They are a column of dates, with that of the hour where it has none; a year and the parts
-    behind it; or a number that is called as a clock is.
+    They are a date column (plus time-of-day columns if it has no time), a year with finer date
+    parts, or a numeric column with a name in `CLOCKS`.
     """
     columns = (source.plan or OPEN).columns
-    held = {name: read_column(source, name) for name, one in columns.items() if one.kind == "date"}
-    dates = {name: values for name, values in held.items() if values is not None}
+    date_columns = {
+        name: read_column(source, name) for name, column in columns.items() if column.kind == "date"
+    }
+    dates = {name: values for name, values in date_columns.items() if values is not None}
     for name, values in dates.items():
         if (len(dates) == 1 and _is_unique(values)) or is_steady(values):
             return (name,)
-    counted = [name for name, one in columns.items() if one.kind == "number"]
+    counted = [name for name, column in columns.items() if column.kind == "number"]
     if dates:
         first = next((name for name in dates if not _is_within_day(dates[name])), next(iter(dates)))
         if _is_within_day(dates[first]) or len(np.unique(dates[first] % DAY)) > 1:
             return (first,)
-        behind = [name for name in dates if name != first and _is_within_day(dates[name])][:1]
-        return (first, *(behind or _find_parts(source, counted, _WITHIN_DAY)))
+        time_of_day = [name for name in dates if name != first and _is_within_day(dates[name])][:1]
+        return (first, *(time_of_day or _find_parts(source, counted, _WITHIN_DAY)))
     names = counted or [*CLOCKS, "month", "minute", "second"]
     parts = _find_parts(source, names, [*_RANGES])
     if len(parts) > 1 and _part_of(parts[0]) == "year":
@@ -69,44 +69,39 @@ def find_clock(source: Source) -> tuple[str, ...]:
 
 
 def is_dated(source: Source, clock: Sequence[str]) -> bool:
-    """Whether times of several series can be compared."""
+    """Return whether the times are absolute dates, comparable between series."""
     return len(clock) > 1 or (source.plan or OPEN).column(clock[0]).kind == "date"
 
 
 def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[np.float64]:
-    """The time of each step, (n,): in seconds where several columns hold its parts.
-
-    Args:
-        source: The steps, one a sample.
-        clock: The columns.
-        where: The files, for messages.
+    """Return the time of each step; in seconds if it is combined from several columns.
 
     Raises:
-        DataError: One is not there, or lacks a value.
+        DataError: A column of `clock` is missing or has a missing value.
     """
-    held = {name: _read_checked(source, name, where) for name in clock}
-    if len(held) == 1:
-        return held[clock[0]]
+    columns = {name: _read_checked(source, name, where) for name in clock}
+    if len(columns) == 1:
+        return columns[clock[0]]
     kinds = {name: (source.plan or OPEN).column(name).kind for name in clock}
-    parts = {_part_of(name): values for name, values in held.items() if kinds[name] != "date"}
-    if None in parts:  # their meaning is unknown: the first one counts most
-        order = np.unique(np.stack([*held.values()], axis=1), axis=0, return_inverse=True)[1]
+    parts = {_part_of(name): values for name, values in columns.items() if kinds[name] != "date"}
+    if None in parts:  # unknown date parts: rank the rows lexicographically
+        order = np.unique(np.stack([*columns.values()], axis=1), axis=0, return_inverse=True)[1]
         return order.reshape(-1).astype(np.float64)
-    found = np.zeros(source.samples)
+    times = np.zeros(source.samples)
     for name in (name for name, kind in kinds.items() if kind == "date"):
-        found += held[name]
+        times += columns[name]
     if "year" in parts or "month" in parts:
         years, months = parts.get("year", np.array(1970.0)), parts.get("month", np.array(1.0))
         since = np.asarray((years - 1970) * 12 + months - 1, np.int64)
-        found += since.astype("datetime64[M]").astype("datetime64[s]").astype(np.int64)
+        times += since.astype("datetime64[M]").astype("datetime64[s]").astype(np.int64)
     for part, seconds in _SECONDS.items():
         if part in parts:
-            found += (parts[part] - (part == "day")) * seconds
-    return found
+            times += (parts[part] - (part == "day")) * seconds
+    return times
 
 
 def read_column(source: Source, name: str) -> NDArray[Any] | None:
-    """The numbers of a column, (n,); None: there is none."""
+    """Return the values of a column, or None if there is no such column."""
     if source.values is None:
         return None
     try:
@@ -116,48 +111,48 @@ def read_column(source: Source, name: str) -> NDArray[Any] | None:
 
 
 def is_steady(values: NDArray[Any]) -> bool:
-    """Whether numbers always rise, or always fall."""
+    """Return whether the values are strictly monotonic."""
     steps = np.diff(values)
     return bool((steps > 0).all() or (steps < 0).all())
 
 
 def missing_column(source: Source, name: str, where: str) -> DataError:
-    """The error for a column that is not there, by which series are read."""
-    alike = nearest(name, [*(source.plan or OPEN).columns])
+    """Return the error for a missing time or series column."""
+    hint = nearest(name, [*(source.plan or OPEN).columns])
     return DataError(
         f"has no column {name!r}, by which its series are read",
         file=where,
         column=name,
-        remedy=alike
-        if alike.startswith("did you mean")
-        else "add it, or say what else does it, as in --read OTHER=time",
+        remedy=hint
+        if hint.startswith("did you mean")
+        else "add the column, or choose another one, as in --read OTHER=time",
     )
 
 
 def _find_parts(source: Source, names: Iterable[str], wanted: Sequence[str]) -> tuple[str, ...]:
-    """The columns of numbers that hold these parts of the time, each once, the longest first."""
-    found: dict[str, str] = {}
+    """Return one valid column for each date part in `wanted` that has one, in that order."""
+    columns: dict[str, str] = {}
     for name in names:
         part = _part_of(name)
         if (
             part
             and part in wanted
-            and part not in found
+            and part not in columns
             and _is_part(read_column(source, name), part)
         ):
-            found[part] = name
-    return tuple(found[part] for part in wanted if part in found)
+            columns[part] = name
+    return tuple(columns[part] for part in wanted if part in columns)
 
 
 def _part_of(name: str) -> str | None:
-    """The part of the time that a column holds by its name; None: none."""
+    """Return the date part that a column name denotes, or None."""
     name = name.strip()
     short = _EXACT.get(name) or _SHORT.get(name.lower(), name.lower())
     return short if short in _RANGES else None
 
 
 def _is_part(values: NDArray[Any] | None, part: str) -> bool:
-    """Whether numbers can be such a part."""
+    """Return whether all values are integers in the range of this date part."""
     if values is None or values.ndim != 1 or not len(values):
         return False
     low, high = _RANGES[part]
@@ -169,23 +164,23 @@ def _is_unique(values: NDArray[Any]) -> bool:
 
 
 def _is_within_day(values: NDArray[Any]) -> bool:
-    """Whether times have no day."""
+    """Return whether all values are times of day, without a date."""
     return bool(((values >= 0) & (values < DAY)).all())
 
 
 def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
-    """The numbers of a column, none of them missing."""
-    found = read_column(source, name)
-    if found is None:
+    """Return a column as float64, after checking that no value is missing."""
+    values = read_column(source, name)
+    if values is None:
         raise missing_column(source, name, where)
-    times = found.astype(np.float64)
+    times = values.astype(np.float64)
     if not np.isfinite(times).all():
         row = int(np.argmin(np.isfinite(times)))
         raise DataError(
             f"sample {row} has no value in {name!r}, which orders the series",
             file=where,
             column=name,
-            remedy="fill it, leave the row out, or ignore the column: "
+            remedy="fill it in, remove the row, or ignore the column: "
             f"{write_option('--read', name, 'drop')}",
         )
     return times
@@ -193,19 +188,18 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
 
 Numbers = NDArray[np.int64]
 FILE = "file"
-USUAL = 0.95  # of the distances of steps: a gap is longer than `GAP` times all of these
+USUAL = 0.95  # a gap is an interval longer than `GAP` times this quantile of the intervals
 GAP = 3.0
 
 
 @dataclass(frozen=True)
 class Steps:
-    """The steps of series, one series behind the other.
+    """The order of the steps of all series, concatenated.
 
     Attributes:
-        rows: (n,), which row of the files each step is; None: they are in order.
-        stops: Where runs end, within which no step is missing; ascending, the last one is n.
-        times: (n,), of each step, where all are on one clock; None: they have none.
-        notes: For people.
+        rows: Source row of each step; None if the rows are already in order.
+        stops: End of each gap-free run, ascending; the last entry is the number of steps.
+        times: Absolute time of each step; None if there are no comparable times.
     """
 
     rows: Numbers | None
@@ -216,39 +210,37 @@ class Steps:
 
 
 def order_steps(source: Source, where: str) -> Steps:
-    """Sort the rows of a source, and tell its series apart.
-
-    Args:
-        source: The steps, one a sample, in the order of the files.
+    """Sort the rows of a source by series and time, and find the gaps.
 
     Raises:
-        DataError: A time is missing, or is there twice and nothing tells series apart.
+        DataError: A time is missing, or occurs twice within a series.
     """
     said = source.plan.series if source.plan and source.plan.series else SeriesPlan()
     clock = said.order or find_clock(source)
-    marks = _codes(source, said.by, where) if said.by else None
+    marks = _series_ids(source, said.by, where) if said.by else None
     if not clock:
         return _in_file_order(source, said, marks)
-    times, named = read_times(source, clock, where), _named(clock)
+    times, named = read_times(source, clock, where), _quote_names(clock)
     by, notes = said.by, []
     if marks is None and not is_steady(times):
-        by, marks = _tell_apart(source, clock, times, where)
+        by, marks = _infer_series(source, clock, times, where)
         if by:
             notes.append(
-                f"{named} is there for each {_named(by)}: these are series of their own "
-                f"({_say(by, 'series')} says so, {_say(clock, 'drop')} takes rows as they stand)"
+                f"{named} repeats for each {_quote_names(by)}: treating them as separate series "
+                f"({_read_options(by, 'series')} confirms this, "
+                f"{_read_options(clock, 'drop')} keeps the row order)"
             )
     groups = np.zeros(len(times), np.int64) if marks is None else marks
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
-    _refuse_doubles(clock, times, groups, rows, by, where)
+    _check_unique_times(clock, times, groups, rows, by, where)
     step, breaks = _gaps(times, groups)
     if sorted_now := bool((np.diff(rows) != 1).any()):
-        notes.append(f"steps are taken in the order of {named}, which is not that of the rows")
+        notes.append(f"steps are sorted by {named}, which differs from the row order")
     if len(breaks):
         notes.append(
             f"{len(breaks):,} gap(s) in {named}, beyond {GAP:g} times the usual step: no sample "
-            "reaches over them"
+            "spans a gap"
         )
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
@@ -258,7 +250,7 @@ def order_steps(source: Source, where: str) -> Steps:
 
 
 def _in_file_order(source: Source, said: SeriesPlan, marks: Numbers | None) -> Steps:
-    """Steps without a clock: they follow each other as they do in the files."""
+    """Return the steps of series without a time column, in file order."""
     total = np.array([source.samples])
     if marks is None:
         return Steps(None, total, None, said)
@@ -267,51 +259,53 @@ def _in_file_order(source: Source, said: SeriesPlan, marks: Numbers | None) -> S
     return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said)
 
 
-def _codes(source: Source, by: Sequence[str], where: str) -> Numbers:
-    """(n,) the number of the series of each row, in the order of their first rows."""
+def _series_ids(source: Source, by: Sequence[str], where: str) -> Numbers:
+    """Return each row's series index, with series numbered by first appearance."""
     codes = np.zeros(source.samples, np.int64)
     for name in by:
-        found = read_column(source, name)
-        if found is None:
+        values = read_column(source, name)
+        if values is None:
             raise missing_column(source, name, where)
-        own = np.unique(found, return_inverse=True)[1]
-        codes = np.unique(codes * (own.max(initial=0) + 1) + own, return_inverse=True)[1]
+        value_ids = np.unique(values, return_inverse=True)[1]
+        codes = np.unique(codes * (value_ids.max(initial=0) + 1) + value_ids, return_inverse=True)[
+            1
+        ]
     _, first, numbers = np.unique(codes, return_index=True, return_inverse=True)
     place = np.empty(len(first), np.int64)
     place[np.argsort(first, kind="stable")] = np.arange(len(first))
     return place[numbers]
 
 
-def _tell_apart(
+def _infer_series(
     source: Source, clock: Sequence[str], times: NDArray[np.float64], where: str
 ) -> tuple[tuple[str, ...], Numbers | None]:
-    """What tells series apart: the fewest within which each time is there once; none for one."""
+    """Return the fewest columns within which each time is unique, and the series indices."""
     if _restarts(source, times):
-        return (FILE,), _codes(source, (FILE,), where)
+        return (FILE,), _series_ids(source, (FILE,), where)
     if len(np.unique(times)) == len(times):
         return (), None
-    marks = list(_marks(source, clock))
+    marks = list(_candidate_columns(source, clock))
     instants = np.unique(times, return_inverse=True)[1]
     for count in (1, 2):
-        found: list[tuple[int, tuple[str, ...], Numbers]] = []  # by their number
+        options: list[tuple[int, tuple[str, ...], Numbers]] = []  # ranked by series count
         for names in combinations(marks, count):
-            codes = _codes(source, names, where)
+            codes = _series_ids(source, names, where)
             sure = names == (FILE,) or (count == 1 and not _is_number(source, names[0]))
             if _separates(codes, instants, sure=sure):
-                found.append((0 if names == (FILE,) else int(codes.max()), names, codes))
-        if found:
-            return min(found, key=lambda one: one[0])[1:]
-    return (), None  # refused, or sorted, by the caller
+                options.append((0 if names == (FILE,) else int(codes.max()), names, codes))
+        if options:
+            return min(options, key=lambda option: option[0])[1:]
+    return (), None  # the caller rejects the duplicate times
 
 
 def _separates(codes: Numbers, instants: Numbers, *, sure: bool) -> bool:
-    """Whether each time is there once in each series.
+    """Return whether each time occurs once within each series.
 
     Args:
-        codes: (n,), the series of each row.
-        instants: (n,), the number of its time.
-        sure: Whether the columns name something. Measured values may differ wherever a time is the
-            same, too, but are hardly there at half of the times.
+        codes: Series index of each row.
+        instants: Time index of each row.
+        sure: Whether the columns are categorical. A measured value can separate equal times by
+            chance, so otherwise the median series must cover half of all times.
     """
     series = int(codes.max(initial=0)) + 1
     if not 1 < series <= len(codes) // 2:
@@ -323,7 +317,7 @@ def _separates(codes: Numbers, instants: Numbers, *, sure: bool) -> bool:
 
 
 def _restarts(source: Source, times: NDArray[np.float64]) -> bool:
-    """Whether each of several files begins before the one in front of it ends."""
+    """Return whether time ascends within each file but restarts between some files."""
     files = read_column(source, FILE)
     if files is None or not files.any():
         return False
@@ -337,13 +331,13 @@ def _ascends_within(times: NDArray[np.float64], starts: Numbers) -> bool:
     return bool((steps > 0).all())
 
 
-def _marks(source: Source, clock: Sequence[str]) -> Iterator[str]:
-    """What may tell series apart: the files, and columns that are no label."""
+def _candidate_columns(source: Source, clock: Sequence[str]) -> Iterator[str]:
+    """Yield the possible series identifiers: the file and the non-label columns."""
     files = read_column(source, FILE)
     if files is not None and files.any():
         yield FILE
-    for name, one in (source.plan or OPEN).columns.items():
-        known = one.kind in ("word", "class", "id", "number") and one.role != "label"
+    for name, column in (source.plan or OPEN).columns.items():
+        known = column.kind in ("word", "class", "id", "number") and column.role != "label"
         if known and name not in clock and read_column(source, name) is not None:
             yield name
 
@@ -352,7 +346,7 @@ def _is_number(source: Source, name: str) -> bool:
     return (source.plan or OPEN).column(name).kind == "number"
 
 
-def _refuse_doubles(
+def _check_unique_times(
     clock: Sequence[str],
     times: NDArray[np.float64],
     groups: Numbers,
@@ -360,24 +354,24 @@ def _refuse_doubles(
     by: Sequence[str],
     where: str,
 ) -> None:
-    """Refuse a time that is there twice within a series."""
     same = (np.diff(times) == 0) & (np.diff(groups) == 0)
     if same.any():
         place = int(same.argmax())
-        one, other = sorted(rows[place : place + 2].tolist())
-        within = f" of one {_named(by)}" if by else ""
+        first, other = sorted(rows[place : place + 2].tolist())
+        within = f" of one {_quote_names(by)}" if by else ""
         raise DataError(
-            f"samples {one:,} and {other:,}{within} have the same {_named(clock)} ({same.sum():,} "
+            f"samples {first:,} and {other:,}{within} have the same {_quote_names(clock)} "
+            f"({same.sum():,} "
             "such pairs): these may be several series",
             file=where,
             column=clock[0],
-            remedy="name the column that tells them apart, as in --read station=series; or take "
-            f"rows in the order of the file: {_say(clock, 'drop')}",
+            remedy="name the column that identifies a series, as in --read station=series; or take "
+            f"rows in the order of the file: {_read_options(clock, 'drop')}",
         )
 
 
 def _gaps(times: NDArray[np.float64], groups: Numbers) -> tuple[float | None, Numbers]:
-    """The usual step, and where steps are missing."""
+    """Return the median interval, and the positions of the steps that follow a gap."""
     steps, inside = np.diff(times), np.diff(groups) == 0
     if not inside.any():
         return None, np.empty(0, np.int64)
@@ -386,11 +380,10 @@ def _gaps(times: NDArray[np.float64], groups: Numbers) -> tuple[float | None, Nu
     return float(np.median(steps[inside])), breaks
 
 
-def _named(by: Sequence[str]) -> str:
+def _quote_names(by: Sequence[str]) -> str:
     *first, last = map(repr, by)
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _say(names: Sequence[str], word: str) -> str:
-    """What a user types to say this of some columns."""
+def _read_options(names: Sequence[str], word: str) -> str:
     return " ".join(write_option("--read", name, word) for name in names)

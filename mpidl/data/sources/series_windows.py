@@ -1,4 +1,4 @@
-"""Samples of a time series: as many steps of the files as a model sees, one after the other."""
+"""Cuts time series into sliding-window samples for forecasting and sequence models."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
-WHOLE_BYTES = 64 << 20  # samples that overlap are written whole up to here
+WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
 
 
 @dataclass(frozen=True)
 class WindowedSeries:
-    """How samples lie in steps.
+    """Sliding windows over time steps.
 
     Attributes:
-        steps: A source whose samples are the steps, in their order.
-        firsts: (n,), the first step of each sample.
-        frames: Steps of a feature.
-        ahead: Labels are those of so many steps after the last one.
-        roles: Name of each field that samples have -> its role.
+        steps: A source whose samples are the ordered steps.
+        firsts: First step of each sample.
+        frames: Number of steps in a feature window.
+        ahead: Forecast horizon: labels come from this many steps after the window's last step.
+        roles: The role of each field of a sample.
     """
 
     steps: Source
@@ -51,11 +51,10 @@ class WindowedSeries:
 
     @property
     def span(self) -> int:
-        """Steps that a sample needs."""
+        """Return the number of steps that one sample covers."""
         return self.frames + self.ahead
 
     def read(self, start: int, stop: int) -> Arrays:
-        """The samples [start, stop)."""
         wanted = self.firsts[start : max(start, stop)]
         low = int(wanted.min()) if len(wanted) else 0
         arrays = self.steps.read(low, int(wanted.max()) + self.span if len(wanted) else low)
@@ -66,15 +65,14 @@ class WindowedSeries:
         }
 
     def _ahead(self, role: Role) -> int | None:
-        """For `cut_windows`."""
         return None if role == "feature" else self.ahead if role == "label" else 0
 
     def of(self, numbers: Numbers) -> WindowedSeries:
-        """The same of some samples."""
+        """Return the windows of the samples `numbers`."""
         return replace(self, firsts=self.firsts[numbers])
 
     def once(self) -> tuple[Source, StoredWindows]:
-        """The steps that samples need, each once; and how these lie in them, in their order."""
+        """Return the needed steps without duplicates, and the windows within them."""
         whole = self._windows(np.sort(self.firsts))
         ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
         numbers = np.concatenate([np.arange(low, high) for low, high in ranges])
@@ -87,11 +85,12 @@ class WindowedSeries:
 
 
 class WrittenSource(NamedTuple):
-    """What is written of a source.
+    """The form in which a source is stored.
 
     Attributes:
-        source: Its samples, or the steps in which they lie.
-        windows: How samples lie in steps; None: they are written whole.
+        source: The rows to write: the samples, or their time steps.
+        samples: The original source.
+        windows: The samples' positions if time steps are written, otherwise None.
     """
 
     source: Source
@@ -100,7 +99,7 @@ class WrittenSource(NamedTuple):
 
     @staticmethod
     def of(source: Source) -> WrittenSource:
-        """The samples; or the steps, where samples repeat many of them."""
+        """Choose to store time steps if the samples are large and overlap heavily."""
         if source.cut is None or source.samples < 2:
             return WrittenSource(source, source)
         size = sum(array.nbytes for array in source.read(0, 1).values()) * source.samples
@@ -111,7 +110,7 @@ class WrittenSource(NamedTuple):
         return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), source, windows)
 
     def complete(self, manifest: Manifest) -> Manifest:
-        """The manifest of what was written as that of the samples."""
+        """Convert the manifest of the written rows into the manifest of the samples."""
         if self.windows is None:
             return manifest
         fields = {
@@ -127,12 +126,12 @@ class WrittenSource(NamedTuple):
 
 
 class Windows(NamedTuple):
-    """How a series is cut into samples.
+    """Sliding-window settings.
 
     Attributes:
-        frames: Steps of a sample: rows of a table, or what else files hold one after the other.
-        ahead: Labels are those of so many steps after the last one of a sample.
-        stride: Steps from one sample to the next; 0: 1, without labels as many as a sample has.
+        frames: Number of steps per sample.
+        ahead: Forecast horizon: labels come from this many steps after the window's last step.
+        stride: Steps between consecutive samples. 0 means 1, or `frames` for unlabeled data.
     """
 
     frames: int
@@ -140,7 +139,6 @@ class Windows(NamedTuple):
     stride: int = 0
 
     def check(self) -> None:
-        """Refuse impossible numbers."""
         for name, number, least in (
             ("frames", self.frames, 1),
             ("ahead", self.ahead, 0),
@@ -148,14 +146,20 @@ class Windows(NamedTuple):
         ):
             if number < least:
                 raise ConfigError(
-                    f"is {number}", option=f"--{name}", remedy=f"give at least {least}"
+                    f"must be at least {least}, but is {number}",
+                    option=f"--{name}",
+                    remedy=f"give at least {least}",
                 )
 
     @staticmethod
     def known(references: Iterable[Reference]) -> Windows | None:
-        """As the training data were cut, by what a model keeps of them; None: they were not."""
-        found = next((one for one in references if "frames" in one), None)
-        return None if found is None else Windows(int(found["frames"]), int(found.get("ahead", 0)))
+        """Return the settings recorded in a trained model's field references, or None."""
+        settings = next((reference for reference in references if "frames" in reference), None)
+        return (
+            None
+            if settings is None
+            else Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
+        )
 
 
 def cut_series(
@@ -166,25 +170,25 @@ def cut_series(
     labels: Sequence[str] | None = None,
     targets: bool = True,
 ) -> Source:
-    """The source with samples of several steps, none of which reaches into another series.
+    """Return a source of sliding windows, none of which spans two series or a gap.
 
-    Features get an axis of time in front, (frames, ...). Anything else is that of the last step,
-    labels that of `ahead` steps later.
+    Features get a leading time axis of length `frames`. Labels come from `ahead` steps after the
+    window's last step, and other fields from the last step.
 
     Args:
-        source: The steps, one a sample, in the order of the files.
-        labels: Columns of a table that are the label: from one step ahead on, the past of real
-            numbers is among the features; None: it is there already.
-        targets: Whether labels are needed; without them the samples go on to the end, and come in
-            the order of the files.
+        source: One sample per time step, in file order.
+        labels: The label columns of a table. With `ahead` >= 1, past values of continuous labels
+            are added to the features. None adds nothing.
+        targets: Whether labels are needed. If not, windows run to the end of each series and are
+            returned in file order.
 
     Raises:
-        DataError: All series are too short, or `order_steps` raises it.
+        DataError: All series are too short, or their times are missing or duplicated.
     """
     windows.check()
     if labels is not None and windows.ahead:
         source = _with_past(source, labels)
-    roles = {name: one.role for name, one in source.fields.items()}
+    roles = {name: field.role for name, field in source.fields.items()}
     labeled = targets and "label" in roles.values()
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
@@ -197,31 +201,23 @@ def cut_series(
         firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
     line = source if steps.rows is None else reordered(source, steps.rows)
-    return _described(
-        source,
-        WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept),
-        rows,
-        steps,
-    )
+    cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
+    return _described(source, cut, rows, steps)
 
 
 def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps) -> Source:
-    """The samples of a cut.
-
-    Args:
-        source: The steps, one a sample, in the order of the files.
-        rows: (n,), of the files, where the last step is that the model sees.
-    """
+    """Return the source of the windows `cut`; `rows` has the source row of each last step."""
     clock = np.arange(float(source.samples)) if steps.times is None else steps.times
     # how features were cut, for `Windows.known`
-    told: Reference = {"frames": float(cut.frames)}
+    settings: Reference = {"frames": float(cut.frames)}
     if "label" in cut.roles.values():
-        told = {**told, "ahead": float(cut.ahead)}
+        settings = {**settings, "ahead": float(cut.ahead)}
     known: dict[str, FieldMetadata] = {
-        name: {"reference": {**source.metadata.get(name, {}).get("reference", {}), **told}}
+        name: {"reference": {**source.metadata.get(name, {}).get("reference", {}), **settings}}
         for name, role in cut.roles.items()
         if role == "feature"
     }
+    values = source.values
     plan = None if source.plan is None else msgspec.structs.replace(source.plan, series=steps.plan)
     return source.with_metadata(
         known,
@@ -229,7 +225,7 @@ def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps)
         read=cut.read,
         cut=cut,
         column=None,
-        values=None if source.values is None else _at(source.values, rows),
+        values=None if values is None else lambda name: values(name)[rows],
         numbers=rows,
         spans=np.stack([clock[cut.firsts], clock[cut.firsts + cut.span - 1]], axis=1),
         notes=(*source.notes, *steps.notes),
@@ -237,13 +233,10 @@ def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps)
     )
 
 
-def _at(values: Callable[[str], NDArray[Any]], rows: Numbers) -> Callable[[str], NDArray[Any]]:
-    """The columns of a source at some of its rows."""
-    return lambda name: values(name)[rows]
 
 
 def _first_steps(stops: Numbers, span: int, stride: int, where: str) -> Numbers:
-    """The first step of each sample, which needs `span` steps of one run."""
+    """Return the first step of each window of `span` steps that fits into one run."""
     starts = np.concatenate([[0], stops[:-1]])
     longest = int((stops - starts).max())
     if longest < span:
@@ -263,19 +256,21 @@ def _first_steps(stops: Numbers, span: int, stride: int, where: str) -> Numbers:
 
 
 def _with_past(source: Source, labels: Sequence[str]) -> Source:
-    """The source with labels of real numbers among the columns of its features.
+    """Return the source with its continuous labels appended to the feature columns.
 
-    Only where these have names, by which a trained model finds them in a new table.
+    This needs named columns, by which a trained model finds them in a new table.
     """
-    held, own = source.labels.values(), source.fields.get("features")
-    if all(np.dtype(one.dtype).kind != "f" for one in held):
+    label_fields, feature_field = source.labels.values(), source.fields.get("features")
+    if all(np.dtype(field.dtype).kind != "f" for field in label_fields):
         return source
-    named = own.columns if own else source.plan is not None and source.plan.columns
-    if not named or sum(math.prod(one.shape) for one in held) != len(labels):
+    named = (
+        feature_field.columns if feature_field else source.plan is not None and source.plan.columns
+    )
+    if not named or sum(math.prod(field.shape) for field in label_fields) != len(labels):
         note = MessageText(
-            "the past of the label is no feature, as that of ",
+            "the past of the label is no feature: past values are only added for ",
             Option("--label"),
-            " in tables with a header is: where a forecast needs it, add a copy under another name",
+            " in tables with a header; if the forecast needs them, add a copy of the label",
         )
         return replace(source, notes=(*source.notes, note))
 
@@ -285,7 +280,7 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
         features = [arrays["features"], past] if "features" in arrays else [past]
         return {**arrays, "features": np.concatenate(features, axis=1)}
 
-    columns = (*(own.columns if own else ()), *labels)
+    columns = (*(feature_field.columns if feature_field else ()), *labels)
     return source.with_metadata(
         {"features": {"columns": columns, "role": "feature"}}, read=read, column=None
     )

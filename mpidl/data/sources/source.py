@@ -1,4 +1,4 @@
-"""What a format gives: a `Source` of samples; and the base class of the importers."""
+"""Defines `Source`, which every format returns, and `Importer`, the base class of formats."""
 
 from __future__ import annotations
 
@@ -114,37 +114,37 @@ def _warn(old: str) -> None:
 T = TypeVar("T")
 SHOWN_FILES = 4
 LABEL_NAMES = {"label", "labels", "y", "target", "targets", "class", "classes"}
-# What programs write where a value is missing, in lower case
+# Lowercase spellings of a missing value
 MISSING = {"", "-", "?", "na", "n/a", "nan", "-nan", "null", "none", "<na>", "#n/a", "#na"}
 MALFORMED = (
     ValueError,
     OSError,
     EOFError,
     KeyError,
-    MemoryError,  # of sizes that a file claims
+    MemoryError,  # from forged sizes
     OverflowError,
     struct.error,
     zipfile.BadZipFile,
-    RuntimeError,  # of encrypted zip archives
+    RuntimeError,  # from encrypted zip archives
     zlib.error,
-    SyntaxError,  # of headers of .npy files, which are literals of Python
+    SyntaxError,  # from .npy headers, which are Python literals
     tokenize.TokenError,
 )
 
 
 @dataclass(frozen=True)
 class Roles:
-    """The fields, or columns of a table, that the user names.
+    """What the user or a trained model specifies about the fields or columns to read.
 
     Attributes:
-        features: Where there are any, nothing else is a feature.
-        labels: Where there are none, usual names count (`LABEL_NAMES`).
-        missing: Missing values of features become NaN, and are not refused.
-        known: What a model was trained on, and what its numbers refer to: the features of a table
-            that has all of these, where the user names none.
-        plan: What the user, or a trained model, says of columns, arrays and series.
-        apart: Labels are given apart: no column is one.
-        few: Some of the samples are enough, if there are many: about so many; 0: all are needed.
+        features: Feature names. If there are any, nothing else is a feature.
+        labels: Label names. If there are none, `LABEL_NAMES` are recognized.
+        missing: Read missing feature values as NaN instead of rejecting them.
+        known: A trained model's input columns or fields, with their `Field.reference`. They are the
+            default features of a table that has all of them.
+        plan: The reading plan from the user or a trained model.
+        apart: Whether the labels are supplied separately, so that no column is a label.
+        few: Approximate number of samples that suffices; 0 if all are needed.
         training: Shapes and label kind of the training data, if a model is to read the samples.
     """
 
@@ -159,13 +159,13 @@ class Roles:
 
     @property
     def label(self) -> str | None:
-        """The first label, for formats that have one."""
+        """Return the first label name, or None."""
         return self.labels[0] if self.labels else None
 
     def left_out(self) -> list[str]:
-        """Columns that a trained model has learned from, and a user drops: their mean is taken."""
-        known = {name for one in self.known for name in (one, one.partition("=")[0])}
-        dropped = [name for name, one in self.plan.columns.items() if one.kind == "drop"]
+        """Return the model's input columns that the user drops; their mean is imputed."""
+        known = {name for entry in self.known for name in (entry, entry.partition("=")[0])}
+        dropped = [name for name, entry in self.plan.columns.items() if entry.kind == "drop"]
         return [name for name in dropped if self.missing and name in known]
 
 
@@ -178,27 +178,27 @@ class Source:
     """Raw data with random access to its samples.
 
     Attributes:
-        read: (start, stop) -> an array (stop - start, *shape) for each field.
-        metadata: Name of a field -> what is known of it besides its samples, see `fields`.
-        column: (field, start, stop) -> what `read` gives for this field, where the others can be
-            left in the files.
-        bounds: Where only rank r can read the samples from bounds[r] to bounds[r + 1], and each can
-            read the first one; none: each rank reads any.
-        candidates: Fields or columns that could be the label, where it is not known.
-        notes: What was assumed in reading, for people.
-        missing: Features may hold NaN and their `Field.fill`, which stand for their means.
-        numbers: The numbers of these samples in the files, where they are a part of them.
-        total: Samples in the files, of which these are some that are evenly spaced; None: all.
-        keys: Names of the samples in the files by their numbers, where the format has them.
-        plan: How the files are read, with nothing left open; None: the format has no plan.
-        parts: Names of the data sets in the files, where they have several.
-        values: Name of a column or coordinate, also of one that is no field -> a number for each
-            sample (n,): dates in seconds since 1970, words and ids as codes; "file": which file.
-        spans: (n, 2), when each sample of a series begins and ends, labels included, in seconds or
-            steps; None: these are no series.
-        cut: How samples lie in the steps of series; None: these are no series.
-        sizes: Name of each ragged field, which `read` returns as `Ragged` -> the `Ragged.sizes` of
-            all samples.
+        samples: Number of samples.
+        read: Function (start, stop) that returns an array (stop - start, *shape) for each field.
+        metadata: What is known about each field besides its values.
+        column: Optional function (field, start, stop) that reads one field without the others.
+        bounds: If set, only rank r can read the samples [bounds[r], bounds[r + 1]), except that
+            every rank can read sample 0.
+        candidates: Fields or columns that could be the label, if it is unknown.
+        notes: Assumptions made while reading, for the user.
+        missing: Whether features may contain NaN and `Field.fill`, to be imputed by the mean.
+        numbers: Index in the files of each sample, if the source is a subset.
+        total: Number of samples in the files, if the source is an evenly spaced subsample.
+        keys: Name of each sample in the files, if the format has names.
+        plan: The complete reading plan; None if the format has none.
+        parts: Names of the splits in the files, if there are several.
+        values: Function that returns one number per sample for a column or coordinate, which need
+            not be a field. Dates are seconds since 1970, strings are codes, and the name "file"
+            gives the file index.
+        spans: Start and end time (n, 2) of each window, labels included, in seconds or steps; None
+            unless the samples are windows of a time series.
+        cut: The windows and their time steps; None unless the samples are windows.
+        sizes: The `Ragged.sizes` of all samples for each ragged field.
         separate: Whether samples are read one at a time, so that long ranges have no advantage.
     """
 
@@ -223,7 +223,7 @@ class Source:
 
     @cached_property
     def fields(self) -> dict[str, Field]:
-        """The fields by the first sample and `metadata`; classes and statistics are not counted."""
+        """Return the fields from the first sample and `metadata`, without counts or statistics."""
         first = self.read(0, min(1, self.samples))
         fields = {
             name: describe_field(array, self.role(name, array), self.metadata.get(name, {}))
@@ -235,8 +235,10 @@ class Source:
 
     @property
     def label(self) -> str | None:
-        """The first field that is known to be a label, not only by its name."""
-        known = (name for name, one in self.metadata.items() if one.get("role") == "label")
+        """Return the first field that is declared a label, not just named like one."""
+        known = (
+            name for name, metadata in self.metadata.items() if metadata.get("role") == "label"
+        )
         return next(known, None)
 
     @property
@@ -251,36 +253,36 @@ class Source:
 
     @property
     def class_names(self) -> tuple[str, ...] | None:
-        """Names of the classes of the label, where it has some."""
-        return next((one.class_names for one in self.labels.values() if one.class_names), None)
+        """Return the class names of the label, if it has any."""
+        return next(
+            (label.class_names for label in self.labels.values() if label.class_names), None
+        )
 
     def with_metadata(self, more: Mapping[str, FieldMetadata], **changes: Any) -> Source:
-        """The source with more that is known of its fields.
+        """Return a copy with more field metadata.
 
         Args:
-            more: What counts instead of `metadata`, and behind it: labels keep this order.
-            changes: Other attributes.
+            more: Overrides for `metadata`. These fields move to its end, which orders the labels.
+            changes: New values of other attributes.
         """
-        known = {name: one for name, one in self.metadata.items() if name not in more}
-        for name, one in more.items():
-            known[name] = {**self.metadata.get(name, FieldMetadata()), **one}
+        known = {name: metadata for name, metadata in self.metadata.items() if name not in more}
+        for name, metadata in more.items():
+            known[name] = {**self.metadata.get(name, FieldMetadata()), **metadata}
         return replace(self, metadata=known, **changes)
 
     def read_field(self, name: str, start: int, stop: int) -> NDArray[Any]:
-        """One field of the samples [start, stop)."""
+        """Return one field of the samples [start, stop)."""
         if self.column is None:
             return self.read(start, stop)[name]
         return self.column(name, start, stop)
 
     def with_arrays(self, change: Callable[[str, NDArray[Any], int], NDArray[Any]]) -> Source:
-        """The source with changed arrays.
-
-        Args:
-            change: (field, its array, number of the first sample) -> what is read instead.
-        """
+        """Return a source that applies `change(field, array, first_index)` to each array read."""
 
         def read(start: int, stop: int) -> Arrays:
-            return {name: change(name, one, start) for name, one in self.read(start, stop).items()}
+            return {
+                name: change(name, array, start) for name, array in self.read(start, stop).items()
+            }
 
         def column(name: str, start: int, stop: int) -> NDArray[Any]:
             return change(name, self.read_field(name, start, stop), start)
@@ -295,20 +297,20 @@ class Source:
         return known.get("role") or infer_role(name, array, self.label)
 
     def number(self, index: int) -> int:
-        """The number in the files of the sample `index`."""
+        """Return the index in the files of sample `index`."""
         return index if self.numbers is None else int(self.numbers[index])
 
 
 class Importer(ABC):
-    """Base class of the formats of raw data. A subclass declares what it accepts.
+    """Base class of raw data formats. A subclass declares the files that it accepts.
 
     Attributes:
-        INPUT: What the user gives, for help and documentation.
-        SUFFIXES: Ends of file names that mean this format.
-        SEVERAL_FILES: Whether it takes more than one path.
-        COLLECTIVE: Whether `open` takes the ranks too, as its last argument, which read together.
-        HEEDS_ROLES: Whether `open` gives the named roles itself, as for columns of a table.
-        Options: What it can be told; each option becomes one of the command line.
+        INPUT: Description of the input, for help and documentation.
+        SUFFIXES: File name suffixes of this format.
+        SEVERAL_FILES: Whether the importer accepts more than one path.
+        COLLECTIVE: Whether `open` is collective and takes the context as its last argument.
+        HEEDS_ROLES: Whether `open` assigns the requested roles itself, as table importers do.
+        Options: The format's options; each becomes a command-line option.
     """
 
     INPUT: ClassVar[str]
@@ -320,13 +322,13 @@ class Importer(ABC):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """Whether `path` looks like this format."""
+        """Return whether `path` looks like this format."""
         return path.is_file() and path.name.lower().endswith(cls.SUFFIXES)
 
     @classmethod
     @abstractmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: Any) -> Source:
-        """The samples in files of this format.
+        """Return a source over files of this format.
 
         Args:
             paths: The files; exactly one unless `SEVERAL_FILES`.
@@ -339,14 +341,7 @@ class Importer(ABC):
 
 
 def source_from_arrays(arrays: Arrays, where: str) -> Source:
-    """A source over arrays, or HDF5 datasets, of equal length.
-
-    Args:
-        arrays: Field -> (n, *shape).
-
-    Raises:
-        DataError: The lengths differ.
-    """
+    """Return a source over arrays or HDF5 datasets; raise a `DataError` if their lengths differ."""
     samples = equal_lengths({name: array.shape for name, array in arrays.items()}, where)
     return Source(
         samples,
@@ -355,26 +350,22 @@ def source_from_arrays(arrays: Arrays, where: str) -> Source:
 
 
 def concatenated(parts: Sequence[Source]) -> Source:
-    """The samples of sources of the same fields, one behind the other.
-
-    Args:
-        parts: At least one.
-    """
+    """Concatenate one or more sources that have the same fields."""
     stops = list(accumulate(part.samples for part in parts))
 
     def pieces(start: int, stop: int) -> list[tuple[Source, int, int]]:
-        """The parts that hold these samples, and where they begin and end there; at least one."""
-        found = []
+        """Return (part, start, stop) for each part that the range overlaps; at least one."""
+        overlaps = []
         for part, end in zip(parts, stops, strict=True):
             first = end - part.samples
             low, high = max(start, first), min(stop, end)
             if low < high:
-                found.append((part, low - first, high - first))
-        return found or [(parts[0], 0, 0)]
+                overlaps.append((part, low - first, high - first))
+        return overlaps or [(parts[0], 0, 0)]
 
     def read(start: int, stop: int) -> Arrays:
-        held = [part.read(low, high) for part, low, high in pieces(start, stop)]
-        return {name: np.concatenate([piece[name] for piece in held]) for name in held[0]}
+        blocks = [part.read(low, high) for part, low, high in pieces(start, stop)]
+        return {name: np.concatenate([piece[name] for piece in blocks]) for name in blocks[0]}
 
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
         return np.concatenate(
@@ -390,7 +381,7 @@ def concatenated(parts: Sequence[Source]) -> Source:
 
 
 def read_values(part: Source, name: str) -> NDArray[Any]:
-    """What `Source.values` gives, or the field of that name if it has one number for a sample.
+    """Return `Source.values` for a column, or else the scalar or string field of that name.
 
     Raises:
         KeyError: There is no such column.
@@ -410,16 +401,15 @@ def source_from_files(
     remedy: str,
     join: Callable[[Arrays, str], Source] = source_from_arrays,
 ) -> Source:
-    """A source over files of one array each: the features, the labels, then other fields.
+    """Return a source over files of one array each: features, labels, then other fields.
 
     Args:
-        paths: The files in this order.
-        load: Reads one.
-        remedy: For a file that cannot be read.
-        join: (arrays, files for messages) -> the source.
+        load: Reads one file.
+        remedy: Remedy to report for an unreadable file.
+        join: Builds the source from the arrays and a description of the files.
 
     Raises:
-        DataError: A file cannot be read, or the lengths differ.
+        DataError: A file is unreadable, or the lengths differ.
     """
     names = ["image", "label", *(f"field{index}" for index in range(2, len(paths)))]
     arrays: Arrays = {}
@@ -434,23 +424,23 @@ def source_from_files(
 
 
 def is_missing(cell: str) -> bool:
-    """Whether a cell of a table says that its value is missing."""
+    """Return whether a table cell spells a missing value."""
     return cell.strip().lower() in MISSING
 
 
 def unusable(error: Exception, path: Path, remedy: str) -> DataError:
-    """The error for a file that could not be read as what it should be."""
+    """Return the error for a file that could not be parsed in its format."""
     return unreadable(errno_of(error), str(path)) or DataError(
         f"cannot be read: {error}", file=path, remedy=remedy
     )
 
 
 def infer_role(name: str, array: NDArray[Any], label: str | None) -> Role:
-    """The role of a field: the label by its name, a feature by its shape or dtype.
+    """Guess a field's role: a label from its name, a feature from its shape or dtype.
 
     Args:
-        array: Some samples of it, (n, *shape).
-        label: The name of the label field, where it is known; else usual names count.
+        array: Some samples of the field.
+        label: Name of the label field; None to recognize `LABEL_NAMES`.
     """
     if name == label or (label is None and name.lower() in LABEL_NAMES):
         return "label"
@@ -458,13 +448,10 @@ def infer_role(name: str, array: NDArray[Any], label: str | None) -> Role:
 
 
 def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
-    """Number of samples of arrays that all have them along their first dimension.
-
-    Args:
-        shapes: By the names of the arrays.
+    """Return the common first dimension of the named shapes.
 
     Raises:
-        DataError: There is no array, one is a single number, or the lengths differ.
+        DataError: There are no arrays, an array is a scalar, or the lengths differ.
     """
     if not shapes:
         raise DataError("holds no arrays", file=where, remedy="name a file with arrays")
@@ -474,14 +461,14 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
                 f"{name!r} is a single number, not an array of samples",
                 file=where,
                 column=name,
-                remedy="leave it out, or give it a dimension of the samples",
+                remedy="drop it, or give it a sample axis",
             )
     counts = {name: shape[0] for name, shape in shapes.items()}
     if len(set(counts.values())) != 1:
         raise DataError(
             f"the arrays have different numbers of samples: {counts}",
             file=where,
-            remedy="make them equal, or leave out what has no samples: --read NAME=drop",
+            remedy="make them equal, or drop the arrays that are not per sample: --read NAME=drop",
         )
     return next(iter(counts.values()))
 
@@ -505,11 +492,7 @@ def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
 
 @contextmanager
 def together(context: Context | None, activity: str) -> Iterator[None]:
-    """A block whose error is raised on all ranks; without a context on this one. Collective.
-
-    Args:
-        activity: What the block does, for the message of an error: "opening a.csv".
-    """
+    """Return `context.fail_together(activity)`, or a no-op block without a context. Collective."""
     if context is None:
         yield
     else:
