@@ -17,6 +17,7 @@ from mpidl.errors import PlatformError
 # Package -> the optional dependency of pyproject.toml that installs it
 EXTRAS = {
     "PIL": "images",
+    "cftime": "netcdf",
     "cryptography": "security",
     "dp_accounting": "privacy",
     "fsspec": "remote",

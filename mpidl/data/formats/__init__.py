@@ -1,4 +1,4 @@
-"""Formats of raw data, one file each, and `open_source`, which reads any of them."""
+"""The importers of raw data formats, and `open_source`, which selects and runs one."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
-# Arguments of `open_source` that are no options of a format, and say nothing of rows
+# Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
     "training",
@@ -70,26 +70,23 @@ def open_source(
     plan: ReadingPlan = OPEN,
     **options: Any,
 ) -> Source:
-    """The source for raw files or a folder. Collective if a context is given.
+    """Open raw files or a folder as a `Source`. Collective if `context` is given.
 
     Args:
-        paths: The files or the folder, as given on the command line.
-        label: Names of label fields, or columns of a table, where the user gives some.
-        features: Names of features, where the user gives some; other fields are none.
-        known: Columns, or fields, that a model was trained on, and what their numbers refer to: it
-            needs no others of a table, and images are made as those were.
-        format: A name in `IMPORTERS`; None: the one that accepts the first path.
-        channels: Where images have theirs; "first" turns (c, h, w) into (h, w, c).
-        missing: Missing values of features stand for their means, and are not refused.
-        plan: What the user, or a trained model, says of columns, arrays and series.
-        options: Options of the format, see its `Options`; `real_labels`: see `plan.labels`; `few`:
-            see `Roles.few`; `training`: see `Roles.training`; and `context`: the ranks that read a
-            table together, without which this one reads it alone.
+        label: Names of the label fields or columns; inferred by default.
+        features: Names of the features; inferred by default.
+        known: A trained model's input columns or fields, with their `Field.reference`. Other table
+            columns are not needed, and images are preprocessed as in training.
+        format: A name in `IMPORTERS`; None detects it from the first path.
+        channels: Position of the channels in images; "first" transposes (c, h, w) to (h, w, c).
+        missing: Allow missing feature values, to be imputed by the mean.
+        plan: The reading plan from the user or a trained model.
+        options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`
+            and `training` (see `Roles`), and `context` (the ranks that read together).
 
     Raises:
-        DataError: A file is not in that format, has no such label, or holds images that seem to
-            have their channels first; the message names it.
-        ConfigError: There is no such format, or an option has an impossible value.
+        DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
+        ConfigError: The format is unknown, or an option is invalid.
     """
     if options.pop("real_labels", False):
         plan = plan.with_words(ReadingPlan(labels="number"))
@@ -100,8 +97,8 @@ def open_source(
         current_operation().admit_data(*filter(Path.exists, paths))
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
-        if not importer.HEEDS_ROLES:  # of tables the plan of their columns says so
-            labels += tuple(name for name in _said(plan, "label") if name not in labels)
+        if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
+            labels += tuple(name for name in _user_roles(plan, "label") if name not in labels)
         roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
         _check_roles(roles, where)
         source = None
@@ -118,7 +115,7 @@ def open_source(
         notes = *source.notes, *doubtful_words(source.class_names or ())
         source = replace(source, notes=notes, missing=missing)
         source = channels_last(source, channels, where, plan, training)
-        return source if known else _check_words(source, plan, where)
+        return source if known else _check_plan_applies(source, plan, where)
 
 
 def open_tables(
@@ -131,46 +128,44 @@ def open_tables(
     plan: ReadingPlan = OPEN,
     **options: Any,
 ) -> list[TableFile]:
-    """The rows of each file as `open_source` finds them, with all columns; read by this rank alone.
-
-    For the arguments see there.
+    """Open each file as a table with all its columns, on this rank only; see `open_source`.
 
     Raises:
-        DataError: A file holds no table, or cannot be read.
+        DataError: A file is unreadable or not a table.
     """
     importers = choose_importers(paths, format=format, **options)
     roles = Roles(tuple(features), tuple(label), known=known, plan=plan)
     return [
-        importer.table([path], roles, own, None)
-        for path, (importer, own) in zip(paths, importers, strict=True)
+        importer.table([path], roles, settings, None)
+        for path, (importer, settings) in zip(paths, importers, strict=True)
     ]
 
 
 def choose_importers(
     paths: Sequence[Path], *, format: str | None = None, **options: Any
 ) -> list[tuple[type[TableImporter], Section]]:
-    """The importer of each file of a table, and its options; for the arguments see `open_source`.
+    """Return the table importer and its options for each file; see `open_source`.
 
     Raises:
         DataError: A file holds no table.
     """
     given = {key: value for key, value in options.items() if key not in _OF_SAMPLES}
-    first, own = _choose_importer(paths, format, given)
+    first, settings = _choose_importer(paths, format, given)
     if not issubclass(first, TableImporter):
         raise DataError(
-            "holds no table, whose rows could be written again",
+            "holds no table, so predictions cannot be joined to its rows",
             file=paths[0],
             option="--join",
-            remedy="leave out --join: predictions have the numbers of their samples",
+            remedy="remove --join: predictions are identified by their sample index",
         )
-    several = _several_formats(paths, first, own) if not format else []
-    return several or [(first, own)] * len(paths)
+    several = _several_formats(paths, first, settings) if not format else []
+    return several or [(first, settings)] * len(paths)
 
 
 def _choose_importer(
     paths: Sequence[Path], format: str | None, options: dict[str, Any]
 ) -> tuple[type[Importer], Section]:
-    """The importer of some files, and its options; for the arguments see `open_source`."""
+    """Return the importer of the files and its parsed options."""
     for path in paths:
         if not path.exists():
             remedy = meant(path) or "check the path"
@@ -192,62 +187,61 @@ def _choose_importer(
 def _several_formats(
     paths: Sequence[Path], first: type[Importer], given: Section
 ) -> list[tuple[type[TableImporter], Section]]:
-    """The importer of each file and its options, where they hold tables of several formats."""
-    found = []
+    """Return each file's importer and options if the files are tables of mixed formats."""
+    importers = []
     for path in paths if issubclass(first, TableImporter) else ():
         importer = IMPORTERS[detect_format(path)]
         if not issubclass(importer, TableImporter):
             return []
-        found.append((importer, given if importer is first else importer.Options()))
-    return found if len({importer for importer, _ in found}) > 1 else []
+        importers.append((importer, given if importer is first else importer.Options()))
+    return importers if len({importer for importer, _ in importers}) > 1 else []
 
 
-def _check_words(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Refuse axes that no array has; note words for arrays that are none here."""
-    found = source.plan or OPEN
-    counts = {len(one.axes) for one in found.arrays.values()}
+def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
+    """Reject --axes that fit no array, and add a note for options on unknown arrays."""
+    plan = source.plan or OPEN
+    counts = {len(array.axes) for array in plan.arrays.values()}
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
     if said.axes and len(said.axes) not in counts:
-        held = f"arrays have {', '.join(map(str, sorted(counts)))}" if counts else "there are none"
+        actual = (
+            f"arrays have {', '.join(map(str, sorted(counts)))}" if counts else "there are none"
+        )
         raise DataError(
-            f"--axes names {len(said.axes)} axes, and {held}",
+            f"--axes names {len(said.axes)} axes, and {actual}",
             file=where,
             option="--axes",
-            remedy="name each axis in the order of the file, that of samples or time, too",
+            remedy="name every axis in file order, including the sample or time axis",
         )
     unknown = [
         name
-        for name, one in said.arrays.items()
-        if one.kind != "drop" and not _find_field(name, source.fields) and not found.columns
+        for name, array in said.arrays.items()
+        if array.kind != "drop" and not _find_field(name, source.fields) and not plan.columns
     ]
     if not unknown:
         return source
-    note = f"no field is called {unknown[0]!r}: what is said of it has no effect; there are "
+    note = f"no field is called {unknown[0]!r}: its options have no effect; the fields are "
     return replace(source, notes=(*source.notes, note + ", ".join(sorted(source.fields))))
 
 
-def _said(plan: ReadingPlan, role: Role) -> list[str]:
-    """Arrays that the user, not a model, gives a role."""
-    return [name for name, one in plan.arrays.items() if one.role == role and not one.why]
+def _user_roles(plan: ReadingPlan, role: Role) -> list[str]:
+    """Return the arrays to which the user, not a trained model, assigned this role."""
+    return [name for name, array in plan.arrays.items() if array.role == role and not array.why]
 
 
 def detect_format(path: Path, options: Collection[str] = ()) -> str:
-    """The name of the format of a file or folder.
-
-    Args:
-        options: What the user says of it; of several formats, the one that knows these.
+    """Return the name of a path's format, preferring a format that has all the given `options`.
 
     Raises:
-        DataError: It has no known suffix.
+        DataError: No format accepts the path.
     """
-    found = []
+    accepting = []
     for name, importer in IMPORTERS.items():
         if importer.accepts(path):
-            found.append(name)
+            accepting.append(name)
             if set(options) <= IMPORTERS.options(name).keys().keys():
                 return name
-    if found:
-        return found[0]
+    if accepting:
+        return accepting[0]
     raise DataError(
         f"files {path.suffix} are in no known format",
         file=path,
@@ -257,7 +251,7 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
 
 
 def describe_formats() -> str:
-    """All formats in one sentence, for help and messages."""
+    """Return a one-line description of all formats, for help and messages."""
     return "; ".join(f"{name}: {importer.INPUT}" for name, importer in IMPORTERS.items())
 
 
@@ -290,11 +284,13 @@ def _check_roles(roles: Roles, where: str) -> None:
 
 def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
     """Return the source with the roles that the user names, and without dropped fields."""
-    source = _without(source, {n for n, one in roles.plan.arrays.items() if one.kind == "drop"})
+    source = _without_fields(
+        source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
+    )
     source = _with_named(source, roles.labels, roles.features, where)
-    said: dict[str, Role] = dict.fromkeys(_said(roles.plan, "feature"), "feature")
-    said |= dict.fromkeys(_said(roles.plan, "other"), "other")
-    return source.with_metadata({name: {"role": role} for name, role in said.items()})
+    assigned: dict[str, Role] = dict.fromkeys(_user_roles(roles.plan, "feature"), "feature")
+    assigned |= dict.fromkeys(_user_roles(roles.plan, "other"), "other")
+    return source.with_metadata({name: {"role": role} for name, role in assigned.items()})
 
 
 def _with_roles(source: Source, roles: Roles, where: str) -> Source:
@@ -322,14 +318,14 @@ def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
     return replace(source, plan=plan)
 
 
-def _without(source: Source, dropped: Collection[str]) -> Source:
-    """The source without fields that the user leaves out, where the importer has read them."""
+def _without_fields(source: Source, dropped: Collection[str]) -> Source:
+    """Return the source without the `dropped` fields."""
     if not any(name in dropped for name in source.fields):
         return source
 
     def read(start: int, stop: int) -> Arrays:
-        found = source.read(start, stop)
-        return {name: array for name, array in found.items() if name not in dropped}
+        arrays = source.read(start, stop)
+        return {name: array for name, array in arrays.items() if name not in dropped}
 
     return replace(source, read=read)
 
@@ -337,27 +333,27 @@ def _without(source: Source, dropped: Collection[str]) -> Source:
 def _with_named(
     source: Source, labels: Sequence[str], features: Sequence[str], where: str
 ) -> Source:
-    """The source with the roles that the user names, where the importer has not found them."""
-    found = source.label is not None  # by the importer: the first label, under its own name
+    """Assign the user's feature and label names that the importer has not already handled."""
+    has_label = source.label is not None  # the importer has handled the first label
     named: dict[str, Role] = dict.fromkeys(features, "feature")
-    named |= dict.fromkeys(labels[1:] if found else labels, "label")
+    named |= dict.fromkeys(labels[1:] if has_label else labels, "label")
     if not named:
         return source
-    named = {_field(name, source.fields, role, where): role for name, role in named.items()}
+    named = {_require_field(name, source.fields, role, where): role for name, role in named.items()}
     if features:
-        known = {name for name, one in source.metadata.items() if "role" in one}
+        known = {name for name, entry in source.metadata.items() if "role" in entry}
         named |= {
             name: "other"
-            for name, one in source.fields.items()
-            if one.role == "feature" and name not in {*named, *known}
+            for name, entry in source.fields.items()
+            if entry.role == "feature" and name not in {*named, *known}
         }
     return source.with_metadata({name: {"role": role} for name, role in named.items()})
 
 
-def _field(name: str, fields: Collection[str], role: Role, where: str) -> str:
-    """The field that a user names, maybe by the path of its dataset in the file."""
-    if found := _find_field(name, fields):
-        return found
+def _require_field(name: str, fields: Collection[str], role: Role, where: str) -> str:
+    """Return the field for a name or HDF5 path; raise a `DataError` if there is none."""
+    if field := _find_field(name, fields):
+        return field
     raise DataError(
         f"has no field {name!r}, only {', '.join(sorted(fields))}",
         file=where,
@@ -368,7 +364,7 @@ def _field(name: str, fields: Collection[str], role: Role, where: str) -> str:
 
 
 def _find_field(name: str, fields: Collection[str]) -> str | None:
-    """The field that a name stands for, see `_field`; None: there is none."""
+    """Return the field for a name or HDF5 path, or None."""
     path = name.strip("/")
     usual = (name, path.replace("/", "."), path.rpartition("/")[2], plain_field(name))
     return next((known for known in usual if known in fields), None)

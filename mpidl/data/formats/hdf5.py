@@ -1,4 +1,4 @@
-"""HDF5 files of users: datasets at the top and within groups, of one file or several."""
+"""Imports arrays from one or several HDF5 files, at the top level or in groups."""
 
 from __future__ import annotations
 
@@ -43,18 +43,19 @@ class Hdf5Options(PartOptions, frozen=True):
     """Options of HDF5 files.
 
     Attributes:
-        sample_per: What one sample is: a row along the first axis of the datasets (default), a
-            whole file, or a group. With file or group, a folder stands for its HDF5 files.
+        sample_per: What makes up one sample: a row along the first axis of the HDF5 datasets
+            (default), a whole file, or a group. With file or group, a folder means all its HDF5
+            files.
     """
 
     sample_per: SamplePer | None = None
 
 
 class Hdf5Importer(Importer):
-    """Datasets of equal length, read piece by piece.
+    """Imports HDF5 datasets of equal length, reading them in ranges.
 
-    Without names of features these are all datasets of numbers. With names it is what they name,
-    and what has one value for each sample: labels, and what tells samples apart.
+    By default all numeric HDF5 datasets become fields. If features are named, the fields are those
+    features plus the HDF5 datasets with one value per sample, such as labels and ids.
     """
 
     INPUT = "HDF5 files with datasets of equal length, or with one sample per file or group"
@@ -71,7 +72,6 @@ class Hdf5Importer(Importer):
         options: Hdf5Options,
         context: Context | None = None,
     ) -> Source:
-        """See `Importer.open`."""
         with together(context, f"opening {paths[0]}"):
             per = options.sample_per
             if per not in ("file", "group"):
@@ -88,7 +88,7 @@ class Hdf5Importer(Importer):
 
     @classmethod
     def _open_rows(cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options) -> Source:
-        words = _find_words(paths[0], roles.labels)
+        words = _find_string_labels(paths[0], roles.labels)
         chosen = _choose(paths[0], roles, options.part)
         if chosen.whole:
             return _in_memory(paths, chosen.paths or roles.features, roles)
@@ -99,19 +99,22 @@ class Hdf5Importer(Importer):
         files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
         check_alike(files)
         first = files[0]
-        beside = set.intersection(*(_single_values(found, words.values()) for found in files))
+        beside = set.intersection(*(_single_values(examined, words.values()) for examined in files))
         beside -= {*first.paths.values(), *chosen.others}
         taken = beside | set(first.paths)
-        datasets = {_name(path, taken): path for path in sorted(beside - set(first.paths))}
+        datasets = {_field_name(path, taken): path for path in sorted(beside - set(first.paths))}
         datasets |= first.paths
         opened = lru_cache(MOST_OPEN)(lambda path: _open(path, datasets))
         packed = {name for name, known in roles.known.items() if "scale_factor" in known}
-        packings = {name: one.packing.kept(name in packed) for name, one in first.variables.items()}
+        packings = {
+            name: variable.packing.kept(name in packed)
+            for name, variable in first.variables.items()
+        }
         beside = {name for name, path in datasets.items() if path in chosen.beside}
         unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         unused += [] if options.sample_per or roles.known else doubt_rows(files, roles.plan)
         source = replace(
-            concatenated([_part(found, opened, packings) for found in files]),
+            concatenated([_file_source(examined, opened, packings) for examined in files]),
             notes=(*chosen.notes, *ignored, *unused),
             metadata={
                 name: var.describe(packed=name in packed) for name, var in first.variables.items()
@@ -137,7 +140,7 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
     arrays = {
         name: variable
         for name, variable in variables.items()
-        if not variable.coordinate and _said(name, roles).kind != "drop"
+        if not variable.coordinate and _array_plan(name, roles).kind != "drop"
         if is_named(name) or not roles.features
     }
     with reading(path), open_file(path) as file:
@@ -224,15 +227,14 @@ def _note_ignored(file: ExaminedFile, training: TrainingData) -> list[str]:
 
 
 class _Chosen(NamedTuple):
-    """What is read of a file.
+    """The HDF5 datasets to read from a file.
 
     Attributes:
-        paths: Path of a dataset -> name of its field; empty: all datasets that fit together.
-        whole: Samples do not lie along the first axis, so that arrays are read as a whole.
-        parts: Data sets in the file, see `mpidl.data.sources.array_files`.
-        others: Datasets of other parts.
-        beside: Those that describe others, as times do.
-        notes: For people.
+        paths: Field name by HDF5 path; empty to read all that have a sample axis.
+        whole: Whether arrays are loaded whole, because their sample axis is not the first.
+        parts: Names of the splits in the file.
+        others: HDF5 datasets of other splits, or dropped by the user.
+        beside: Coordinates and other auxiliary HDF5 datasets.
     """
 
     paths: Mapping[str, str]
@@ -244,34 +246,36 @@ class _Chosen(NamedTuple):
 
 
 def _choose(path: Path, roles: Roles, part: str | None) -> _Chosen:
-    """What to read where the user does not name the features."""
-    found = list_variables(path)[0]
-    usable = {name: variable for name, variable in found.items() if not variable.coordinate}
-    beside = frozenset(found) - set(usable)
+    """Choose the HDF5 datasets and the split to read."""
+    variables = list_variables(path)[0]
+    usable = {name: variable for name, variable in variables.items() if not variable.coordinate}
+    beside = frozenset(variables) - set(usable)
     if roles.features:
-        return _Chosen({}, whole=_turned(path, usable, roles), beside=beside)
-    dropped = {name for name in usable if _said(name, roles).kind == "drop"}
+        return _Chosen({}, whole=_has_inner_sample_axis(path, usable, roles), beside=beside)
+    dropped = {name for name in usable if _array_plan(name, roles).kind == "drop"}
     usable = {name: var for name, var in usable.items() if name not in dropped}
     parts = divide_names(usable)
     if parts or part:
         part, note = choose_part(parts, part, roles.known, str(path))
         names = {name: field for field, name in parts[part].items()}
-        others = frozenset(name for found in parts.values() for name in found.values()) - set(names)
+        others = frozenset(
+            name for variables in parts.values() for name in variables.values()
+        ) - set(names)
         return _Chosen(names, False, tuple(parts), others, beside, (note,) if note else ())
     maps = bool(usable) and all(variable.is_map for variable in usable.values())
-    whole = maps or _turned(path, usable, roles)
+    whole = maps or _has_inner_sample_axis(path, usable, roles)
     names = {name: "" for name in usable if dropped or whole}
     return _Chosen(names, whole=whole, others=frozenset(dropped), beside=beside)
 
 
-def _said(name: str, roles: Roles) -> ArrayPlan:
-    """What is said of a dataset, by its path or its last part."""
-    own = roles.plan.array(name)
-    return roles.plan.array(name.rpartition("/")[2]) if own == ArrayPlan() else own
+def _array_plan(name: str, roles: Roles) -> ArrayPlan:
+    """Return the plan of an HDF5 dataset, looked up by its path or its last component."""
+    plan = roles.plan.array(name)
+    return roles.plan.array(name.rpartition("/")[2]) if plan == ArrayPlan() else plan
 
 
-def _turned(path: Path, usable: Mapping[str, Hdf5Variable], roles: Roles) -> bool:
-    """Whether the user says that samples lie along another axis than the first."""
+def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles: Roles) -> bool:
+    """Return whether the user's axes put the samples along another axis than the first."""
     plans = (
         read_axes(name.rpartition("/")[2], len(var.layout.shape), roles.plan, str(path))
         for name, var in usable.items()
@@ -280,7 +284,7 @@ def _turned(path: Path, usable: Mapping[str, Hdf5Variable], roles: Roles) -> boo
 
 
 def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> Source:
-    """The samples of arrays that lie along another axis, or are one each."""
+    """Load whole arrays whose sample axis is not the first, or that are one sample each."""
     parts, plans = [], {}
     for path in paths:
         usable, arrays = list_variables(path)[0], {}
@@ -291,7 +295,7 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
                     plans[short] = variable.plan
-        said = ReadingPlan(arrays={n: structs.replace(one, why="") for n, one in plans.items()})
+        said = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
         said = said.with_words(roles.plan)
         parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=said)))
     plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
@@ -299,7 +303,7 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
 
 
 def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
-    """What the axes of the fields are, where the user or the file says so."""
+    """Return the axes of the fields, as named by the user or the file."""
     plans = {}
     for name, variable in first.variables.items():
         said = read_axes(name, len(variable.layout.shape), roles.plan, str(first.path))
@@ -307,12 +311,12 @@ def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
     return ReadingPlan(arrays={name: plan for name, plan in plans.items() if plan.axes})
 
 
-def _find_words(path: Path, labels: Sequence[str]) -> dict[str, str]:
-    """Labels that name one dataset of texts, also within groups -> its path in the file."""
+def _find_string_labels(path: Path, labels: Sequence[str]) -> dict[str, str]:
+    """Return the HDF5 path of each label that names exactly one HDF5 dataset of strings."""
     if not labels:
         return {}
     usable, left_out = list_variables(path)
-    found = {}
+    paths = {}
     with reading(path), open_file(path) as file:
         for label in labels:
             name = label.strip("/")
@@ -321,44 +325,44 @@ def _find_words(path: Path, labels: Sequence[str]) -> dict[str, str]:
             ]  # fmt: skip
             texts = [other for other in known if left_out.get(other) == NO_NUMBERS]
             if len(known) == 1 and texts and kind_of(file[texts[0]].id) == "texts":
-                found[label] = texts[0]
-    return found
+                paths[label] = texts[0]
+    return paths
 
 
-def _name(path: str, others: Collection[str]) -> str:
-    """The field of a dataset beside others: the last part of its path, or all of it."""
+def _field_name(path: str, others: Collection[str]) -> str:
+    """Return a path's last component, or the dotted path if that name is taken."""
     last = path.rpartition("/")[2]
     return path.replace("/", ".") if last != path and last in others else last
 
 
-def _single_values(found: ExaminedFile, words: Collection[str]) -> set[str]:
-    """Datasets at the top of a file, and `words`, with one number or text for each sample."""
-    with reading(found.path), open_file(found.path) as file:
+def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
+    """Return the top-level HDF5 datasets, and `words`, that have one value per sample."""
+    with reading(examined.path), open_file(examined.path) as file:
         links = {name: file.get(name, getlink=True) for name in file if isinstance(name, str)}
-        held = {name: file[name] for name, link in links.items() if isinstance(link, h5py.HardLink)}
-        held |= {name: trusted_dataset(file, name, found.path) for name in words}
+        items = {
+            name: file[name] for name, link in links.items() if isinstance(link, h5py.HardLink)
+        }
+        items |= {name: trusted_dataset(file, name, examined.path) for name in words}
         return {
             name
-            for name, item in held.items()
+            for name, item in items.items()
             if isinstance(item, h5py.Dataset)
-            and item.shape == (found.samples,)
+            and item.shape == (examined.samples,)
             and kind_of(item.id) != "other"
             and not is_placeholder(item)
         }
 
 
 def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
-    """The datasets of a file by the names of the fields, which keep it open."""
+    """Return a file's h5py datasets by field name; they keep the file open."""
     with reading(path):
         file = open_file(path)
         return {name: trusted_dataset(file, place, path) for name, place in datasets.items()}
 
 
-def _part(
+def _file_source(
     found: ExaminedFile, opened: Callable[[Path], dict[str, Any]], packings: Mapping[str, Packing]
 ) -> Source:
-    """The samples of one file."""
-
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
         with reading(found.path):
             values: NDArray[Any] = opened(found.path)[name][start:stop]

@@ -107,13 +107,11 @@ class Hdf5Samples:
         return np.repeat(np.arange(len(self.files)), np.diff(self._starts))
 
     def locate(self, index: int) -> str:
-        """See `SampleStore`."""
         number, row, group = self._position(index)
         inner = f"row {row} of " if self._per == "row" else f"group {group!r} of " if group else ""
         return inner + self.files[number]
 
     def describe(self, index: int) -> dict[str, ValueType]:
-        """See `SampleStore`."""
         number, row, group = self._position(index)
         types = {}
         with reading(self.files[number]):
@@ -134,7 +132,6 @@ class Hdf5Samples:
         return types
 
     def load(self, index: int, names: Collection[str]) -> dict[str, NDArray[Any]]:
-        """See `SampleStore`."""
         number, row, group = self._position(index)
         with reading(self.files[number]):
             return {

@@ -18,28 +18,27 @@ _DTYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E
 
 
 class IdxImporter(Importer):
-    """One array a file: the features, then the labels."""
+    """Imports one array per file: the features, then the labels."""
 
-    INPUT = "IDX files as of MNIST, gzipped or not: the images, then the labels"
+    INPUT = "IDX files (the MNIST format), gzipped or not: the images, then the labels"
     SUFFIXES = (".idx", ".idx.gz", "-ubyte", "-ubyte.gz")
     SEVERAL_FILES = True
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """Also files without a suffix: IDX has no agreed one."""
+        """Accept files without a suffix too, since IDX has no standard suffix."""
         return super().accepts(path) or (path.is_file() and path.suffix.lower() in ("", ".gz"))
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
-        """See `Importer.open`."""
         return source_from_files(paths, read_idx, "check the file, or choose another --format")
 
 
 def read_idx(path: Path) -> NDArray[Any]:
-    """The array in an IDX file (LeCun's MNIST format), gzipped or not, in native byte order.
+    """Read a plain or gzipped IDX file (LeCun's MNIST format), in native byte order.
 
     Raises:
-        ValueError: It is not an IDX file, or is truncated.
+        ValueError: The file is not in IDX format, or is truncated.
     """
     with gzip.open(path, "rb") if path.suffix.lower() == ".gz" else open(path, "rb") as file:
         head = file.read(4)

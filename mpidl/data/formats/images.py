@@ -1,4 +1,4 @@
-"""Folders of images: one folder for each class."""
+"""Imports image folders: one subfolder per class, or images with segmentation masks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 
-# Folders of usual names that are no classes, where there are no others
+# If all subfolders have such names, they are splits, or images and masks, instead of classes
 _PARTS = {"train", "training", "test", "testing", "val", "valid", "validation"}
 _MASKED = {"image", "images", "img", "imgs", "mask", "masks"}
 
@@ -36,18 +36,18 @@ class FolderOptions(ImageOptions, frozen=True):
     """How to read folders of images.
 
     Attributes:
-        masks: A folder with a mask for each image, whose pixels are numbers of classes: the label,
-            instead of the folders.
+        masks: Folder with a segmentation mask for each image, whose pixel values are class indices.
+            The masks become the label instead of the folder names.
     """
 
     masks: str | None = None
 
 
 class ImagesImporter(Importer):
-    """A folder of class folders; the classes are their names in alphabetical order.
+    """Imports a folder of class folders, whose names in alphabetical order are the classes.
 
-    Folders in a class folder belong to that class. A trained model needs no classes: for one the
-    images may lie in the folder itself, or be named. What is hidden is no class and no image.
+    Nested folders belong to their class, and hidden files and folders are skipped. For a trained
+    model, images need no classes: they may be directly in the folder or be listed as paths.
     """
 
     INPUT = "a folder that has a folder of images for each class (needs Pillow)"
@@ -57,12 +57,10 @@ class ImagesImporter(Importer):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """Any folder, and images."""
         return path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: FolderOptions) -> Source:
-        """See `Importer.open`."""
         load_extra("PIL.Image", "reading images")
         reader = ImageReader(options, roles.known.get("image"))
         if roles.known and not any(path.is_dir() for path in paths):
@@ -80,7 +78,7 @@ class ImagesImporter(Importer):
 
 
 def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
-    """Images in class folders; for a trained model those anywhere, where some are in none."""
+    """Return the images in class folders; for a trained model, also unlabeled images."""
     left_out = SkippedFiles()
     names: dict[str, list[Path]] = {}
     with reading(folder):
@@ -119,8 +117,8 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
 
 
 def _name_files(folder: Path) -> str:
-    """What to type for a folder of other files, as of tables."""
-    suffixes = {one.suffix for one in folder.iterdir() if one.is_file() and one.suffix}
+    """Return the remedy for a folder that holds non-image files, such as tables, or ""."""
+    suffixes = {path.suffix for path in folder.iterdir() if path.is_file() and path.suffix}
     if not suffixes or any(suffix.lower() in IMAGE_SUFFIXES for suffix in suffixes):
         return ""
     every = " ".join(f"{shlex.quote(str(folder))}/*{suffix}" for suffix in sorted(suffixes))
@@ -128,12 +126,12 @@ def _name_files(folder: Path) -> str:
 
 
 def _check_classes(names: Sequence[str], folder: Path) -> None:
-    """Refuse folders whose names say that they are something else."""
-    found = {name.lower() for name in names}
-    if found <= _PARTS:
+    """Reject subfolders whose names suggest splits or masks instead of classes."""
+    lowercase = {name.lower() for name in names}
+    if lowercase <= _PARTS:
         what = "parts of a data set"
-        remedy = f"shard each on its own, as {folder / names[-1]}"
-    elif len(found) > 1 and found <= _MASKED:
+        remedy = f"shard each on its own, such as {folder / names[-1]}"
+    elif len(lowercase) > 1 and lowercase <= _MASKED:
         what, remedy = "images and their masks", "name both: mpidl shard IMAGES --masks MASKS"
     else:
         return
@@ -145,21 +143,21 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
 
 
 def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
-    """Images anywhere in a folder, and their masks."""
+    """Return the images below a folder, labeled by their masks."""
     if not masks.is_dir():
         raise DataError(
             "is not a folder", file=masks, option="--masks", remedy="name the folder of the masks"
         )
     left_out = SkippedFiles()
-    found = find_images(folder, left_out)
+    candidates = find_images(folder, left_out)
     inside = masks.resolve()
-    places = {path.parent: path.parent.resolve() for path in found}  # files may be links
+    places = {path.parent: path.parent.resolve() for path in candidates}  # files may be links
     images = [
         path
-        for path in found
+        for path in candidates
         if inside != places[path.parent] and inside not in places[path.parent].parents
     ]
-    if found and not images:
+    if candidates and not images:
         raise DataError(
             "holds images and masks together",
             file=masks,
@@ -184,7 +182,7 @@ def _source(
     reader: ImageReader,
     classes: tuple[str, ...] | None = None,
 ) -> Source:
-    """Images, with the numbers of their classes where these have names."""
+    """Return a source over (path, class index) pairs, with labels if `classes` is given."""
     first = reader.read(files[0][0])
 
     def read(start: int, stop: int) -> Arrays:

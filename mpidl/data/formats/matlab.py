@@ -1,4 +1,4 @@
-"""MATLAB's .mat files: arrays whose samples lie along their first axis, or their last one."""
+"""Imports MATLAB .mat files, whose arrays have samples along the first or the last axis."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from mpidl.extras import load_extra
 from mpidl.files import reading
 
 _REMEDY = "save it again in MATLAB: save('FILE.mat', 'x', 'y', '-v7.3')"
-_BLOCK = 512  # bytes in front of HDF5, in files of version 7.3
+_BLOCK = 512  # size of the header before the HDF5 data in version 7.3 files
 
 
 class MatlabImporter(Importer):
-    """The arrays of one file, read into memory; those of structures and cells are left out."""
+    """Loads the arrays of one file into memory, skipping structs and non-string cell arrays."""
 
     INPUT = "one .mat file of MATLAB (versions up to 7 need scipy)"
     SUFFIXES = (".mat",)
@@ -35,63 +35,66 @@ class MatlabImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: PartOptions) -> Source:
-        """See `Importer.open`."""
         (path,) = paths
         with reading(path), open(path, "rb") as file:
             head = file.read(_BLOCK + len(SIGNATURE))
-        arrays = _read_new(path) if head[_BLOCK:] == SIGNATURE else _read_old(path)
+        arrays = _read_v73(path) if head[_BLOCK:] == SIGNATURE else _read_v7(path)
         labels = {plain_field(name) for name in roles.labels} or LABEL_NAMES
-        said = {name for name, one in roles.plan.arrays.items() if one.axes}
+        said = {name for name, plan in roles.plan.arrays.items() if plan.axes}
 
-        def turn(held: Arrays) -> Arrays:
+        def turn(split: Arrays) -> Arrays:
             if said or roles.plan.axes:
-                return held
-            return _samples_first(held, labels, str(path))
+                return split
+            return _samples_first(split, labels, str(path))
 
         return source_of_arrays(arrays, str(path), roles, options.part, turn)
 
 
-def _read_new(path: Path) -> Arrays:
-    """The arrays of a file of version 7.3, which is HDF5 with all axes in the other order."""
-    found = {}
+def _read_v73(path: Path) -> Arrays:
+    """Read a version 7.3 file, which is HDF5 with reversed axes."""
+    arrays = {}
     with reading(path), open_file(path) as file:
         for name in file:
             if isinstance(file.get(name, getlink=True), h5py.HardLink):
                 item = file[name]
                 if isinstance(item, h5py.Dataset) and kind_of(item.id) == "numbers":
                     array = np.asarray(trusted_dataset(file, name, path)[()]).T
-                    found[name] = _text(array) if _class_of(item) == "char" else array
-    return found
+                    arrays[name] = _decode_chars(array) if _class_of(item) == "char" else array
+    return arrays
 
 
 def _class_of(item: Any) -> str:
     return str(read_attribute(item, "MATLAB_class") or "")
 
 
-def _text(codes: NDArray[Any]) -> NDArray[Any]:
-    """A row of characters for each word, as one text each."""
+def _decode_chars(codes: NDArray[Any]) -> NDArray[Any]:
+    """Convert each row of a character matrix to a string."""
     return np.array(["".join(map(chr, row)).rstrip() for row in codes.tolist()])
 
 
-def _read_old(path: Path) -> Arrays:
-    """The arrays of a file of an older version."""
+def _read_v7(path: Path) -> Arrays:
+    """Read a file of version 7 or earlier with SciPy."""
     io = load_extra("scipy.io", "reading MATLAB files of versions up to 7")
-    _try_apart(path)
+    _probe_in_subprocess(path)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error")  # data that may be wrong
-            held = io.loadmat(path, chars_as_strings=True)
+            contents = io.loadmat(path, chars_as_strings=True)
     except Exception as error:  # whatever a damaged file leads to
         raise unusable(error, path, _REMEDY) from error
-    arrays = {name: _words(one) for name, one in held.items() if isinstance(one, np.ndarray)}
-    return {name: one for name, one in arrays.items() if one.dtype.kind in "biufSU"}
+    arrays = {
+        name: _cell_strings(array)
+        for name, array in contents.items()
+        if isinstance(array, np.ndarray)
+    }
+    return {name: array for name, array in arrays.items() if array.dtype.kind in "biufSU"}
 
 
-def _try_apart(path: Path) -> None:
-    """Read the file in a process of its own: on some damaged ones scipy crashes, which ends it.
+def _probe_in_subprocess(path: Path) -> None:
+    """Read the file in a subprocess first, because SciPy crashes on some damaged files.
 
     Raises:
-        DataError: It has crashed. Other errors come again where the file is read.
+        DataError: SciPy crashed. Other errors recur when the file is read in this process.
     """
     program = "import sys, scipy.io; scipy.io.loadmat(sys.argv[1])"
     command = [sys.executable, "-W", "ignore", "-c", program, str(path)]
@@ -101,53 +104,57 @@ def _try_apart(path: Path) -> None:
         raise DataError(f"is damaged: scipy crashes on it ({name})", file=path, remedy=_REMEDY)
 
 
-def _words(array: NDArray[Any]) -> NDArray[Any]:
-    """A cell array of texts as an array of these; anything else as it is."""
+def _cell_strings(array: NDArray[Any]) -> NDArray[Any]:
+    """Convert a cell array of strings to a string array; return other arrays unchanged."""
     cells = array.reshape(-1).tolist() if array.dtype.kind == "O" else []
-    texts = [one for one in cells if isinstance(one, np.ndarray) and one.dtype.kind == "U"]
+    texts = [cell for cell in cells if isinstance(cell, np.ndarray) and cell.dtype.kind == "U"]
     if cells and len(texts) == len(cells):
-        return np.array(["".join(one.reshape(-1).tolist()) for one in texts])
+        return np.array(["".join(cell.reshape(-1).tolist()) for cell in texts])
     return array
 
 
 def _samples_first(arrays: Arrays, labels: set[str], where: str) -> Arrays:
-    """The arrays with their samples along the first axis; labels as whole numbers where they are.
+    """Move the sample axis to the front, and cast integral labels to int64.
 
-    MATLAB has no arrays of one axis, and numbers are mostly float64.
+    MATLAB has no 1-D arrays, and stores most numbers as float64.
 
     Raises:
-        DataError: They may lie along the first axis or the last one.
+        DataError: It is ambiguous whether the first or the last axis is the sample axis.
     """
-    found = {name: one.reshape(-1) if _is_vector(one) else one for name, one in arrays.items()}
-    for name in found:
-        if name.lower() in labels and found[name].dtype.kind == "f":
-            whole = found[name]
+    squeezed = {
+        name: array.reshape(-1) if _is_vector(array) else array for name, array in arrays.items()
+    }
+    for name in squeezed:
+        if name.lower() in labels and squeezed[name].dtype.kind == "f":
+            whole = squeezed[name]
             if np.isfinite(whole).all() and (whole == np.rint(whole)).all():
-                found[name] = whole.astype(np.int64)
-    large = {name: one for name, one in found.items() if one.ndim > 1}
-    lengths = {len(one) for name, one in found.items() if one.ndim == 1 and name.lower() in labels}
+                squeezed[name] = whole.astype(np.int64)
+    large = {name: array for name, array in squeezed.items() if array.ndim > 1}
+    lengths = {
+        len(array) for name, array in squeezed.items() if array.ndim == 1 and name.lower() in labels
+    }
     if not large or len(lengths) > 1:
-        return found
-    first, last = ({one.shape[end] for one in large.values()} for end in (0, -1))
+        return squeezed
+    first, last = ({array.shape[end] for array in large.values()} for end in (0, -1))
     fits = [len(ends | lengths) == 1 for ends in (first, last)]
     if all(fits) and (len(large) > 1 or lengths or next(iter(large.values())).ndim == 2):
-        fits[1] = False  # as the first axis, which is usual
+        fits[1] = False  # both fit: prefer the first axis
     if sum(fits) != 1:
-        shapes = ", ".join(f"{name} {one.shape}" for name, one in large.items())
+        shapes = ", ".join(f"{name} {array.shape}" for name, array in large.items())
         raise DataError(
             f"samples may lie along the first axis or the last one: {shapes}",
             file=where,
             option="--axes",
-            remedy=f"name the axes: --axes {next(iter(large))}=y,x,sample; leave others out: "
+            remedy=f"name the axes: --axes {next(iter(large))}=y,x,sample; drop other arrays: "
             "--read NAME=drop",
         )
     turned = {
-        name: np.moveaxis(one, -1, 0) if fits[1] and name in large else one
-        for name, one in found.items()
+        name: np.moveaxis(array, -1, 0) if fits[1] and name in large else array
+        for name, array in squeezed.items()
     }
-    samples = {len(one) for name, one in turned.items() if name in large}
-    # others are times, or places of a grid
-    return {n: one for n, one in turned.items() if n.lower() in labels or len(one) in samples}
+    samples = {len(array) for name, array in turned.items() if name in large}
+    # Arrays of other lengths are time or grid coordinates
+    return {n: array for n, array in turned.items() if n.lower() in labels or len(array) in samples}
 
 
 def _is_vector(array: NDArray[Any]) -> bool:

@@ -1,4 +1,4 @@
-"""NetCDF-4 files with CF names: packed and missing values decoded, files joined along one axis."""
+"""Imports NetCDF-4 files: decodes CF packing and missing values, and concatenates the files."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from mpidl.files import COPY, read_error, reading
 
 
 class NetcdfImporter(Importer):
-    """The variables that have the dimension of the samples; missing values become NaN."""
+    """Imports the variables that have the sample dimension; missing values become NaN."""
 
-    INPUT = "NetCDF-4 files, joined along the dimension of their samples (needs xarray, h5netcdf)"
+    INPUT = "NetCDF-4 files, joined along the dimension of their samples (needs the netcdf extra)"
     SUFFIXES = (".nc", ".nc4")
     SEVERAL_FILES = True
 
@@ -39,23 +39,16 @@ class NetcdfImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: VariableOptions) -> Source:
-        """See `Importer.open`."""
         return join_datasets(paths, [_open(path) for path in paths], roles, options)
 
 
 def join_datasets(
     paths: Sequence[Path], opened: Sequence[Any], roles: Roles, options: VariableOptions
 ) -> Source:
-    """The samples of xarray datasets, one behind the other.
-
-    Args:
-        paths: Where they are from, for messages.
-        opened: The datasets, with their numbers as they are stored.
-        roles: Names of features and labels, where the user gives some.
-        options: Which variables, and along which dimension.
+    """Concatenate the undecoded xarray datasets `opened` along their sample dimension.
 
     Raises:
-        DataError: A variable is missing, or they differ in what must be the same.
+        DataError: A variable is missing, or differs in units, grid or dtype between the files.
     """
     first = opened[0]
     chosen = choose_variables(first, paths[0], roles, options)
@@ -70,7 +63,6 @@ def join_datasets(
 
 
 def _describe(dataset: Any, name: str, chosen: ChosenVariables) -> FieldMetadata:
-    """What a dataset says of a variable."""
     packing, units = chosen.packing(dataset, name), dataset[name].attrs.get("units")
     return {
         "units": None if units is None else str(units),
@@ -94,7 +86,7 @@ def _open(path: Path) -> Any:
                     unwritten[name] = dataset.fillvalue
     try:
         # HDF5 refuses to open a file twice with different locking: as in `open_file`
-        found = xarray.open_dataset(
+        opened = xarray.open_dataset(
             path,
             engine="h5netcdf",
             mask_and_scale=False,
@@ -105,13 +97,12 @@ def _open(path: Path) -> Any:
     except (OSError, RuntimeError, KeyError, ValueError, TypeError, AttributeError) as error:
         raise read_error(error, path) from error
     for name, number in unwritten.items():
-        if name in found.variables:
-            found[name].encoding["unwritten"] = number
-    return found
+        if name in opened.variables:
+            opened[name].encoding["unwritten"] = number
+    return opened
 
 
 def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
-    """The samples of one dataset."""
     dim = chosen.dim
     packings = {name: chosen.packing(dataset, name) for name in chosen.names}
 

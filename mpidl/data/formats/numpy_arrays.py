@@ -23,7 +23,7 @@ _SAVE_AGAIN = "save it again without objects: numpy.save or numpy.savez"
 
 
 class NpyImporter(Importer):
-    """One array a file, mapped into memory: the features, then the labels."""
+    """Memory-maps one array per file: the features, then the labels."""
 
     INPUT = ".npy files of one array each: the features, then the labels"
     SUFFIXES = (".npy",)
@@ -31,7 +31,6 @@ class NpyImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
-        """See `Importer.open`."""
         return source_from_files(
             paths,
             lambda path: np.lib.format.open_memmap(path, mode="r"),
@@ -41,7 +40,7 @@ class NpyImporter(Importer):
 
 
 class NpzImporter(Importer):
-    """The arrays of one archive, read into memory; their names are those of the fields."""
+    """Loads the arrays of one archive into memory, as fields of the same names."""
 
     INPUT = "one .npz archive of arrays of equal length, or of x_train, y_train, x_test, y_test"
     SUFFIXES = (".npz",)
@@ -49,7 +48,6 @@ class NpzImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: PartOptions) -> Source:
-        """See `Importer.open`."""
         (path,) = paths
         arrays, objects = {}, []
         try:

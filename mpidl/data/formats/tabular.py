@@ -1,4 +1,4 @@
-"""HDF5 files that hold tables of named columns, see `mpidl.data.tables.hdf5_table`."""
+"""Importers of tables: CSV and other text, Excel, Parquet, Arrow, and HDF5 tables."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ _MARK = re.compile(r"[\t !#-/:-@\[-`{-~]")  # what may separate columns
 
 
 class CsvImporter(TableImporter):
-    """A table: its columns become one vector "features", the label columns "label"."""
+    """Imports text tables. Feature columns form the vector "features", label columns "label"."""
 
-    INPUT = "tables as text with any usual separator, compressed or not, or as a workbook of Excel"
+    INPUT = "CSV and other delimited text, optionally compressed, or an Excel workbook"
     SUFFIXES = (".csv", ".csv.gz", ".tsv", ".tsv.gz", ".dat", *WORKBOOKS)
     SEVERAL_FILES = True
 
@@ -40,10 +40,9 @@ class CsvImporter(TableImporter):
 
         Attributes:
             header: Whether the first line names the columns (default: detected).
-            separator: Between columns: comma, semicolon, tab, space, or a character (default:
-                detected).
-            encoding: Encoding of the text, such as cp1251 (default: UTF-8, or Windows-1252 as Excel
-                writes).
+            separator: Column separator: comma, semicolon, tab, space, or a single character
+                (default: detected).
+            encoding: Text encoding, such as cp1251 (default: UTF-8, or Excel's Windows-1252).
         """
 
         header: bool | None = None
@@ -51,7 +50,6 @@ class CsvImporter(TableImporter):
         encoding: str | None = None
 
         def check(self, place: Place) -> None:
-            """See `Section.check`."""
             if self.separator is not None and not _MARK.fullmatch(_separator(self.separator)):
                 remedy = f"use one of {', '.join(SEPARATORS.values())}, or one character"
                 what = f"{self.separator!r} cannot separate columns"
@@ -67,7 +65,7 @@ class CsvImporter(TableImporter):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """See `Importer.accepts`; of other texts those that are tables."""
+        """Accept the known suffixes, and other text files if their content is a table."""
         name = path.name.lower()
         for packed in _PACKED:
             name = name.removesuffix(packed)
@@ -81,32 +79,35 @@ class CsvImporter(TableImporter):
     def table(
         cls, paths: Sequence[Path], roles: Roles, options: Options, context: Context | None
     ) -> TableFile:
-        """See `TableImporter.table`."""
         from mpidl.data.tables.columns.choice import is_row
         from mpidl.data.tables.text.opening import TextHints
         from mpidl.data.tables.text.table import open_text
 
         expected = (*roles.labels, *roles.features, *roles.known, *roles.plan.columns)
         separator = _separator(options.separator or "")
-        said = TextHints(options.header, options.encoding, separator, expected)
-        found = open_text(paths, context, said)
-        if found.named and said.header is None and is_row(found.names, roles):
-            found = open_text(paths, context, structs.replace(said, header=False))
+        hints = TextHints(options.header, options.encoding, separator, expected)
+        table = open_text(paths, context, hints)
+        if table.named and hints.header is None and is_row(table.names, roles):
+            table = open_text(paths, context, structs.replace(hints, header=False))
         if paths[0].suffix.lower() != ".txt":
-            return found
-        note = f"{paths[0].name} holds a table, and is read as one (--format text: as prose)"
-        return replace(found, notes=(note, *found.notes))
+            return table
+        note = (
+            f"{paths[0].name} holds a table, and is read as one (--format text reads it as prose)"
+        )
+        return replace(table, notes=(note, *table.notes))
 
 
-def _separator(said: str) -> str:
-    """The character that a user means."""
-    return {name: one for one, name in SEPARATORS.items()}.get(said, said.replace("\\t", "\t"))
+def _separator(value: str) -> str:
+    """Return the character for a --separator value."""
+    return {name: character for character, name in SEPARATORS.items()}.get(
+        value, value.replace("\\t", "\t")
+    )
 
 
 class ParquetImporter(TableImporter):
-    """Columns of numbers become one vector "features", the label columns "label".
+    """Imports columnar files. Numeric columns form the vector "features", label columns "label".
 
-    Columns of lists are arrays of their own.
+    Each list column becomes a separate field.
     """
 
     INPUT = "Parquet, Arrow or Feather tables with the same columns"
@@ -117,7 +118,6 @@ class ParquetImporter(TableImporter):
     def table(
         cls, paths: Sequence[Path], roles: Roles, options: NoOptions, context: Context | None
     ) -> TableFile:
-        """See `TableImporter.table`."""
         from mpidl.data.tables.arrow_file import ArrowTable
 
         return ArrowTable(paths, (0, 1) if context is None else (context.rank, context.size))
@@ -127,23 +127,23 @@ class TableOptions(Section, frozen=True):
     """Which table to read.
 
     Attributes:
-        table: Its path in each file (default: the only one).
+        table: HDF5 path of the table in each file (default: the only table).
     """
 
     table: str | None = None
 
 
 class Hdf5TableImporter(TableImporter):
-    """Records of HDF5 and PyTables, and data frames of pandas."""
+    """Imports HDF5 compound datasets, PyTables tables and pandas data frames."""
 
-    INPUT = "HDF5 files with a table of named columns, as of pandas and PyTables"
+    INPUT = "HDF5 files with a table of named columns, as written by pandas and PyTables"
     SUFFIXES = (".h5", ".hdf5", ".hdf")
     SEVERAL_FILES = True
     Options = TableOptions
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """Files with a table, and no arrays beside it."""
+        """Accept files that contain a table and no other arrays."""
         if not super().accepts(path):
             return False
         from mpidl.data.tables.hdf5_table import find_tables
@@ -153,19 +153,18 @@ class Hdf5TableImporter(TableImporter):
                 if file.read(len(SIGNATURE)) != SIGNATURE:
                     return False
             tables = find_tables(path)
-            arrays = [name for name, one in list_variables(path)[0].items() if not one.coordinate]
+            arrays = [name for name, var in list_variables(path)[0].items() if not var.coordinate]
             return bool(tables) and all(
                 any(name.startswith(f"{table}/") or not table for table in tables)
                 for name in arrays
             )
         except (MpidlError, OSError):
-            return False  # as the importer of arrays says
+            return False  # the array importer reports the error
 
     @classmethod
     def table(
         cls, paths: Sequence[Path], roles: Roles, options: TableOptions, context: Context | None
     ) -> TableFile:
-        """See `TableImporter.table`."""
         from mpidl.data.tables.hdf5_table import Hdf5Table
 
         share = (0, 1) if context is None else (context.rank, context.size)

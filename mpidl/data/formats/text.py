@@ -1,4 +1,4 @@
-"""Text as a stream of tokens, cut into windows for language models."""
+"""Imports text as a stream of bytes or tokens, cut into windows for language modeling."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from mpidl.options import Section
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-# Bytes that a tokenizer gets at a time, cut behind a line: while it works it needs 170 times that
+# Bytes per tokenizer call, extended to a line end; the tokenizer needs 170 times as much memory
 PIECE = 1 << 20
 SENT = 1 << 28  # elements of a message
 
 
 class ByteStream:
-    """The bytes of some files, one behind the other; what is asked for is read then."""
+    """The concatenated bytes of several files, read on demand."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self._paths = tuple(paths)
@@ -47,12 +47,8 @@ class ByteStream:
         return self._edges[-1]
 
     def read(self, low: int, high: int) -> NDArray[np.uint8]:
-        """The bytes [low, high).
-
-        Raises:
-            DataError: A file is not there any more, or shorter than it was.
-        """
-        found = np.empty(high - low, np.uint8)
+        """Return the bytes [low, high); raise a `DataError` if a file has vanished or shrunk."""
+        data = np.empty(high - low, np.uint8)
         at = low
         while at < high:
             number = bisect_right(self._edges, at) - 1
@@ -60,10 +56,10 @@ class ByteStream:
             stop = min(high, self._edges[number + 1])
             with reading(path), path.open("rb") as file:
                 file.seek(at - first)
-                if file.readinto(found[at - low : stop - low].data) < stop - at:
+                if file.readinto(data[at - low : stop - low].data) < stop - at:
                     raise _shorter(path)
             at = stop
-        return found
+        return data
 
 
 def _size(path: Path) -> int:
@@ -86,41 +82,40 @@ def encode_texts(
     every: int,
     context: Context | None,
 ) -> tuple[NDArray[Any], NDArray[np.int64]]:
-    """All tokens of some files. Collective if a context is given.
+    """Tokenize files. Collective if `context` is given.
 
-    The ranks of a node divide the work, and have the tokens in the same memory where there is room.
+    The ranks of a node split the work, and keep the tokens in shared memory if there is room.
 
     Args:
         tokenizer: A `tokenizers.Tokenizer`.
-        dtype: Type of the tokens, with room for the vocabulary.
-        every: Distance in tokens of those whose ends are returned.
-        context: The ranks; None: this process alone.
+        dtype: Token dtype, large enough for the vocabulary.
+        every: Stride in tokens of the returned byte offsets.
 
     Returns:
-        The tokens; and for each `every`-th, from the first on, the byte of all texts where it ends.
+        The tokens, and the end offset in the concatenated files of every `every`-th token.
 
     Raises:
-        DataError: A file cannot be read, or is not UTF-8 text; on all ranks.
+        DataError: On all ranks, if a file is unreadable or not UTF-8.
     """
     with _node(context) as node:
         rank, size = (node.Get_rank(), node.Get_size()) if node else (0, 1)
         tokens: list[NDArray[Any]] = [np.empty(0, dtype)]
         ends: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
-        with together(context, "reading texts by a tokenizer"):
+        with together(context, "tokenizing text"):
             for path, at, first, raw in _pieces(paths, rank, size):
-                found, stops = _encode(tokenizer, _decode(raw, at, path))
-                tokens.append(found.astype(dtype))
+                ids, stops = _encode(tokenizer, _decode(raw, at, path))
+                tokens.append(ids.astype(dtype))
                 ends.append(stops)
                 ends[-1] += first
-        own = np.concatenate(tokens)
-        before = sum(objects.allgather(node, len(own), int)[:rank]) if node else 0
+        local = np.concatenate(tokens)
+        before = sum(objects.allgather(node, len(local), int)[:rank]) if node else 0
         borders = np.concatenate(ends)[-before % every :: every]
-        return _join(node, own), _join(node, borders)
+        return _join(node, local), _join(node, borders)
 
 
 @contextmanager
 def _node(context: Context | None) -> Iterator[MPITypes.Intracomm | None]:
-    """The ranks of this node; None for one alone. Collective."""
+    """Yield the communicator of this node's ranks, or None for a single process. Collective."""
     if context is None or context.size == 1:
         yield None
         return
@@ -131,20 +126,20 @@ def _node(context: Context | None) -> Iterator[MPITypes.Intracomm | None]:
         node.Free()
 
 
-def _join(node: MPITypes.Intracomm | None, own: NDArray[Any]) -> NDArray[Any]:
-    """What the ranks of a node have, one behind the other. Collective."""
+def _join(node: MPITypes.Intracomm | None, local: NDArray[Any]) -> NDArray[Any]:
+    """Concatenate the arrays of a node's ranks, in shared memory if possible. Collective."""
     if node is None:
-        return own
-    counts = objects.allgather(node, len(own), int)
+        return local
+    counts = objects.allgather(node, len(local), int)
     edges, rank = [0, *accumulate(counts)], node.Get_rank()
-    nbytes = edges[-1] * own.itemsize
+    nbytes = edges[-1] * local.itemsize
     if nbytes and objects.smallest(node, int(has_room(nbytes))):
-        whole: NDArray[Any] = map_together(node, nbytes)[0].view(own.dtype)
-        whole[edges[rank] : edges[rank + 1]] = own
+        whole: NDArray[Any] = map_together(node, nbytes)[0].view(local.dtype)
+        whole[edges[rank] : edges[rank + 1]] = local
         node.Barrier()
         return whole
-    whole = np.empty(edges[-1], own.dtype)
-    whole[edges[rank] : edges[rank + 1]] = own
+    whole = np.empty(edges[-1], local.dtype)
+    whole[edges[rank] : edges[rank + 1]] = local
     for root, (low, high) in enumerate(pairwise(edges)):
         for first in range(low, high, SENT):
             node.Bcast(whole[first : min(first + SENT, high)], root=root)
@@ -152,10 +147,10 @@ def _join(node: MPITypes.Intracomm | None, own: NDArray[Any]) -> NDArray[Any]:
 
 
 def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path, int, int, bytes]]:
-    """A share of the texts in pieces of about `PIECE` bytes, the same for any number of ranks.
+    """Yield this rank's chunks of about `PIECE` bytes. Their bounds are independent of `size`.
 
     Yields:
-        File, where the piece begins in it and in all texts, and its bytes.
+        The file, the chunk's offset in it, its offset in the concatenated files, and its bytes.
     """
     sizes = list(map(_size, paths))
     edges = [0, *accumulate(-(-size // PIECE) for size in sizes)]
@@ -178,7 +173,7 @@ def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path,
 
 
 def _find_cut(file: BinaryIO, place: int) -> int:
-    """Behind the first line that ends at `place` or later."""
+    """Return the offset after the first line that ends at or after `place`."""
     file.seek(place)
     if place:
         file.readline()
@@ -186,23 +181,22 @@ def _find_cut(file: BinaryIO, place: int) -> int:
 
 
 def _decode(piece: bytes, at: int, path: Path) -> str:
-    """Text of the piece that begins at byte `at` of a file; never the whole file as one str."""
+    """Decode the chunk that starts at byte `at` of a file."""
     try:
         return piece.decode("utf-8")
     except UnicodeDecodeError as error:
         raise DataError(
             f"is not UTF-8 text: {error.reason} at byte {at + error.start}",
             file=path,
-            remedy="convert it (iconv -f latin1 -t utf-8), or leave out --tokenizer to "
-            "train on bytes",
+            remedy="convert it (iconv -f latin1 -t utf-8), or omit --tokenizer to train on bytes",
         ) from error
 
 
 def _encode(tokenizer: Any, text: str) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Tokens, and the byte of the text where each ends.
+    """Return the tokens of `text`, and the byte offset at which each ends.
 
-    A character of several tokens counts for the first; what a tokenizer skips, such as spaces, for
-    the token behind it.
+    A character that spans several tokens counts toward the first. Skipped characters, such as
+    spaces, count toward the next token.
     """
     encoded = tokenizer.encode(text, add_special_tokens=False)
     codes = np.frombuffer(text.encode("utf-32-le"), np.uint32)
@@ -214,7 +208,7 @@ def _encode(tokenizer: Any, text: str) -> tuple[NDArray[np.int64], NDArray[np.in
 
 
 def name_vocabulary(tokenizer: Any) -> str:
-    """A name for what the numbers of tokens mean; the same for copies of a tokenizer's file."""
+    """Return a fingerprint of a tokenizer's vocabulary."""
     words = sorted(tokenizer.get_vocab().items())
     digest = hashlib.sha256(json.dumps(words).encode()).hexdigest()
     return f"{len(words)} tokens, {digest[:16]}"
@@ -226,26 +220,25 @@ Read = Callable[[int, int], NDArray[Any]]
 
 
 class TextImporter(Importer):
-    """Windows of tokens: `tokens` (window + 1,), and `bytes`, the bytes that its targets cover.
+    """Imports windows of text as `tokens` (window + 1,) and `bytes`, the size of the targets.
 
-    The files follow each other as one stream, so that a window may begin in one and end in the
-    next. Consecutive windows share one token: every token but the first is a target once. What is
-    left behind the last full window is dropped, which a note says.
+    The files are concatenated, so a window may span two files. Consecutive windows share one token,
+    so every token but the first is a target once. Tokens after the last full window are dropped.
     """
 
-    INPUT = "texts, as bytes or by a Hugging Face tokenizer file (needs tokenizers)"
+    INPUT = "text files, as bytes or tokenized by a Hugging Face tokenizer (needs tokenizers)"
     SUFFIXES = (".txt",)
     SEVERAL_FILES = True
     COLLECTIVE = True
 
     class Options(Section, frozen=True):
-        """How to cut a text.
+        """How to tokenize text and cut it into samples.
 
         Attributes:
-            window: Tokens that are predicted in a sample (default: 128, or as a trained model has
-                it).
-            tokenizer: A tokenizer.json of the package tokenizers, or a model on the Hugging Face
-                hub (default: the bytes).
+            window: Sequence length: the number of predicted tokens per sample (default: 128, or the
+                trained model's).
+            tokenizer: A Hugging Face tokenizer.json, or a model name on the Hugging Face hub
+                (default: each byte is a token).
         """
 
         window: Annotated[int, Meta(ge=1, le=1 << 20)] | None = None
@@ -259,10 +252,9 @@ class TextImporter(Importer):
         options: Options,
         context: Context | None = None,
     ) -> Source:
-        """See `Importer.open`."""
         known = roles.known.get("tokens", {})
         window = options.window or int(known.get("window", WINDOW))
-        with together(context, "opening texts"):
+        with together(context, "opening text files"):
             tokenizer, vocabulary = cls._prepare(paths, options)
             if tokenizer is None:
                 stream = ByteStream(paths)
@@ -283,16 +275,16 @@ class TextImporter(Importer):
 
     @classmethod
     def _prepare(cls, paths: Sequence[Path], options: Options) -> tuple[Any, int]:
-        """The tokenizer, None for bytes, and the size of its vocabulary."""
+        """Return the tokenizer (None for bytes) and the vocabulary size."""
         for path in paths:
             if not path.is_file():
                 raise DataError("is not a file", file=path, remedy="name text files")
         tokenizer = load_tokenizer(Path(options.tokenizer)) if options.tokenizer else None
-        # Numbers of tokens may have gaps: not how many there are, but the largest one counts
+        # Token ids may have gaps, so the largest id determines the size
         vocabulary = max(tokenizer.get_vocab().values(), default=-1) + 1 if tokenizer else 256
         if not 0 < vocabulary <= MAX_CLASSES:
             raise DataError(
-                f"has a vocabulary of {vocabulary:,} tokens; 1 to {MAX_CLASSES:,} work",
+                f"has a vocabulary of {vocabulary:,} tokens, but must have 1 to {MAX_CLASSES:,}",
                 file=str(options.tokenizer),
                 option="--tokenizer",
                 remedy="choose another --tokenizer",
@@ -301,7 +293,7 @@ class TextImporter(Importer):
 
 
 def load_tokenizer(path: Path) -> Any:
-    """A tokenizer of the package tokenizers, which cuts nothing off and adds nothing.
+    """Load a Hugging Face tokenizer, with truncation and padding disabled.
 
     Raises:
         DataError: The file cannot be read.
@@ -336,14 +328,12 @@ def _windows(
     vocabulary: int,
     where: str,
 ) -> Source:
-    """Samples of a stream of tokens.
+    """Return a source of windows over a stream of `count` tokens.
 
     Args:
-        count: Number of tokens in the stream.
-        tokens: Gives those of a range.
-        borders: The byte where each first token of a window ends; None: tokens are bytes.
-        window: Targets of a sample.
-        vocabulary: Tokens that there may be.
+        tokens: Returns the tokens of a range.
+        borders: End offset in bytes of each window's first token; None if tokens are bytes.
+        window: Number of targets per sample.
     """
     samples = max(0, count - 1) // window
     if not samples:
@@ -361,12 +351,12 @@ def _windows(
             covered = np.diff(borders[start : stop + 1]).astype(np.uint32)
         if stop <= start:
             return {"tokens": np.empty((0, window + 1), dtype), "bytes": covered}
-        held = tokens(start * window, stop * window + 1)
-        rows = sliding_window_view(held, window + 1)[::window]
+        stream = tokens(start * window, stop * window + 1)
+        rows = sliding_window_view(stream, window + 1)[::window]
         return {"tokens": rows.astype(dtype), "bytes": covered}
 
     left = count - 1 - samples * window
-    notes = (f"the last {left} token(s) fill no window of {window} and are left out",)
+    notes = (f"the last {left} token(s) fill no window of {window} and are dropped",)
     return Source(
         samples,
         read,

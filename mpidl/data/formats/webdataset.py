@@ -1,4 +1,4 @@
-"""WebDataset: tar archives of samples, the files of one sample with one key."""
+"""Imports WebDataset tar archives, in which the files of a sample share one key."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from mpidl.data.sources.source import MALFORMED, Importer, Roles, Source, unusab
 from mpidl.errors import DataError
 
 MAX_MEMBER = 1 << 30  # bytes of one file of a sample
-MOST_LETTERS = 200  # of the name of a class
+MOST_LETTERS = 200  # maximum length of a class name
 _WHOLE = re.compile(r"[+-]?\d{1,18}")
 _REMEDY = "check the archive: files key.png (or .jpg, .npy) and key.cls (or .json) for each sample"
 _DATA = {*IMAGE_SUFFIXES, ".npy"}
 
 
 class WebDatasetImporter(Importer):
-    """Images or arrays, and their classes as numbers; nothing is unpacked to disk."""
+    """Imports images or arrays and their classes, without unpacking the archives."""
 
     INPUT = "WebDataset archives: key.png, .jpg or .npy beside key.cls or .json with the class"
     SUFFIXES = (".tar",)
@@ -37,7 +37,6 @@ class WebDatasetImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: ImageOptions) -> Source:
-        """See `Importer.open`."""
         samples = [sample for path in paths for sample in _index(path)]
         bare = next((sample for sample in samples if sample.label is None), None)
         if bare and (roles.labels or not roles.known):  # a trained model needs none
@@ -59,8 +58,8 @@ class WebDatasetImporter(Importer):
                         "convert the arrays",
                     )
                 data[row] = array
-            found = {"image" if first.ndim > 1 else "features": data}
-            return found if labels is None else {**found, "label": labels.read(start, stop)}
+            arrays = {"image" if first.ndim > 1 else "features": data}
+            return arrays if labels is None else {**arrays, "label": labels.read(start, stop)}
 
         keys = [sample.key for sample in samples]
         known: dict[str, FieldMetadata] = {"image": {"reference": images.reference}}
@@ -79,7 +78,7 @@ class WebDatasetImporter(Importer):
 
 @dataclass(frozen=True)
 class _Member:
-    """Where a file lies in its archive."""
+    """The location of a file in its archive."""
 
     name: str
     offset: int
@@ -92,9 +91,9 @@ class _Sample:
 
     Attributes:
         path: The archive.
-        key: Name of the files without their suffixes, with the folder.
+        key: Path of the files in the archive, without their suffixes.
         data: Image or array.
-        label: Its class, where it has one.
+        label: The file with the class, if there is one.
     """
 
     path: Path
@@ -103,11 +102,9 @@ class _Sample:
     label: _Member | None
 
     def error(self, what: str, remedy: str = _REMEDY) -> DataError:
-        """An error about this sample."""
         return DataError(f"member {self.data.name!r} {what}", file=self.path, remedy=remedy)
 
     def read(self, member: _Member) -> bytes:
-        """The bytes of a file."""
         try:
             with self.path.open("rb") as file:
                 file.seek(member.offset)
@@ -120,8 +117,8 @@ class _Sample:
 
 
 def _index(path: Path) -> list[_Sample]:
-    """The samples of an archive in its order; only headers are read."""
-    found: dict[str, dict[str, _Member]] = {}
+    """Return the samples of an archive in order, reading only the tar headers."""
+    members: dict[str, dict[str, _Member]] = {}
     try:
         with tarfile.open(path, "r:") as archive:
             for info in archive:
@@ -135,14 +132,14 @@ def _index(path: Path) -> list[_Sample]:
                 if name.startswith("."):  # macOS packs a file ._key.png beside key.png
                     continue
                 stem, _, suffix = name.partition(".")
-                files = found.setdefault(f"{folder}/{stem}", {})
+                files = members.setdefault(f"{folder}/{stem}", {})
                 kind = "data" if f".{suffix}".lower() in _DATA else f".{suffix}".lower()
                 if kind in files:
                     raise ValueError(f"member {info.name!r} is the second of its sample")
                 files[kind] = _Member(info.name, info.offset_data, info.size)
     except (*MALFORMED, tarfile.TarError) as error:
         raise unusable(error, path, _REMEDY) from error
-    return [_sample(path, key, files) for key, files in found.items()]
+    return [_sample(path, key, files) for key, files in members.items()]
 
 
 def _sample(path: Path, key: str, files: dict[str, _Member]) -> _Sample:
@@ -164,7 +161,7 @@ def _array(sample: _Sample, images: ImageReader) -> NDArray[Any]:
 
 
 class _Labels:
-    """The classes of samples, which are numbers or words as that of the first one.
+    """The classes of samples. The first sample decides whether they are indices or names.
 
     Args:
         key: Key of the class in JSON objects.
@@ -176,38 +173,37 @@ class _Labels:
         self._words = isinstance(_class(samples[0], key), str)
 
     def read(self, start: int, stop: int) -> NDArray[Any]:
-        """Those of the samples [start, stop)."""
         samples = self._samples[start:stop]
-        found = [_class(sample, self._key) for sample in samples]
+        classes = [_class(sample, self._key) for sample in samples]
         if self._words:
-            return np.array([str(value) for value in found], object)
-        for sample, value in zip(samples, found, strict=True):
+            return np.array([str(value) for value in classes], object)
+        for sample, value in zip(samples, classes, strict=True):
             if isinstance(value, str):
                 raise sample.error(f"has the class {value[:40]!r}, the first sample a number")
-        return np.array(found, np.int64)
+        return np.array(classes, np.int64)
 
 
 def _class(sample: _Sample, key: str) -> int | str:
-    """What a .cls file holds, or a JSON object under `key` (else "cls"): a number or a word."""
+    """Return the class index or name in a .cls file, or under `key` or "cls" in a JSON file."""
     member = sample.label
     assert member is not None
     raw = sample.read(member)
     try:
-        held: Any = raw.decode().strip()
+        content: Any = raw.decode().strip()
         if member.name.lower().endswith(".cls"):
-            return int(held) if _WHOLE.fullmatch(held) else _word(held)
-        held = msgspec.json.decode(raw)
-        value = held.get(key, held.get("cls")) if isinstance(held, dict) else held
+            return int(content) if _WHOLE.fullmatch(content) else _word(content)
+        content = msgspec.json.decode(raw)
+        value = content.get(key, content.get("cls")) if isinstance(content, dict) else content
         if type(value) is int and abs(value) < 1 << 62:
             return value
         return _word(value)
     except (ValueError, msgspec.DecodeError, RecursionError):
         pass
-    raise sample.error(f"has neither a whole number nor a word as its class in {member.name!r}")
+    raise sample.error(f"has neither an integer nor a name as its class in {member.name!r}")
 
 
 def _word(value: Any) -> str:
-    """The name of a class."""
+    """Return a valid class name, or raise `ValueError`."""
     if isinstance(value, str) and 0 < len(value) <= MOST_LETTERS and value.isprintable():
         return value
     raise ValueError

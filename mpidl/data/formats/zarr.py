@@ -1,6 +1,6 @@
-"""Zarr stores: folders of chunked arrays.
+"""Imports Zarr stores.
 
-Where all arrays name their dimensions, as xarray writes them, they are read as NetCDF files are.
+If all arrays name their dimensions, as xarray writes them, they are read like NetCDF files.
 """
 
 from __future__ import annotations
@@ -27,23 +27,22 @@ Group = dict[str, Any]  # name -> zarr array
 
 
 class ZarrImporter(Importer):
-    """The arrays at the top of a group, read piece by piece."""
+    """Imports the top-level arrays of a group, reading them in ranges."""
 
-    INPUT = "Zarr folders: arrays of equal length, or as of xarray (needs zarr, xarray)"
+    INPUT = "Zarr folders: arrays of equal length, or written by xarray (needs the zarr extra)"
     SUFFIXES = (".zarr",)
     SEVERAL_FILES = True
     Options = VariableOptions
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """A folder that says so itself."""
+        """Accept a folder that contains Zarr group metadata."""
         return path.is_dir() and any((path / name).is_file() for name in _MARKS)
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: VariableOptions) -> Source:
-        """See `Importer.open`."""
         groups = [_open(path) for path in paths]
-        if all(_dimensions(array) for group in groups for array in group.values()):
+        if all(_has_dimension_names(array) for group in groups for array in group.values()):
             return _labeled(paths, groups, roles, options)
         if len(paths) > 1 or options.dim or options.variables:
             raise DataError(
@@ -56,11 +55,7 @@ class ZarrImporter(Importer):
 
 
 def _open(path: Path) -> Group:
-    """The arrays at the top of a group.
-
-    Raises:
-        DataError: It is no such group, or a chunk would fill the memory.
-    """
+    """Return the top-level arrays of a group, after checking that their chunks fit into memory."""
     zarr = load_extra("zarr", "reading Zarr")
     if not ZarrImporter.accepts(path):
         raise DataError("is not a Zarr group", file=path, remedy=_REMEDY)
@@ -80,8 +75,8 @@ def _open(path: Path) -> Group:
     return arrays
 
 
-def _dimensions(array: Any) -> bool:
-    """Whether an array names its dimensions, in either format of Zarr."""
+def _has_dimension_names(array: Any) -> bool:
+    """Return whether an array names its dimensions, in Zarr format 2 or 3."""
     names = getattr(array.metadata, "dimension_names", None)
     if names is None:
         names = array.attrs.get("_ARRAY_DIMENSIONS")
@@ -93,30 +88,29 @@ def _dimensions(array: Any) -> bool:
 def _labeled(
     paths: Sequence[Path], groups: Sequence[Group], roles: Roles, options: VariableOptions
 ) -> Source:
-    """The samples of groups that xarray wrote."""
+    """Return a source over groups that xarray wrote."""
     xarray = load_extra("xarray", "reading Zarr groups of xarray")
     opened, notes = [], []
     for path, group in zip(paths, groups, strict=True):
         try:
-            found = xarray.open_dataset(
+            dataset = xarray.open_dataset(
                 path, engine="zarr", mask_and_scale=False, decode_times=False, cache=False
             )
         except Exception as error:
             raise unusable(error, path, _REMEDY) from error
         # Zarr lists arrays concurrently, so their order would differ between ranks and runs.
-        found = found[sorted(found.variables)]
-        opened.append(found)
-        notes += _keep_zeros(found, group) if path == paths[0] else []
-        notes += _missing(group)
+        dataset = dataset[sorted(dataset.variables)]
+        opened.append(dataset)
+        notes += _keep_zeros(dataset, group) if path == paths[0] else []
+        notes += _note_absent_chunks(group)
     source = join_datasets(paths, opened, roles, options)
     return replace(source, notes=(*source.notes, *notes))
 
 
 def _keep_zeros(dataset: Any, arrays: Group) -> list[str]:
-    """Take zeros of format 2 for values, and say so.
+    """Ignore a fill value of 0 in Zarr format 2, and return a note if that applies.
 
-    There xarray writes `_FillValue` as the fill value of the array, which zarr itself sets to 0
-    where nobody chose one.
+    In format 2, xarray treats the array's fill value as `_FillValue`, but zarr defaults it to 0.
     """
     zeros = [
         name
@@ -130,13 +124,13 @@ def _keep_zeros(dataset: Any, arrays: Group) -> list[str]:
     for name in zeros:
         dataset[name].attrs.pop("_FillValue", None)
     shown = [name for name in zeros if name in dataset.data_vars]
-    return [f"zeros of {', '.join(shown)} are values (--missing-value 0: they are missing)"] * (
+    return [f"zeros of {', '.join(shown)} are values (--missing-value 0 marks them missing)"] * (
         len(shown) > 0
     )
 
 
 def _plain(path: Path, arrays: Group) -> Source:
-    """The samples of arrays of equal length."""
+    """Return a source over arrays of equal length without dimension names."""
     samples = equal_lengths({n: a.shape for n, a in arrays.items()}, str(path))
 
     def read(start: int, stop: int) -> Arrays:
@@ -145,11 +139,11 @@ def _plain(path: Path, arrays: Group) -> Source:
         except Exception as error:
             raise unusable(error, path, _REMEDY) from error
 
-    return Source(samples, read, notes=_missing(arrays))
+    return Source(samples, read, notes=_note_absent_chunks(arrays))
 
 
-def _missing(arrays: Group) -> tuple[str, ...]:
-    """Zarr reads chunks that are absent as the fill value: lost or never written looks the same."""
+def _note_absent_chunks(arrays: Group) -> tuple[str, ...]:
+    """Return notes on absent chunks, which Zarr reads as the fill value even if they were lost."""
     return tuple(
         f"{array.nchunks - array.nchunks_initialized} of {array.nchunks} chunks of {name!r} are "
         f"absent and read as {array.fill_value}"

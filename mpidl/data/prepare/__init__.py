@@ -1,1 +1,1 @@
-"""Makes data sets: sharded, or indexed in place; looks at data before."""
+"""Creates datasets by sharding or by indexing files in place, and inspects raw data."""

@@ -1,4 +1,4 @@
-"""What a data set's fields are: roles and dtypes from the first sample, classes and statistics."""
+"""Determines a dataset's fields: roles and dtypes from the first sample, classes and statistics."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, Phrase
 
-# Labels with more classes must use a tenth of them, or they are something else: years, postcodes
+# A label with more classes must use a tenth of them; otherwise it holds years, postcodes or such
 SPARSE_CLASSES = 1000
-MANY = 20_000  # different labels that a rank counts and sends to the others
+MANY = 20_000  # limit on the distinct label values that a rank tracks
 MAX_SEGMENTS = 1024  # bounds the moments that ranks exchange
 
 
 @dataclass
 class Tally:
-    """What one rank learns of a field while it writes its samples.
+    """One rank's running statistics of a field.
 
     Attributes:
         moments: Mean and variance of the current segment, if the field has statistics.
         segments: Moments of the finished segments by their numbers. They are merged in this order,
             so that rounding does not depend on which rank read which segment.
-        missing: Values that are NaN.
-        lowest: Smallest whole number of a label, or 0.
-        highest: Largest whole number of a label; -1: there is none yet.
-        values: Different whole numbers of a label, up to `MANY`.
-        extent: The smallest and the largest number that is none of `conventions.marks`.
+        missing: Number of NaN values.
+        lowest: Minimum of an integer label, at most 0.
+        highest: Maximum of an integer label; -1 before the first sample.
+        values: Distinct values of an integer label, up to about `MANY`.
+        extent: Minimum and maximum, ignoring common sentinel values.
     """
 
     moments: Moments | None = None
@@ -52,7 +52,7 @@ class Tally:
 
     @classmethod
     def of(cls, field: Field) -> Tally:
-        """An empty one."""
+        """Return an empty tally for a field."""
         return cls(Moments.empty(channels_of(field.shape) or 1) if has_statistics(field) else None)
 
     def add(self, array: NDArray[Any], role: str) -> None:
@@ -75,15 +75,15 @@ class Tally:
             self.moments = Moments.empty(len(self.moments.mean))
 
     def _widen(self, array: NDArray[Any]) -> None:
-        """Count some more numbers in `extent`."""
+        """Extend `extent` by the non-sentinel values of `array`."""
         assert self.moments is not None
-        found = np.array([self.moments.smallest.min(), self.moments.largest.max()])
-        if are_marks(found).any():
+        bounds = np.array([self.moments.smallest.min(), self.moments.largest.max()])
+        if are_marks(bounds).any():
             plain = array[~(are_marks(array) | np.isnan(array))]
             if not plain.size:
                 return
-            found = np.array([plain.min(), plain.max()], np.float64)
-        low, high = found.tolist()
+            bounds = np.array([plain.min(), plain.max()], np.float64)
+        low, high = bounds.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
 
 
@@ -102,14 +102,14 @@ def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, 
 
 
 def has_statistics(field: Field) -> bool:
-    """Whether mean and standard deviation mean anything: not of classes and tokens."""
+    """Return whether a field gets a mean and standard deviation; classes and tokens do not."""
     real = np.dtype(field.dtype).kind == "f"
     described = field.role == "feature" or (field.role == "label" and real)
     return described and field.classes is None and not field.ragged
 
 
 def infer_fields(source: Source) -> dict[str, Field]:
-    """The fields of a source, from its first sample; without classes and statistics.
+    """Return a source's storable fields from its first sample, without classes and statistics.
 
     Raises:
         DataError: There are no samples, or a field cannot be stored.
@@ -122,7 +122,7 @@ def infer_fields(source: Source) -> dict[str, Field]:
         if kind in "SUO" and field.role == "other":
             logger.info(
                 MessageText(
-                    f"{name!r} holds texts, and is left out; if they name classes, add ",
+                    f"{name!r} holds strings and is skipped; if they are class names, add ",
                     Option("--label", name),
                 )
             )
@@ -144,7 +144,7 @@ def infer_fields(source: Source) -> dict[str, Field]:
             raise DataError(
                 f"field {name!r} has samples of shape {field.shape}, which hold no values",
                 column=name,
-                remedy="leave the field out",
+                remedy="drop the field",
             )
         fields[name] = field
     return fields
@@ -159,14 +159,14 @@ def complete_fields(
     candidates: Sequence[str] = (),
     optional: Collection[str] = (),
 ) -> dict[str, Field]:
-    """Add what the tallies tell: classes of labels, statistics of real numbers.
+    """Return the fields with the class counts and statistics from the tallies.
 
     Args:
-        fields: What `infer_fields` returned.
+        fields: The result of `infer_fields`.
         parts: The tallies of all ranks.
-        samples: Number of samples that they have counted.
+        samples: Total number of samples in the tallies.
         missing: Features may lack values, see `Source.missing`.
-        candidates: Names that a note suggests where no field is a label.
+        candidates: Names to suggest if no field is a label.
         optional: Labels that were inferred from their names, and need not be valid classes.
 
     Raises:
@@ -228,8 +228,10 @@ def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
         )
 
 
-def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
-    """A field with its statistics, and with its means for missing values where these are wanted."""
+def _with_statistics(
+    name: str, field: Field, tallies: Sequence[Tally], *, missing: bool
+) -> Field:
+    """Return the field with its statistics and, if `missing`, its imputed values."""
     segments = {number: part for tally in tallies for number, part in tally.segments.items()}
     moments = [segments[number] for number in sorted(segments)]
     elements = sum(each.count for each in moments)
@@ -256,7 +258,7 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
     elif missing:
         field = msgspec.structs.replace(field, present=float(1 - lacking / total))
     if lacking:
-        what = "models take their mean" if field.role == "feature" else "losses leave them out"
+        what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
         logger.info(f"{name!r} lacks {lacking:,} of {total:,} values: {what}")
     if statistics.std == 0:
         logger.info(
@@ -268,41 +270,41 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
 
 
 def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
-    """Note -999 and the like in arrays; each column of a table was examined alone."""
+    """Report an undeclared sentinel such as -999. Table columns are checked separately."""
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in field.extent or () if are_marks(np.array([end])).all()]
-    if found := find_mark(marks, low, high):
+    if mark := find_mark(marks, low, high):
         logger.info(
-            f"{name!r} has {found[0]:g}, where all others lie between {low:g} and {high:g}: if it "
-            f"stands for no value, add {write_option('--missing-value', name, f'{found[0]:g}')}"
+            f"{name!r} has {mark[0]:g}, where all others lie between {low:g} and {high:g}: if it "
+            f"means a missing value, add {write_option('--missing-value', name, f'{mark[0]:g}')}"
         )
 
 
 def _report_empty(name: str, field: Field, elements: Any) -> None:
-    """Refuse a field, or a column, without any value; of a series another part may have some."""
+    """Reject a field or column without any value; only warn for a channel of an array."""
     place = int(np.argmin(elements))
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
-    what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values, in no sample"
+    what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values in any sample"
     if len(field.shape) == 1 or not np.any(elements):
         raise DataError(
             what,
             column=name,
-            remedy=MessageText("leave it out: name the others with ", Option("--feature")),
+            remedy=MessageText("exclude it by naming the others with ", Option("--feature")),
         )
     if field.columns:
-        logger.info(f"{what}: models take the mean of all columns")
+        logger.info(f"{what}: the mean of all columns is imputed")
 
 
 def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
-    """Note numbers so far from 0, beside how much they differ, that their dtype rounds them."""
+    """Warn if values are so large, relative to their spread, that their dtype quantizes them."""
     if np.dtype(field.dtype).kind != "f":
         return
     columns = field.columns if statistics.channel_means else ()
     means = np.array(statistics.channel_means or [statistics.mean])
     stds = np.array(statistics.channel_stds or [statistics.std])
     steps = np.spacing(np.abs(means).astype(field.dtype)).astype(np.float64)
-    # of equal numbers the deviation is 0, but for rounding in float64
+    # The second condition skips constant channels, whose std is only float64 rounding error
     for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
         which = f"column {columns[channel]!r} of " if columns else ""
         logger.info(
@@ -315,23 +317,20 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
 def absent_classes(
     field: Field, name: str, parts: Sequence[Mapping[str, Tally]]
 ) -> tuple[int, ...]:
-    """The classes of a label that have no sample, where they were counted.
-
-    Args:
-        field: The field, whose classes are counted.
-        parts: The tallies of all ranks.
-    """
+    """Return the classes of a label that have no samples in the tallies of all ranks."""
     values: set[int] = set().union(*(part[name].values for part in parts))
     if field.role != "label" or not field.classes or not 0 < len(values) <= MANY:
         return ()
     return tuple(number for number in range(field.classes) if number not in values)
 
 
-def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) -> int | None:
-    """The number of classes of a label; None for real numbers.
+def _count_classes(
+    name: str, field: Field, tallies: list[Tally], samples: int
+) -> int | None:
+    """Return the number of classes of a label, or None for a continuous label.
 
     Raises:
-        DataError: These numbers cannot be meant as classes.
+        DataError: The values are negative or too sparse to be class indices.
     """
     if np.dtype(field.dtype).kind == "f":
         text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
@@ -344,7 +343,7 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
             f"label {name!r} has the negative value {lowest}",
             column=name,
             remedy=MessageText(
-                "number the classes from 0; if these are amounts, add ", Option("--real-labels")
+                "number the classes from 0; for a continuous target, add ", Option("--real-labels")
             ),
         )
     values: set[int] = set().union(*(tally.values for tally in tallies))
@@ -363,8 +362,8 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
         logger.info(
             MessageText(
                 f"{name!r} has {number} different values in {samples:,} samples: with "
-                "one or two samples a class nothing can be learned; if these are "
-                "amounts, ",
+                "one or two samples per class nothing can be learned; for a "
+                "continuous target, ",
                 Phrase("shard", "shard"),
                 " with ",
                 Option("--real-labels"),
@@ -384,7 +383,7 @@ def _too_sparse(
         column=name,
         remedy=MessageText(
             "number the classes from 0 without gaps: numpy.unique(y, "
-            "return_inverse=True)[1]; if these are amounts, add ",
+            "return_inverse=True)[1]; for a continuous target, add ",
             Option("--real-labels"),
         ),
     )

@@ -1,4 +1,4 @@
-"""Makes a data set of existing HDF5 and NetCDF-4 files in place: nothing but a manifest."""
+"""Creates a dataset from existing HDF5 and NetCDF-4 files in place, writing only a manifest."""
 
 from __future__ import annotations
 
@@ -47,27 +47,26 @@ from mpidl.files import reading
 from mpidl.log import Writer, logger, route_notes
 from mpidl.storage import choose_protection, content_sha256, current_operation
 
-READ_BYTES = 32 << 20  # of samples, in memory at a time
+READ_BYTES = 32 << 20  # bytes of samples per read
 Progress = Callable[[int, int], None]
 Pieces = list[tuple[int, int]]
 
 
 @dataclass(frozen=True)
 class IndexOptions:
-    """How to index files.
+    """Options of `index_files`.
 
     Attributes:
-        features: Names or paths of datasets that are features; empty: see `roles`.
-        labels: Names or paths of datasets that are labels; empty: those with usual names.
-        rows: The samples to take, of those of all files in order: (start, stop), stop None: to the
-            end.
-        checksum: Whether to store the SHA-256 of each file.
-        statistics: Whether to compute mean and standard deviation of features.
-        sample: The share of the samples that these are estimated from.
-        missing: Features may lack values: models take their means.
-        plan: What the user calls missing.
-        overwrite: Whether to replace an existing data set.
-        sample_per: What one sample is; None: a row, with a note if that is doubtful.
+        features: Names or paths of the feature HDF5 datasets; inferred if empty.
+        labels: Names or paths of the label HDF5 datasets; recognized by name if empty.
+        rows: The (start, stop) range of samples over all files; stop may be None.
+        checksum: Store the SHA-256 of each file.
+        statistics: Compute the mean and standard deviation of the features.
+        sample: Fraction of the samples from which the statistics are estimated.
+        missing: Allow missing feature values, to be imputed by the mean.
+        plan: Additional missing values from the user.
+        overwrite: Replace an existing dataset.
+        sample_per: What makes up one sample. None means a row, with a note if that is doubtful.
     """
 
     features: Sequence[str] = ()
@@ -84,11 +83,11 @@ class IndexOptions:
 
 @dataclass
 class IndexResult:
-    """What indexing found.
+    """The manifest of an indexed dataset, and the problems found in its files.
 
     Attributes:
-        missing: Name of a field that was read -> its elements that are no values.
-        slow: Path of a file -> what is slow about its chunks, and the command that mends it.
+        missing: Missing-value counts of each field that was read.
+        slow: For each badly chunked file, the read costs and the command that fixes them.
     """
 
     manifest: Manifest
@@ -105,22 +104,15 @@ def index_files(
     note: Writer = lambda text: None,
     progress: Progress = lambda count, total: None,
 ) -> IndexResult:
-    """Make the data set `folder` of files that stay where they are. Collective.
+    """Create the dataset `folder` atomically from files that stay in place. Collective.
 
     Args:
-        paths: HDF5 or NetCDF-4 files, in the order of their samples.
-        folder: Appears complete or not at all.
-        options: Which datasets and rows, and what is computed of them.
-        context: The ranks; they divide the samples that are read.
-        note: Called on every rank, with a sentence for each anomaly in the data.
-        progress: Called on every rank, with the number of samples read, and of those that it will
-            read in all.
-
-    Returns:
-        On every rank.
+        paths: HDF5 or NetCDF-4 files in sample order.
+        note: Called on every rank with a message for each anomaly in the data.
+        progress: Called on every rank with the number of samples just read and this rank's total.
 
     Raises:
-        DataError: On every rank: a file, the options or the file system do not allow it.
+        DataError: On every rank, if a file or an option is invalid or the folder cannot be written.
     """
     replaces = options.overwrite
     unfinished = context.on_root(
@@ -156,12 +148,11 @@ def index_files(
 
 @dataclass
 class _Plan:
-    """What rank 0 finds without reading data.
+    """The result of examining the files without reading their data.
 
     Attributes:
-        manifest: Without classes, statistics and checksums.
+        manifest: The manifest without classes, statistics and checksums.
         slow: See `IndexResult.slow`.
-        notes: For people.
         optional: See `Source.optional_labels`.
     """
 
@@ -174,17 +165,17 @@ class _Plan:
 def _check_options(options: IndexOptions) -> None:
     if not 0 < options.sample <= 1:
         raise DataError(
-            f"--sample {options.sample} is not a share of the samples",
+            f"--sample must be a fraction of the samples, but is {options.sample}",
             where="",
             option="--sample",
             remedy="choose more than 0 and at most 1",
         )
     if options.missing and not options.statistics:
         raise DataError(
-            "there are no means for missing values without statistics",
+            "missing values cannot be imputed without statistics",
             where="--missing mean",
             option="--missing",
-            remedy="leave out --no-statistics; --sample 0.01 estimates them",
+            remedy="remove --no-statistics; --sample 0.01 estimates them quickly",
         )
 
 
@@ -231,10 +222,9 @@ def _plan_groups(
 def _roles(
     first: ExaminedFile, options: IndexOptions, notes: list[str]
 ) -> tuple[dict[str, Field], list[str]]:
-    """The fields with their roles, from dtypes and shapes.
+    """Return the feature and label fields and their names.
 
-    Named features and labels are what they are named; without names of features every dataset is a
-    field that looks like a feature or a label.
+    Roles named by the user take precedence. Otherwise they are inferred from name, dtype and shape.
     """
     labels = [first.field(name) for name in options.labels]
     features = [first.field(name) for name in options.features]
@@ -248,17 +238,17 @@ def _roles(
         sample = np.broadcast_to(np.zeros((), variable.dtype), (1, *variable.layout.shape[1:]))
         role = given.get(name) or infer_role(name, sample, named)
         fields[name] = describe_field(sample, role, variable.describe(packed=True))
-    others = [name for name, found in fields.items() if found.role == "other"]
+    others = [name for name, spec in fields.items() if spec.role == "other"]
     if others:
         notes.append(
-            f"left out, neither features nor labels by name and shape: {', '.join(others)}; "
+            f"skipped, neither features nor labels by name and shape: {', '.join(others)}; "
             "choose fields with --feature and --label"
         )
     turned = [name for name, variable in first.variables.items() if _channels_first(variable)]
     if turned:
         notes.append(
-            f"{', '.join(turned)}: channels or levels lie in front of maps, and models take them "
-            "behind: 'mpidl shard' moves them; in place longitudes count as channels"
+            f"{', '.join(turned)}: channels or levels come first, but models expect them last: "
+            "'mpidl shard' moves them; in place, the last axis counts as channels"
         )
     chosen = [name for name in fields if name not in others]
     if not chosen:
@@ -272,7 +262,7 @@ def _roles(
 
 
 def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan:
-    """What the axes of the fields are; those of samples stay in the order of the file."""
+    """Return the plan of the fields' axes, which keeps samples in their stored axis order."""
     arrays = {}
     for name, known in fields.items():
         plan = first.variables[name].plan
@@ -284,7 +274,7 @@ def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingP
 
 
 def _channels_first(variable: Hdf5Variable) -> bool:
-    """Whether samples have another axis than the last for their channels."""
+    """Return whether the channel axis of a sample is not its last axis."""
     shape = variable.layout.shape[1:]
     if not variable.plan.axes:
         return len(shape) == 3 and seems_first(shape)
@@ -311,15 +301,15 @@ def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tu
 
 
 def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
-    """Files from which reading samples is slow, because of their chunks."""
+    """Return `IndexResult.slow` for the files."""
     slow = {}
-    for found in files:
-        layouts = {found.paths[name]: var.layout for name, var in found.variables.items()}
+    for file in files:
+        layouts = {file.paths[name]: var.layout for name, var in file.variables.items()}
         bad = {path: layout for path, layout in layouts.items() if layout.is_bad}
         if bad:
-            slow[str(found.path)] = {
+            slow[str(file.path)] = {
                 "fields": {path: layout.describe_cost() for path, layout in bad.items()},
-                "command": repack_command(found.path, bad),
+                "command": repack_command(file.path, bad),
             }
     return slow
 
@@ -333,7 +323,7 @@ def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> Pieces:
 
 
 class _Pass:
-    """Reads the samples of an unfinished data set once, ranks dividing them; see `index_files`."""
+    """One distributed pass over an unfinished dataset, for statistics and checksums."""
 
     def __init__(
         self,
@@ -351,7 +341,7 @@ class _Pass:
         self.total = 0
 
     def run(self) -> IndexResult:
-        """The complete manifest. Collective."""
+        """Return the result with the complete manifest. Collective."""
         manifest = self.plan.manifest
         dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
         labels = [name for name, field in dense.items() if field.role == "label"]
@@ -375,8 +365,8 @@ class _Pass:
     def _read(
         self, names: Sequence[str], rows: int, tallies: dict[str, Tally]
     ) -> dict[str, MissingValues]:
-        """Count in the fields `names` of `rows` samples, evenly spaced. Collective."""
-        own = {name: MissingValues() for name in names}
+        """Tally the fields `names` over `rows` evenly spaced samples. Collective."""
+        local = {name: MissingValues() for name in names}
         reader = Reader(self.folder, context=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:
             memory: Arrays | None = None
@@ -389,26 +379,26 @@ class _Pass:
                     numbers = np.concatenate([np.arange(*piece) for piece in pieces])
                     for name, array in memory.items():
                         fill, role = reader.fields[name].fill, reader.fields[name].role
-                        good = own[name].add(array, fill, numbers)
+                        good = local[name].add(array, fill, numbers)
                         gaps = self._may_lack(name)
                         tallies[name].add(with_nan(array, fill) if gaps else good, role)
                     self.progress(len(numbers), self.total)
                 for name in names:
                     tallies[name].finish_segment(segment)
-        everywhere = self.context.allgather_object(own, dict[str, MissingValues])
-        found = {name: MissingValues() for name in names}
+        everywhere = self.context.allgather_object(local, dict[str, MissingValues])
+        merged = {name: MissingValues() for name in names}
         for part in everywhere:
-            found = {name: found[name].merged(part[name]) for name in names}
-        return found
+            merged = {name: merged[name].merged(part[name]) for name in names}
+        return merged
 
     def _may_lack(self, name: str) -> bool:
-        """Whether a field may lack values: one that has statistics."""
+        """Return whether missing values of a field get imputed or masked."""
         return self.options.missing and has_statistics(self.plan.manifest.fields[name])
 
     def _complete(
         self, tallies: dict[str, Tally], missing: Mapping[str, MissingValues]
     ) -> dict[str, Field]:
-        """Classes and statistics of the fields that have good samples. Collective."""
+        """Add classes and statistics to the fields that have valid samples. Collective."""
         fields = self.plan.manifest.fields
         gaps = {name for name in fields if self._may_lack(name)}
         empty = [
@@ -425,9 +415,9 @@ class _Pass:
             completed = complete_fields(
                 known, parts, samples, missing=bool(gaps), optional=self.plan.optional
             )
-        for name, found in missing.items():
-            if found.samples and name not in gaps:
-                logger.info(found.describe(name, fields[name].fill))
+        for name, counts in missing.items():
+            if counts.samples and name not in gaps:
+                logger.info(counts.describe(name, fields[name].fill))
         return {
             name: replace(
                 completed[name],
@@ -439,13 +429,13 @@ class _Pass:
         }
 
     def _checksums(self) -> tuple[Shard, ...]:
-        """The files with their SHA-256, ranks dividing the files. Collective."""
+        """Return the shards with their SHA-256, hashing on all ranks. Collective."""
         shards = self.plan.manifest.shards
         with self.context.fail_together("computing checksums"):
-            own = {}
+            local = {}
             for index in range(self.context.rank, len(shards), self.context.size):
                 with reading(shards[index].file):
-                    own[index] = content_sha256(Path(shards[index].file))
-        everywhere = self.context.allgather_object(own, dict[int, str])
+                    local[index] = content_sha256(Path(shards[index].file))
+        everywhere = self.context.allgather_object(local, dict[int, str])
         sums = {key: value for part in everywhere for key, value in part.items()}
         return tuple(replace(shard, sha256=sums[index]) for index, shard in enumerate(shards))

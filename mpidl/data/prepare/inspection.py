@@ -1,4 +1,4 @@
-"""Opens any data for looking at it: data sets, HDF5 and NetCDF-4 files, raw data of any format."""
+"""Summarizes any data for `mpidl look`: value ranges, missing values, classes and layout."""
 
 from __future__ import annotations
 
@@ -31,28 +31,27 @@ from mpidl.files import reading
 from mpidl.log import logger, route_messages
 from mpidl.storage import is_sealed, open_encrypted
 
-BLOCKS = 256  # parts of the data, evenly spaced, that the scanned samples come from
-SCAN_BYTES = 256 << 20  # that are scanned unless all are asked for
-READ_BYTES = 32 << 20  # in memory at a time
-LARGEST_SAMPLE = 1 << 30  # bytes; larger ones are not read: files may claim anything
-MOST_CLASSES = 20_000  # different labels that are counted
-MOST_COLUMNS = 500  # of a table that are looked at one by one
+BLOCKS = 256  # number of evenly spaced ranges that the scanned samples come from
+SCAN_BYTES = 256 << 20  # limit on the bytes scanned, unless all samples are requested
+READ_BYTES = 32 << 20  # bytes per read
+LARGEST_SAMPLE = 1 << 30  # bytes; larger samples are skipped, since a file may claim any size
+MOST_CLASSES = 20_000  # limit on the distinct labels counted
+MOST_COLUMNS = 500  # limit on the table columns summarized individually
 Pieces = Sequence[tuple[int, int]]
 
 
 @dataclass(frozen=True)
 class FieldGroup:
-    """Fields of equal length.
+    """Fields with the same number of samples, and a function to read them.
 
     Attributes:
-        samples: Their length.
-        read: Ascending ranges of samples -> the samples, (n, *shape) of each field.
-        layouts: Field -> how it lies in its files, where that is known.
-        slow: Field -> why reading its samples is slow.
-        files: Name of a file -> samples in it.
-        total: Samples in the files, where these are some of them; None: these are all.
-        plan: How the files are read, where they have columns or axes.
-        about: What is no field of its own -> what it is instead.
+        read: Returns an array (n, *shape) per field for ascending sample ranges.
+        layouts: Description of each field's storage layout, if known.
+        slow: For each badly chunked field, the cost of a read.
+        files: Number of samples in each file.
+        total: Number of samples in the files if the group is a subsample, otherwise None.
+        plan: The reading plan, if the files have columns or named axes.
+        about: Role to display instead of the field's, such as "coordinate".
     """
 
     samples: int
@@ -67,19 +66,17 @@ class FieldGroup:
 
     @property
     def sample_bytes(self) -> int:
-        """Bytes of one sample over all fields."""
-        return max(1, sum(found.sample_bytes for found in self.fields.values()))
+        return max(1, sum(spec.sample_bytes for spec in self.fields.values()))
 
 
 @dataclass
 class FieldValues:
-    """The values of one field.
+    """Running statistics of one field.
 
     Attributes:
-        moments: Number, mean, deviation and extent of the finite elements, all in one channel.
-        infinite: Number of infinities.
-        classes: Class of a label -> number of elements; None where they are too many, or no whole
-            numbers.
+        moments: Moments of the finite elements, pooled over channels.
+        classes: Number of elements of each class; None if there are too many or they are not
+            integers.
     """
 
     moments: Moments = field(default_factory=lambda: Moments.empty(1))
@@ -113,12 +110,12 @@ class FieldValues:
             self.classes = None
 
     def summary(self) -> dict[str, Any]:
-        """For people and for --json; numbers that JSON lacks are None."""
-        found = self.moments
-        held = found.smallest, found.mean, found.deviations(), found.largest
+        """Return the statistics for display and --json, with None for non-finite values."""
+        moments = self.moments
+        arrays = moments.smallest, moments.mean, moments.deviations(), moments.largest
         numbers = {
-            key: float(one[0]) if found.count[0] else math.nan
-            for key, one in zip(("min", "mean", "std", "max"), held, strict=True)
+            key: float(array[0]) if moments.count[0] else math.nan
+            for key, array in zip(("min", "mean", "std", "max"), arrays, strict=True)
         }
         return {
             **{key: value if math.isfinite(value) else None for key, value in numbers.items()},
@@ -128,7 +125,7 @@ class FieldValues:
 
 
 def choose(samples: int, wanted: int) -> list[tuple[int, int]]:
-    """Ranges of about `wanted` samples in all, evenly spaced over `samples`; all if wanted is 0."""
+    """Return evenly spaced ranges with about `wanted` samples in total; all samples for 0."""
     if not 0 < wanted < samples:
         return [(0, samples)] if samples else []
     blocks = min(wanted, BLOCKS)
@@ -141,33 +138,29 @@ def choose(samples: int, wanted: int) -> list[tuple[int, int]]:
 
 
 def affordable(part: FieldGroup, wanted: int) -> int:
-    """The number of samples to scan: `wanted`, or what `SCAN_BYTES` allow; 0: all."""
+    """Return the number of samples to scan, limited by `SCAN_BYTES`; 0 means all."""
     if wanted == 0 or (part.samples <= wanted and part.samples * part.sample_bytes <= SCAN_BYTES):
         return 0
     return max(1, min(wanted, part.samples, SCAN_BYTES // part.sample_bytes))
 
 
 def scan(part: FieldGroup, wanted: int) -> tuple[dict[str, Any], int]:
-    """Look at the samples of a part.
-
-    Args:
-        part: Fields of equal length, and how to read them.
-        wanted: Samples to look at, see `affordable`.
+    """Scan about `wanted` samples (0 for all), logging read errors.
 
     Returns:
-        Field -> what it is and holds, for people and for --json; and the samples that were scanned.
+        A summary of each field for display and --json, and the number of samples scanned.
     """
     values = {
-        name: FieldValues(classes={} if found.role == "label" else None)
-        for name, found in part.fields.items()
+        name: FieldValues(classes={} if spec.role == "label" else None)
+        for name, spec in part.fields.items()
     }
     columns = {
-        name: [FieldValues() for _ in found.columns[:MOST_COLUMNS]]
-        for name, found in part.fields.items()
+        name: [FieldValues() for _ in spec.columns[:MOST_COLUMNS]]
+        for name, spec in part.fields.items()
     }
     scanned = 0
     try:
-        for pieces in _amounts(part, choose(part.samples, affordable(part, wanted))):
+        for pieces in _read_batches(part, choose(part.samples, affordable(part, wanted))):
             for name, array in part.read(pieces).items():
                 values[name].add(values_of(array))
                 for place, column in enumerate(columns[name]):
@@ -175,16 +168,16 @@ def scan(part: FieldGroup, wanted: int) -> tuple[dict[str, Any], int]:
             scanned += sum(stop - start for start, stop in pieces)
     except (MpidlError, OSError, MemoryError, ValueError, RuntimeError, KeyError) as error:
         logger.info(f"reading stopped after {scanned:,} samples: {wrap(error, 'reading samples')}")
-    found = {
+    summaries = {
         name: _describe(known, values[name], part, name)
         | {"columns": _describe_columns(known.columns, columns[name])}
         for name, known in part.fields.items()
     }
-    return found, scanned
+    return summaries, scanned
 
 
-def _amounts(part: FieldGroup, pieces: list[tuple[int, int]]) -> list[list[tuple[int, int]]]:
-    """The pieces in groups that fit in memory."""
+def _read_batches(part: FieldGroup, pieces: list[tuple[int, int]]) -> list[list[tuple[int, int]]]:
+    """Split sample ranges into groups of at most `READ_BYTES`."""
     most = max(1, READ_BYTES // part.sample_bytes)
     groups: list[list[tuple[int, int]]] = []
     room = 0
@@ -201,12 +194,11 @@ def _amounts(part: FieldGroup, pieces: list[tuple[int, int]]) -> list[list[tuple
 
 
 def _describe_columns(names: Sequence[str], values: Sequence[FieldValues]) -> dict[str, Any]:
-    """Name of a column -> what it holds; the first ones."""
     return {name: column.summary() for name, column in zip(names, values, strict=False)}
 
 
 def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) -> dict[str, Any]:
-    found: dict[str, Any] = {
+    summary: dict[str, Any] = {
         "dtype": known.dtype,
         "shape": list(known.shape),
         "type": known.type_name if known.ragged or known.encoded else None,
@@ -217,31 +209,30 @@ def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) ->
     }
     if values.classes:
         names = known.class_names or ()
-        found["classes"] = {
+        summary["classes"] = {
             str(value): {"name": names[value] if 0 <= value < len(names) else None, "count": count}
             for value, count in sorted(values.classes.items())
         }
-    return found
+    return summary
 
 
 SHOWN_REASONS = 8
 
 
 def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
-    """Open data.
+    """Open a dataset folder or raw files, and return their fields grouped by length.
 
     Args:
-        paths: A data set folder, or what `open_source` takes.
-        options: Options of `open_source`.
+        options: Arguments for `open_source`.
 
     Raises:
-        DataError: They cannot be read.
-        ConfigError: An option is impossible.
+        DataError: The data cannot be read.
+        ConfigError: An option is invalid.
     """
     first = paths[0]
     if len(paths) == 1 and (first / NAME).is_file():
         return [_data_set(first)]
-    # what the user says of columns and axes counts in a copy
+    # Other reading options need the importer, which shows the data as `mpidl shard` would copy them
     if len(paths) == 1 and not set(options) - {"label", "few"} and _is_hdf5(first):
         return _hdf5(first, options.get("label") or ())
     source = open_source(paths, missing=True, **options)
@@ -258,7 +249,7 @@ def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
 
 
 def _is_hdf5(path: Path) -> bool:
-    """Whether it is a file, sealed or not, that begins as HDF5 does, and holds arrays."""
+    """Return whether a path is a plain or encrypted HDF5 file that does not hold a table."""
     if not path.is_file() or Hdf5TableImporter.accepts(path):
         return False
     with reading(path), open_encrypted(path) if is_sealed(path) else open(path, "rb") as file:
@@ -288,7 +279,7 @@ def _data_set(folder: Path) -> FieldGroup:
 
 
 def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
-    """A part for each length of the datasets in a file."""
+    """Return the HDF5 datasets of a file, grouped by their number of samples."""
     variables, left_out = list_variables(path)
     for name, variable in list(variables.items()):
         if max(variable.layout.sample_bytes, variable.layout.read_bytes) > LARGEST_SAMPLE:
@@ -310,26 +301,26 @@ def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
         )
     lengths: dict[int, dict[str, Hdf5Variable]] = {}
     for name, variable in variables.items():
-        length = 1 if _is_one(variable) else variable.samples
+        length = 1 if _is_single_sample(variable) else variable.samples
         lengths.setdefault(length, {})[name] = variable
     # coordinates alone come last
     parts = sorted(
         lengths.items(), key=lambda part: all(var.coordinate for var in part[1].values())
     )
-    return [_hdf5_part(path, length, held, labels) for length, held in parts]
+    return [_hdf5_part(path, length, group, labels) for length, group in parts]
 
 
-def _is_one(variable: Hdf5Variable) -> bool:
-    """Whether it is a map without time: one sample."""
+def _is_single_sample(variable: Hdf5Variable) -> bool:
+    """Return whether a variable is a single map without a time axis."""
     return variable.is_map and not variable.coordinate
 
 
 def _hdf5_part(
     path: Path, samples: int, variables: dict[str, Hdf5Variable], labels: Sequence[str]
 ) -> FieldGroup:
-    """The datasets of a file that have as many samples."""
+    """Return the group of HDF5 datasets that have `samples` samples."""
     shapes = {
-        name: variable.layout.shape if _is_one(variable) else variable.layout.shape[1:]
+        name: variable.layout.shape if _is_single_sample(variable) else variable.layout.shape[1:]
         for name, variable in variables.items()
     }
 
@@ -339,9 +330,9 @@ def _hdf5_part(
         with reading(path), open_file(path) as file:
             for name, variable in variables.items():
                 stored = np.empty((total, *shapes[name]), variable.packing.stored)
-                one = _is_one(variable)
-                ranges = [(0, variable.samples)] if one else pieces
-                rows = stored.reshape(variable.layout.shape) if one else stored
+                single = _is_single_sample(variable)
+                ranges = [(0, variable.samples)] if single else pieces
+                rows = stored.reshape(variable.layout.shape) if single else stored
                 read_ranges(trusted_dataset(file, name, path), ranges, rows)
                 arrays[name] = variable.packing.decode(stored)
         return arrays
@@ -370,7 +361,7 @@ def _hdf5_part(
 
 
 def _plan(variables: dict[str, Hdf5Variable], roles: dict[str, Role]) -> ReadingPlan | None:
-    """What the axes of datasets are, where the file names them."""
+    """Return the axes of the HDF5 datasets, if the file names any."""
     arrays = {
         name: msgspec.structs.replace(variable.plan, role=roles[name], unit=variable.units)
         for name, variable in variables.items()

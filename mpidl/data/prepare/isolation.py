@@ -1,4 +1,4 @@
-"""Runs a function in a process of its own: HDF5 may crash on forged files, and ends only that."""
+"""Runs a function in a child process, so that an HDF5 crash on a forged file is survivable."""
 
 from __future__ import annotations
 
@@ -16,15 +16,12 @@ from mpidl.errors import DataError, MpidlError, wrap
 
 
 def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, Any]:
-    """What `function` returns, called in a child process.
+    """Call `function` in a forked child and return its JSON-serializable result.
 
-    To be called before the process has threads.
-
-    Args:
-        function: Returns what JSON can hold.
+    Must be called before the process starts threads.
 
     Raises:
-        MpidlError: What `function` raises; or it crashed, or was killed.
+        MpidlError: `function` raised an error, or the child crashed or was killed.
     """
     receiver, sender = os.pipe()
     child = os.fork()
@@ -47,7 +44,7 @@ def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, A
 
 
 def _answer(function: Callable[[], dict[str, Any]], sender: int) -> None:
-    """Call the function, send what came of it, and end this process."""
+    """Call the function, send its result or error through the pipe, and exit."""
     status = 1
     try:
         try:
@@ -69,7 +66,7 @@ def _killed(number: int, where: str) -> DataError:
         return DataError(
             "the process that read it was killed",
             file=where,
-            remedy="it may have needed more memory than there is: look at fewer samples",
+            remedy="look at fewer samples: the process may have run out of memory",
         )
     return DataError(
         f"HDF5 crashed in reading it ({signal.Signals(number).name}): it is damaged or forged",

@@ -1,4 +1,4 @@
-"""New files as the data set of earlier ones, so that a model is trained on both."""
+"""Makes new files match an existing dataset (--like), so that a model can train on both."""
 
 from __future__ import annotations
 
@@ -17,21 +17,13 @@ from mpidl.errors import DataError
 
 
 def load_earlier(folder: Path) -> Manifest:
-    """The manifest of a data set, or of its part "train".
-
-    Raises:
-        DataError: There is none.
-    """
+    """Return the manifest of a dataset, or of its "train" split if it has one."""
     inner = folder / "train"
     return load_manifest(inner if (inner / NAME).is_file() else folder)
 
 
 def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
-    """The options of `open_source` by which files are read as those of an earlier data set.
-
-    Args:
-        given: What the user says, which counts more.
-    """
+    """Return the `open_source` options that read files like `earlier`, overridden by `given`."""
     features, labels = (
         {name: field for name, field in earlier.fields.items() if field.role == role}
         for role in ("feature", "label")
@@ -42,10 +34,10 @@ def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
-    """The source with the dtypes and the classes of an earlier data set.
+    """Return the source with the dtypes and class indices of the dataset `earlier`.
 
     Raises:
-        DataError: A class is none of those before.
+        DataError: The source has a class that `earlier` lacks.
     """
     source = with_variable_axes(source, {n: field.axes for n, field in earlier.fields.items()})
     dense = source.fields.keys() - source.sizes.keys()
@@ -74,12 +66,14 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
 
 
 def _numbers(words: Sequence[str], before: Sequence[str], where: str) -> NDArray[np.int64]:
-    """The number that each class had before."""
+    """Return the index of each class name in `before`."""
     if new := [word for word in words if word not in before]:
         raise DataError(
-            f"the class {new[0]!r} is none of the data set before: {', '.join(before[:20])}",
+            f"the class {new[0]!r} is not in the earlier dataset, which has "
+            f"{', '.join(before[:20])}",
             file=where,
-            remedy="correct the word; for a new class, shard the files of both together, and start "
+            remedy="correct the class name; for a new class, shard the files of both together, and "
+            "start "
             "a new run",
         )
     return np.array([before.index(word) for word in words], np.int64)

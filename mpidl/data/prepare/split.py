@@ -1,4 +1,4 @@
-"""Divides a source into parts such as training and test data; the same on any number of ranks."""
+"""Splits a source into training, validation and test sets, independently of the rank count."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
-READ_BYTES = 32 << 20  # of samples whose labels are read, in memory at a time
+READ_BYTES = 32 << 20  # bytes of samples per read of their labels
 Numbers = NDArray[np.int64]
 
 
 def parse_split(text: str, names: str) -> dict[str, float]:
-    """The parts that `--split` and `--split-names` describe: name -> fraction.
+    """Parse `--split` and `--split-names` into the fraction of each split.
 
     For three fractions, the default names "train,test" become "train,validation,test".
 
     Raises:
-        ConfigError: They are no fractions that add up to 1, or not as many names.
+        ConfigError: The fractions do not sum to 1, or the names do not match them.
     """
     if names == "train,test" and text.count(",") == 2:
         names = "train,validation,test"
@@ -49,55 +49,49 @@ def parse_split(text: str, names: str) -> dict[str, float]:
 
 
 def counts(samples: int, fractions: Sequence[float], owed: list[float] | None = None) -> list[int]:
-    """Whole numbers in these proportions that add up to `samples`, by the largest remainder.
+    """Round `samples` * `fractions` to integers that sum to `samples`, by largest remainder.
 
     Args:
-        samples: Their sum.
-        fractions: Fraction of each part; they add up to 1.
-        owed: What rounding took from each part before, and gave it (below 0), which counts here;
-            updated. Else all of many small classes would be rounded in favor of the same part.
+        owed: Accumulated rounding error of each split from earlier calls; updated in place. Without
+            it, many small classes would all be rounded in favor of the same split.
     """
     # Rounded: 0.29 * 100 is 28.999999999999996
     exact = [round(samples * fraction, 9) for fraction in fractions]
-    found = [math.floor(share) for share in exact]
+    sizes = [math.floor(share) for share in exact]
     owed = [0.0] * len(exact) if owed is None else owed
-    rounded = [part for part in range(len(exact)) if exact[part] > found[part]]
+    rounded = [part for part in range(len(exact)) if exact[part] > sizes[part]]
     for part in rounded:
-        owed[part] = round(owed[part] + exact[part] - found[part], 9)
+        owed[part] = round(owed[part] + exact[part] - sizes[part], 9)
     rounded.sort(key=lambda part: (-owed[part], part))
-    for part in rounded[: samples - sum(found)]:
-        found[part] += 1
+    for part in rounded[: samples - sum(sizes)]:
+        sizes[part] += 1
         owed[part] -= 1
-    return found
+    return sizes
 
 
 def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) -> dict[str, Numbers]:
-    """Divide each group of sample numbers at random in these proportions.
+    """Split each group of sample indices at random, and return each split's sorted indices.
 
     Args:
-        groups: The samples of each class, or all in one group.
-        fractions: Name of each part -> its fraction; they add up to 1.
-        seed: Seed of the permutations.
-
-    Returns:
-        The sample numbers of each part, ascending.
+        groups: The samples of each class for a stratified split, or all samples as one group.
+        fractions: Fraction of each split by name; they sum to 1.
 
     Raises:
-        DataError: A part has no sample.
+        DataError: A split would be empty.
     """
     rng = np.random.default_rng(seed)
     owed = [0.0] * len(fractions)
-    found: dict[str, list[Numbers]] = {name: [] for name in fractions}
+    chunks: dict[str, list[Numbers]] = {name: [] for name in fractions}
     for group in groups:
         stops = np.cumsum(counts(len(group), list(fractions.values()), owed))
-        for name, part in zip(found, np.split(rng.permutation(group), stops[:-1]), strict=True):
-            found[name].append(part)
-    parts = {name: np.sort(np.concatenate(pieces)) for name, pieces in found.items()}
+        for name, part in zip(chunks, np.split(rng.permutation(group), stops[:-1]), strict=True):
+            chunks[name].append(part)
+    parts = {name: np.sort(np.concatenate(pieces)) for name, pieces in chunks.items()}
     for name, part in parts.items():
         if not len(part):
             raise DataError(
                 f"the part {name!r} is {fractions[name]:g} of {sum(map(len, groups))} samples, "
-                "which is none",
+                "which leaves it empty",
                 option="--split",
                 remedy="choose a larger fraction in --split, or give more samples",
             )
@@ -105,35 +99,34 @@ def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) ->
 
 
 def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) -> dict[str, Numbers]:
-    """The samples of each part of series, one part after the other in time.
+    """Split windows of time series chronologically, and return each split's indices.
 
     Args:
-        spans: (n, 2), when each sample begins and ends; one that begins before the part in front
-            has ended belongs to none.
-        fractions: Name of the part -> its share.
+        spans: Start and end time (n, 2) of each sample. A sample that overlaps the previous split
+            is dropped, to prevent leakage.
 
     Raises:
-        DataError: A part has no sample.
+        DataError: A split would be empty.
     """
     begins, ends = spans.T
     stops = np.cumsum(counts(len(spans), list(fractions.values())))
     borders = [-np.inf, *np.sort(ends)[np.maximum(stops, 1) - 1]]
-    found = {
+    splits = {
         name: np.flatnonzero((begins > before) & (ends <= border))
         for name, before, border in zip(fractions, borders, borders[1:], strict=False)
     }
-    for name, part in found.items():
+    for name, part in splits.items():
         if not len(part):
             raise DataError(
-                f"the part {name!r} has no sample that shares no steps with the part before",
+                f"the part {name!r} is empty: all its samples overlap the previous part",
                 option="--split",
                 remedy="choose a larger fraction, or smaller --frames",
             )
-    return found
+    return splits
 
 
 def read_groups(source: Source, name: str) -> Numbers:
-    """The group of each sample, (n,), by a column or field of this name; "file": by its file."""
+    """Return each sample's group index by a column or field, or by its file for "file"."""
     try:
         return np.unique(read_values(source, name), return_inverse=True)[1]
     except KeyError:
@@ -147,15 +140,10 @@ def read_groups(source: Source, name: str) -> Numbers:
 
 
 def divide_groups(groups: Numbers, fractions: Mapping[str, float], seed: int) -> dict[str, Numbers]:
-    """The samples of each part, with all samples of a group in one of them.
-
-    Args:
-        groups: (n,), the group of each sample.
-        fractions: Name of each part -> its fraction of the samples, which is kept about.
-        seed: Seed of the order in which groups are given out.
+    """Split the samples so that each group stays in one split; the fractions are approximate.
 
     Raises:
-        DataError: There are fewer groups than parts.
+        DataError: There are fewer groups than splits.
     """
     _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     if len(sizes) < len(fractions):
@@ -166,20 +154,20 @@ def divide_groups(groups: Numbers, fractions: Mapping[str, float], seed: int) ->
         )
     shares = np.array(list(fractions.values()))
     part_of = np.empty(len(sizes), np.int64)
-    held = np.zeros(len(shares))
+    assigned = np.zeros(len(shares))
     order = np.random.default_rng(seed).permutation(len(sizes))
     for place, group in enumerate(order):
-        empty = np.flatnonzero(held == 0)
-        # the part that lacks most; at the end each that has nothing gets a group
+        empty = np.flatnonzero(assigned == 0)
+        # Fill the split that lacks most samples, but keep the last groups for empty splits
         rest = empty if len(order) - place <= len(empty) else np.arange(len(shares))
-        part = rest[np.argmax(shares[rest] * len(groups) - held[rest])]
+        part = rest[np.argmax(shares[rest] * len(groups) - assigned[rest])]
         part_of[group] = part
-        held[part] += sizes[group]
+        assigned[part] += sizes[group]
     return {name: np.flatnonzero(part_of[numbers] == part) for part, name in enumerate(fractions)}
 
 
 def read_classes(source: Source, start: int, stop: int) -> Numbers:
-    """The classes of samples [start, stop), (stop - start,).
+    """Return the class index of each sample in [start, stop).
 
     Raises:
         DataError: The source does not have exactly one class for each sample.
@@ -191,7 +179,7 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
             "classes",
             option="--stratify",
             remedy=MessageText(
-                "name the class label with ", Option("--label"), ", or leave out --stratify"
+                "name the class label with ", Option("--label"), ", or remove --stratify"
             ),
         )
     ((name, label),) = labels.items()
@@ -200,9 +188,9 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
             f"cannot be stratified: {name!r} has several labels for each sample",
             column=name,
             option="--stratify",
-            remedy="leave out --stratify",
+            remedy="remove --stratify",
         )
-    step = max(1, READ_BYTES // max(1, sum(one.sample_bytes for one in source.fields.values())))
+    step = max(1, READ_BYTES // max(1, sum(field.sample_bytes for field in source.fields.values())))
     pieces = [
         source.read_field(name, low, min(low + step, stop)).reshape(-1)
         for low in range(start, stop, step)
@@ -211,7 +199,7 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
 
 
 def by_class(classes: Numbers) -> list[Numbers]:
-    """The numbers of the samples of each class, in the order of the classes."""
+    """Return the sample indices of each class, in class order."""
     inverse = np.unique(classes, return_inverse=True)[1]
     order = np.argsort(inverse, kind="stable")
     return np.split(order, np.cumsum(np.bincount(inverse))[:-1])

@@ -1,4 +1,4 @@
-"""Writes a sharded data set: every rank its own shards, or all ranks into one shared file."""
+"""Writes a sharded dataset: separate shards on each rank, or one shared file on all ranks."""
 
 from __future__ import annotations
 
@@ -47,24 +47,24 @@ if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
 
-READ_BYTES = 32 << 20  # of the source, in memory at a time
-SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # the same for `Source.separate`
+READ_BYTES = 32 << 20  # bytes per read of the source
+SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # limits per read if `Source.separate`
 SHARED_FILE = "shard-00000.h5"
 Progress = Callable[[int], None]
 
 
 @dataclass(frozen=True)
 class WriteOptions:
-    """How to write a data set.
+    """Options of `write_dataset`.
 
     Attributes:
-        shards: Number of files; ignored where they are shared.
-        shared: Whether all ranks write one file.
+        shards: Number of files; ignored if `shared`.
+        shared: Write one file from all ranks.
         compression: None, "gzip" or "lzf".
-        overwrite: Whether to replace an existing data set.
-        seal_for: The recipients, see `choose_protection`.
-        inputs: The raw files, which must not lie in the data set that is replaced.
-        amend: Changes what a manifest says of the fields, before it is written.
+        overwrite: Replace an existing dataset.
+        seal_for: Recipients to encrypt for, see `choose_protection`.
+        inputs: The raw files, which must not be inside a dataset that is replaced.
+        amend: Modifies each manifest before it is written.
     """
 
     shards: int
@@ -76,11 +76,11 @@ class WriteOptions:
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
 
     def envelope(self) -> SealingKey | None:
-        """A new key for the recipients, if there are any.
+        """Return a new encryption key for the recipients, or None if there are none.
 
         Raises:
-            SecurityError: One is unknown.
-            DataError: Several ranks would write one file.
+            SecurityError: A recipient is unknown.
+            DataError: `shared` is set.
         """
         protection = choose_protection(self.seal_for)
         if protection and self.shared:
@@ -88,7 +88,7 @@ class WriteOptions:
                 "a shared file cannot be sealed while several ranks write it",
                 where="",
                 option="--shared",
-                remedy="leave out --shared, or seal it afterwards: mpidl seal",
+                remedy="remove --shared, or seal it afterwards: mpidl seal",
             )
         return protection.create_key()
 
@@ -102,19 +102,14 @@ def write_dataset(
     *,
     note: Writer = lambda text: None,
 ) -> Manifest:
-    """Shard `source` into `folder`, which appears complete or not at all. Collective.
+    """Shard `source` into `folder` atomically, and return the manifest. Collective.
 
     Args:
-        folder: The data set to make.
-        options: Number of files, compression, recipients and the like.
-        progress: Called on every rank, with the number of samples written.
-        note: Called on every rank, with a sentence for each anomaly in the data.
-
-    Returns:
-        The manifest, on every rank.
+        progress: Called on every rank with the number of samples just written.
+        note: Called on every rank with a message for each anomaly in the data.
 
     Raises:
-        DataError: On every rank: the source, the options or the file system do not allow it.
+        DataError: On every rank, if the source or an option is invalid, or a write fails.
     """
     return write_parts({"": source}, folder, options, context, progress, note=note)[""]
 
@@ -128,23 +123,19 @@ def write_parts(
     *,
     note: Writer = lambda text: None,
 ) -> dict[str, Manifest]:
-    """Shard parts of one source into folders below `folder`, all or none of them. Collective.
+    """Shard splits into subfolders of `folder` atomically; return their manifests. Collective.
 
-    The classes are those of all parts; statistics are each part's own. For the arguments see
-    `write_dataset`.
+    Classes are counted over all splits, and statistics per split. See also `write_dataset`.
 
     Args:
-        parts: Name of the folder -> its samples; the name "" is `folder` itself.
-
-    Returns:
-        The manifest of each part, on every rank.
+        parts: The source of each subfolder; the name "" means `folder` itself.
     """
     protection = choose_protection(options.seal_for, context)
     with context.fail_together("sealing for the recipients"):
         seal = dataclasses.replace(options, seal_for=protection).envelope()
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
-        parts = {name: one.source for name, one in stored.items()}
+        parts = {name: written.source for name, written in stored.items()}
     with route_notes(note):
         plans = {
             name: context.on_root(
@@ -164,8 +155,8 @@ def write_parts(
         for writer in writers.values():
             writer.write()
         with route_notes(note):
-            found = {name: stored[name].complete(writers[name].describe(writers)) for name in parts}
-        manifests = {name: options.amend(manifest) for name, manifest in found.items()}
+            described = {name: stored[name].complete(writers[name].describe(writers)) for name in parts}
+        manifests = {name: options.amend(manifest) for name, manifest in described.items()}
         context.on_root(
             lambda: _publish(folder, unfinished, manifests, options, seal), f"publishing {folder}"
         )
@@ -199,13 +190,13 @@ def _plan(source: Source, options: WriteOptions) -> dict[str, Field]:
             "a shared file cannot be compressed",
             where="",
             option="--compress",
-            remedy="leave out --compress or --shared",
+            remedy="remove --compress or --shared",
         )
     return fields
 
 
 def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: int) -> Path:
-    """Make the folders of the parts, which will hold `size` bytes together."""
+    """Create the temporary folders of the splits, after checking for `size` free bytes."""
     unfinished = start_folder(folder, options.inputs, overwrite=options.overwrite)
     free = shutil.disk_usage(unfinished).free
     if size > free and not options.compression:
@@ -233,7 +224,7 @@ def _publish(
 
 
 class _Writer:
-    """One rank's part in writing a data set; for the arguments see `write_dataset`."""
+    """Writes this rank's share of one split; for the arguments see `write_dataset`."""
 
     def __init__(
         self,
@@ -266,14 +257,14 @@ class _Writer:
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
     def describe(self, writers: Mapping[str, _Writer]) -> Manifest:
-        """The manifest, after all writers wrote: its classes are those of all. Collective."""
+        """Return the manifest once all `writers` have finished, with their classes. Collective."""
         others = [
             {name: replace(tally, segments={}) for name, tally in part.items()}
             for writer in writers.values()
             if writer is not self
             for part in writer.everywhere
         ]
-        # The whole, for notes of how many classes there are for how many samples
+        # Notes on samples per class refer to all splits together
         samples = sum(writer.source.samples for writer in writers.values())
         with self.context.fail_together("describing the fields"):
             together = [*self.everywhere, *others]
@@ -293,7 +284,7 @@ class _Writer:
     def _with_absent(
         self, name: str, field: Field, together: Sequence[Mapping[str, Tally]]
     ) -> Field:
-        """A field with the classes that this part has no sample of; noted if others have some."""
+        """Record the classes that this split lacks, with a note if other splits have them."""
         absent = absent_classes(field, name, self.everywhere)
         nowhere = set(absent_classes(field, name, together))
         if here := [str(number) for number in absent if number not in nowhere]:
@@ -305,32 +296,32 @@ class _Writer:
 
     def _write_shards(self) -> list[tuple[int, Shard]]:
         with self.context.fail_together(f"writing {self.folder}"):
-            return [(index, self._write_shard(index, *own)) for index, own in self._own_shards()]
+            return [(index, self._write_shard(index, *span)) for index, span in self._own_shards()]
 
     def _own_shards(self) -> list[tuple[int, tuple[int, int]]]:
-        """Numbers of the shards that this rank writes, and their samples [start, stop)."""
+        """Return (shard index, sample range) for each shard that this rank writes."""
         rank, count = self.context.rank, self.options.shards
         if bounds := self.source.bounds:
-            held = list(pairwise(bounds))
-            full = [number for number, (start, stop) in enumerate(held) if start < stop]
-            return [(full.index(rank), held[rank])] if rank in full else []
-        numbers = range(rank, count, self.context.size)
-        return [(index, _share(self.source.samples, index, count)) for index in numbers]
+            spans = list(pairwise(bounds))
+            full = [number for number, (start, stop) in enumerate(spans) if start < stop]
+            return [(full.index(rank), spans[rank])] if rank in full else []
+        numbers, total = range(rank, count, self.context.size), self.source.samples
+        return [(i, (i * total // count, (i + 1) * total // count)) for i in numbers]
 
     def _write_shard(self, index: int, start: int, stop: int) -> Shard:
         path = self.folder / f"shard-{index:05d}.h5"
         with writing(path):
             with hdf5.open_file(path, "w", seal=self.seal) as file:
                 self._create(file, start, stop)
-                file.flush()  # what HDF5 knows of the chunks: a sealed file writes it once
+                file.flush()  # write the chunk index now, so that encryption need not rewrite it
                 self._fill(file, start, index, (start, stop))
             sync(path)
         return _describe(path, stop - start)
 
     def _write_shared(self) -> list[tuple[int, Shard]]:
-        """Rank 0 creates the file; all ranks write their hyperslabs through mpio.
+        """Create the file on rank 0, then write each rank's hyperslabs through mpio.
 
-        Where h5py is serial rank 0 writes alone.
+        With a serial h5py, rank 0 writes everything.
         """
         path = self.folder / SHARED_FILE
         parallel = hdf5.is_parallel(self.context.comm) and self.context.size > 1
@@ -412,9 +403,9 @@ class _Writer:
         return max(1, READ_BYTES // max(1, largest))
 
     def _read(self, low: int, high: int) -> Arrays:
-        """Samples of the source, checked and counted."""
-        found = self.source.read(low, high)
-        arrays = {name: to_storable(found[name]) for name in self.fields}
+        """Read, validate and tally the samples [low, high)."""
+        raw = self.source.read(low, high)
+        arrays = {name: to_storable(raw[name]) for name in self.fields}
         for name, field in self.fields.items():
             if field.ragged:
                 self.tallies[name].missing += int((~np.isfinite(arrays[name].values)).sum())
@@ -430,7 +421,7 @@ class _Writer:
         return arrays
 
     def _checked(self, name: str, array: NDArray[Any], low: int) -> NDArray[Any]:
-        """A field of some samples, the first of them `low`, with NaN for missing values."""
+        """Validate a field of the samples from `low`, and return it with NaN for missing values."""
         field, source = self.fields[name], self.source
         described = has_statistics(field)
         missing = source.missing and described
@@ -445,7 +436,7 @@ class _Writer:
 def _refuse_nonfinite(
     name: str, array: NDArray[Any], low: int, source: Source, *, missing: bool
 ) -> None:
-    """Refuse infinities, and NaN unless they are `missing` values."""
+    """Reject infinities, and also NaN unless `missing` is true."""
     if array.dtype.kind == "f" and not np.isfinite(array.sum(dtype=np.float64)):
         rows = array.reshape(len(array), -1)
         bad = (np.isinf(rows) if missing else ~np.isfinite(rows)).any(axis=1)
@@ -458,13 +449,13 @@ def _refuse_nonfinite(
                 remedy=MessageText(
                     "repair or remove that sample; with ",
                     Option("--missing", "mean"),
-                    " features may have gaps",
+                    " features may have missing values",
                 ),
             )
 
 
 def _refuse_fill(name: str, array: NDArray[Any], low: int, source: Source) -> None:
-    """Refuse what stands for a missing value; of classes it may be one, as in masks."""
+    """Reject declared fill values. Not used for class labels, in which they may be a class."""
     filled = find_fill(array, source.fields[name].fill)
     if filled.any():
         number = source.number(low + int(filled.reshape(len(array), -1).any(axis=1).argmax()))
@@ -472,13 +463,10 @@ def _refuse_fill(name: str, array: NDArray[Any], low: int, source: Source) -> No
             f"field {name!r} of sample {number} of the source holds {array[filled][0]:g}, which "
             "stands for a missing value (_FillValue, missing_value, valid_range)",
             column=name,
-            remedy="replace it in the file, or leave that sample out",
+            remedy="replace it in the file, or remove that sample",
         )
 
 
-def _share(samples: int, index: int, parts: int) -> tuple[int, int]:
-    """The samples [start, stop) of one of equal parts."""
-    return index * samples // parts, (index + 1) * samples // parts
 
 
 def _describe(path: Path, samples: int) -> Shard:

@@ -1,4 +1,4 @@
-"""Builds a source from the named arrays of one file, including splits such as x_train and x_test."""
+"""Builds a source from the named arrays of one file, including splits such as x_train."""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
-"""Which variables of a dataset with named dimensions are fields, and along which lie samples."""
+"""Chooses the fields and the sample dimension of an xarray dataset, and decodes its CF times."""
 
 from __future__ import annotations
 
 import hashlib
 import re
+import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -26,67 +28,45 @@ from mpidl.data.sources.axes import (
 )
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.errors import DataError
+from mpidl.extras import load_extra
 from mpidl.messages import MessageText, Option
 from mpidl.options import Section
 
-DAY = 86400.0
-_SECONDS = {
-    "microsecond": 1e-6,
-    "millisecond": 1e-3,
-    "msec": 1e-3,
-    "s": 1.0,
-    "sec": 1.0,
-    "second": 1.0,
-    "min": 60.0,
-    "minute": 60.0,
-    "h": 3600.0,
-    "hr": 3600.0,
-    "hour": 3600.0,
-    "d": DAY,
-    "day": DAY,
-    "week": 7 * DAY,
-    "common_year": 365 * DAY,
-    "month": 365.242198781 / 12 * DAY,  # as UDUNITS has it
-    "year": 365.242198781 * DAY,
-}
+# Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
+_LONG_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
 _SINCE = re.compile(
     r"(\w+)\s+since\s+(-?\d{1,4})-(\d{1,2})-(\d{1,2})"
-    r"(?:[T\s]+(\d{1,2}):(\d{1,2})(?::(\d+\.?\d*))?)?"
+    r"(?:[T\s]+(\d{1,2}):(\d{1,2})(?::(\d+\.?\d*))?)?\s*([+-][\d:]+)?"
 )
-_MONTHS = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)  # days before each, in 365
 
 
 def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[np.float64]:
-    """Times as seconds since 1970 in their own calendar; numbers without such units as they are.
+    """Convert CF times to seconds since 1970-01-01 UTC in their own calendar.
 
-    Args:
-        numbers: (n,) of a time coordinate.
-        units: Unit and start, such as "hours since 2000-01-01".
-        calendar: Its name in the conventions; empty: the usual one.
+    Values whose `units` are not of the form "hours since 2000-01-01" are returned unchanged.
     """
-    found = _SINCE.match(units.strip())
-    exact = numbers.astype(np.float64)
-    unit = _SECONDS.get(found[1].lower().removesuffix("s") or "s") if found else None
-    if found is None or unit is None:
-        return exact
-    year, month, day = (int(found[place]) for place in (2, 3, 4))
-    clock = [float(found[place] or 0) for place in (5, 6, 7)]
-    start = _days(year, month, day, calendar.lower()) * DAY
-    return start + clock[0] * 3600 + clock[1] * 60 + clock[2] + exact * unit
+    values = numbers.astype(np.float64)
+    if not (match := _SINCE.match(units.strip())):
+        return values
+    cftime = load_extra("cftime", "reading time coordinates")
+    days = _LONG_UNITS.get(match[1].lower().removesuffix("s"))
+    # cftime rejects month 0, day 0 and 24:00, which files do contain, so the clock is added here.
+    year, month, day = (int(part) for part in match.group(2, 3, 4))
+    hours, minutes, seconds = (float(part or 0) for part in match.group(5, 6, 7))
+    origin = f"{year}-{min(max(month, 1), 12)}-{max(day, 1)} 00:00:00 {match[8] or ''}"
+    # The fallback covers unknown calendar names, and year 0, which the standard calendar lacks.
+    for name in (calendar.lower() or "standard", "proleptic_gregorian"):
+        with suppress(ValueError), warnings.catch_warnings(action="ignore"):
+            zero, one = cftime.num2date(
+                [0, 1], f"{'day' if days else match[1]} since {origin}", name
+            )
+            start = float(cftime.date2num(zero, "seconds since 1970-01-01", name))
+            unit: float = (one - zero).total_seconds() * (days or 1)
+            return start + hours * 3600 + minutes * 60 + seconds + values * unit
+    return values
 
 
-def _days(year: int, month: int, day: int, calendar: str) -> int:
-    """Days from the beginning of 1970 in a calendar."""
-    month = min(max(month, 1), 12)
-    if calendar == "360_day":
-        return (year - 1970) * 360 + (month - 1) * 30 + day - 1
-    if calendar in ("noleap", "365_day"):
-        return (year - 1970) * 365 + _MONTHS[month - 1] + day - 1
-    first = np.datetime64(f"{max(year, 0):04d}-{month:02d}-01", "D")
-    return int(first.astype(np.int64)) + day - 1
-
-
-# Attributes of a variable
+# Variable attributes that must match between files
 _AGREE = ("units", "standard_name", "cell_methods", "grid_mapping", "calendar", "positive")
 _GLOBAL = ("crs", "projection")
 _REFERENCE = ("calendar", "positive", "crs")
@@ -97,9 +77,9 @@ class VariableOptions(Section, frozen=True):
     """How to read variables.
 
     Attributes:
-        dim: The dimension of the samples (default: that of time or samples).
-        variables: Names of the variables to read, separated by commas (default: those of --feature
-            and --label; without features all that have the dimension of the samples).
+        dim: Name of the sample dimension (default: the time or sample dimension).
+        variables: Comma-separated names of the variables to read (default: the --feature and
+            --label variables, or without --feature all that have the sample dimension).
     """
 
     dim: str | None = None
@@ -108,18 +88,16 @@ class VariableOptions(Section, frozen=True):
 
 @dataclass(frozen=True)
 class ChosenVariables:
-    """What is read of datasets.
+    """The variables to read from xarray datasets, and how to read them.
 
     Attributes:
-        names: Names of the variables that are read.
-        dim: The dimension of the samples; None: each dataset is one sample.
-        plans: What the axes of the variables are.
-        whole: Those of `names` whose whole numbers stay what they are: labels, and what a model
-            knows as packed numbers.
-        notes: What was left out, for people.
-        said: By the user, or a trained model.
-        packed: Variables whose numbers a model knows as they are stored.
-        ranges: Whether numbers outside `valid_range`, `valid_min` and `valid_max` are missing.
+        dim: The sample dimension; None if each dataset is one sample.
+        plans: The axes of each variable.
+        whole: Variables whose integers are not converted to floats: labels and `packed` variables.
+        notes: Notes for the user.
+        said: The plan from the user or a trained model.
+        packed: Variables that a trained model expects without unpacking.
+        ranges: Whether values outside `valid_range`, `valid_min` and `valid_max` are missing.
         static: Features without the dimension `dim`, which are repeated for each sample.
     """
 
@@ -134,7 +112,7 @@ class ChosenVariables:
     static: tuple[str, ...] = ()
 
     def packing(self, dataset: Any, name: str) -> Packing:
-        """What the numbers of a variable stand for in one dataset."""
+        """Return the packing of a variable in one xarray dataset."""
         packing = packing_of(dataset[name], self.said.missing_in(name)).kept(name in self.packed)
         return packing if self.ranges else replace(packing, marks=Marks(packing.marks.values))
 
@@ -142,15 +120,10 @@ class ChosenVariables:
 def choose_variables(
     dataset: Any, path: Path, roles: Roles, options: VariableOptions
 ) -> ChosenVariables:
-    """What to read.
-
-    Args:
-        dataset: The `xarray.Dataset` of the first file.
-        roles: What the user, or a trained model, names.
-        options: Which variables, and along which dimension.
+    """Choose the variables and the sample dimension from the first file's `xarray.Dataset`.
 
     Raises:
-        DataError: A variable is missing.
+        DataError: A requested variable is missing.
     """
     wanted = [name.strip() for name in (options.variables or "").split(",") if name.strip()]
     if not wanted and roles.features:
@@ -183,7 +156,7 @@ def choose_variables(
     plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
     packed = frozenset(name for name, known in roles.known.items() if "scale_factor" in known)
     whole = packed | {name for name in names if _is_label(name, roles)}
-    notes = _left_out(dataset, usual, names, dim)
+    notes = _skipped_notes(dataset, usual, names, dim)
     if static and not roles.known:
         notes += (f"repeated for each sample, without the dimension {dim!r}: {', '.join(static)}",)
     if not options.dim and not roles.known:
@@ -222,7 +195,7 @@ def _is_label(name: str, roles: Roles) -> bool:
 
 
 def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) -> str | None:
-    """The dimension of time or samples; None: there is none, but of a map."""
+    """Return the time or sample dimension, or None if the file holds a single map."""
     dimensions = {name: tuple(map(str, dataset[name].dims)) for name in plans}
     if not any(dimensions.values()):
         raise DataError(
@@ -231,14 +204,14 @@ def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) 
             remedy="check the file, or --variables",
         )
     places = {name: sample_axis(plan.axes) for name, plan in plans.items() if plan.axes}
-    found = [(name, place) for name, place in places.items() if place is not None]
-    # one that something names before one that nothing does
-    found.sort(key=lambda one: plans[one[0]].axes[one[1]] == "other")
-    return dimensions[found[0][0]][found[0][1]] if found else None
+    candidates = [(name, place) for name, place in places.items() if place is not None]
+    # Prefer a recognized dimension to an unrecognized leading one
+    candidates.sort(key=lambda candidate: plans[candidate[0]].axes[candidate[1]] == "other")
+    return dimensions[candidates[0][0]][candidates[0][1]] if candidates else None
 
 
 def _along(plan: ArrayPlan, dims: Sequence[Any], dim: str | None) -> ArrayPlan:
-    """The plan with the samples along `dim`."""
+    """Return the plan with `dim` as its sample axis."""
     if dim not in dims or sample_axis(plan.axes) == list(dims).index(dim):
         return plan
     axes: list[Axis] = ["other" if axis == "sample" else axis for axis in plan.axes]
@@ -246,24 +219,26 @@ def _along(plan: ArrayPlan, dims: Sequence[Any], dim: str | None) -> ArrayPlan:
     return structs.replace(plan, axes=tuple(axes))
 
 
-def _left_out(
+def _skipped_notes(
     dataset: Any, usual: Sequence[str], names: Sequence[str], dim: str | None
 ) -> tuple[str, ...]:
-    """Notes on variables that have no samples, or are one."""
     if dim is None:
-        one = ", ".join(map(repr, names[:_SHOWN]))
-        return (f"{one}: no time and no samples: the file is one sample (--dim names others)",)
+        listed = ", ".join(map(repr, names[:_SHOWN]))
+        return (
+            f"{listed}: no time and no samples: the file is one sample (--dim selects a sample "
+            "dimension)",
+        )
     others = [name for name in usual if name not in names and dataset[name].dims]
     more = f" and {len(others) - _SHOWN} others" if len(others) > _SHOWN else ""
     shown = ", ".join(others[:_SHOWN]) + more
-    what = f"left out, without the dimension {dim!r} of the samples: {shown}"
+    what = f"skipped variables without the sample dimension {dim!r}: {shown}"
     return (f"{what} (--feature keeps a static field)",) if others else ()
 
 
 def _doubtful_samples(
     dataset: Any, plans: Mapping[str, ArrayPlan], dim: str | None
 ) -> tuple[str, ...]:
-    """A note where nothing says that samples lie along a dimension, or where time does, too."""
+    """Return a note if the sample dimension is a guess, or if time could be it instead."""
     for name, plan in plans.items():
         dims = [str(each) for each in dataset[name].dims]
         if dim not in dims or plan.why == SAID:
@@ -271,14 +246,14 @@ def _doubtful_samples(
         axis = plan.axes[dims.index(dim)]
         if axis == "other":
             return (
-                f"samples lie along {dim!r}, as it is the first dimension and nothing in the file "
-                "says what it is (--dim names another)",
+                f"samples lie along {dim!r}, as it is the first dimension and the file does not "
+                "identify it (--dim selects another)",
             )
         if axis == "sample" and "time" in plan.axes:
             time = dims[plan.axes.index("time")]
             return (
-                f"samples lie along {dim!r}, and each holds all of {time!r} (--dim {time}: the "
-                "other way round)",
+                f"samples lie along {dim!r}, and each holds all of {time!r} (--dim {time} makes "
+                "each time step a sample)",
             )
     return ()
 
@@ -297,30 +272,27 @@ def _no_variable(path: Path, dataset: Any, name: str) -> DataError:
 def check_variables(
     reference: tuple[Path, Any], compared: tuple[Path, Any], chosen: ChosenVariables
 ) -> None:
-    """Refuse a file that lacks variables, or whose units, grid or reference system are others.
+    """Check that a file has the chosen variables, with the first file's units, grid and CRS.
 
     Args:
-        reference: The first file, and its dataset.
-        compared: Another one, or the same.
-
-    Raises:
-        DataError: It does; the message names it.
+        reference: Path and xarray dataset of the first file.
+        compared: Path and xarray dataset of the file to check.
     """
-    _check(*compared, chosen)
-    (first, one), (path, other) = reference, compared
+    _check_readable(*compared, chosen)
+    (first, baseline), (path, other) = reference, compared
     for name in chosen.names:
-        wanted, found = (_described(each, name, chosen) for each in (one, other))
-        for key in sorted({*wanted, *found}):
-            if wanted.get(key) != found.get(key):
+        wanted, actual = (_comparable(each, name, chosen) for each in (baseline, other))
+        for key in sorted({*wanted, *actual}):
+            if wanted.get(key) != actual.get(key):
                 raise DataError(
-                    f"variable {name!r} has the {key} {found.get(key)}, but {wanted.get(key)} in "
+                    f"variable {name!r} has the {key} {actual.get(key)}, but {wanted.get(key)} in "
                     f"{first}",
                     file=path,
                     column=name,
                     remedy="convert the files to the same units and grid, or shard them separately",
                 )
-        for axis in one[name].dims:
-            grids = [_grid(each[axis]) for each in (one, other) if axis in each[name].coords]
+        for axis in baseline[name].dims:
+            grids = [_grid(each[axis]) for each in (baseline, other) if axis in each[name].coords]
             if axis != chosen.dim and (len(grids) == 1 or (grids and not np.array_equal(*grids))):
                 raise DataError(
                     f"the grid {axis!r} of variable {name!r} differs from that in {first}",
@@ -331,12 +303,11 @@ def check_variables(
 
 
 def _grid(coordinate: Any) -> Any:
-    """The values of a coordinate."""
     return packing_of(coordinate).decode(np.ascontiguousarray(coordinate.values))
 
 
-def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
-    """Refuse variables that are missing, without samples, or no numbers."""
+def _check_readable(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
+    """Check that the chosen variables exist, have the sample dimension and are numeric."""
     dim = chosen.dim
     if dim is not None and dim not in dataset.dims:
         raise DataError(
@@ -353,7 +324,7 @@ def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
         ):
             raise DataError(
                 f"variable {name!r} is {dataset[name].dtype}{list(dataset[name].dims)}: samples "
-                f"are numbers, or one word each, with the dimension {dim!r}",
+                f"must be numbers or one string each, with the dimension {dim!r}",
                 file=path,
                 column=name,
                 remedy="name the variables with --variables, their dimension with --dim",
@@ -361,23 +332,18 @@ def _check(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
 
 
 def holds_words(variable: Any) -> bool:
-    """Whether each sample has one text, as names of classes are."""
+    """Return whether a variable has one string per sample, such as a class name."""
     return len(variable.dims) == 1 and variable.dtype.kind in "SUOT"
 
 
 def packing_of(variable: Any, missing: Sequence[str] = ()) -> Packing:
-    """What the numbers of a variable stand for.
-
-    Args:
-        variable: An `xarray.DataArray` with its numbers as they are stored.
-        missing: What the user calls missing.
-    """
+    """Return the packing of an undecoded `xarray.DataArray`, with the user's `missing` values."""
     unwritten = variable.encoding.get("unwritten")
     return Packing.of(variable.dtype, variable.attrs, unwritten=unwritten, missing=missing)
 
 
 def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
-    """What `Source.values` gives: times in seconds since 1970, words as codes.
+    """Implement `Source.values`: times become seconds since 1970, and strings become codes.
 
     Raises:
         KeyError: The dataset has no variable of this name with one value for each sample.
@@ -387,14 +353,14 @@ def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
     variable = dataset[name]
     if holds_words(variable):
         digests = (hashlib.sha256(str(word).encode()).digest() for word in variable.values.tolist())
-        return np.array([int.from_bytes(one[:8], "big", signed=True) for one in digests])
+        return np.array([int.from_bytes(digest[:8], "big", signed=True) for digest in digests])
     numbers = packing_of(variable).decode(np.ascontiguousarray(variable.values))
-    said = {key: str(variable.attrs.get(key, "")) for key in ("units", "calendar")}
-    return to_seconds(numbers, said["units"], said["calendar"])
+    attributes = {key: str(variable.attrs.get(key, "")) for key in ("units", "calendar")}
+    return to_seconds(numbers, attributes["units"], attributes["calendar"])
 
 
 def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
-    """What orders the samples, where they lie along a coordinate of time."""
+    """Return the series plan, ordered by the sample dimension if that is a time coordinate."""
     dim, said = chosen.dim, chosen.said.series
     is_time = any(
         plan.axes[list(dataset[name].dims).index(dim)] == "time"
@@ -408,44 +374,47 @@ def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
     )
 
 
-def _described(dataset: Any, name: str, chosen: ChosenVariables) -> dict[str, str]:
-    """What must be the same in all files of a variable, in words."""
+def _comparable(dataset: Any, name: str, chosen: ChosenVariables) -> dict[str, str]:
+    """Return the properties of a variable that must be equal in all files, as strings."""
     variable = dataset[name]
-    found = {f"attribute {key!r}": repr(variable.attrs.get(key)) for key in _AGREE}
+    properties = {f"attribute {key!r}": repr(variable.attrs.get(key)) for key in _AGREE}
     # xarray moves this one where it decodes it
     mapping = variable.attrs.get("grid_mapping", variable.encoding.get("grid_mapping"))
-    found["attribute 'grid_mapping'"] = repr(mapping)
+    properties["attribute 'grid_mapping'"] = repr(mapping)
     if mapping in dataset.variables:
         attributes = dataset[mapping].attrs
         for key in sorted(attributes):
-            found[f"attribute {key!r} of {mapping!r}"] = repr(attributes[key])
+            properties[f"attribute {key!r} of {mapping!r}"] = repr(attributes[key])
     for key in _GLOBAL:
-        found[f"global attribute {key!r}"] = repr(dataset.attrs.get(key))
-    found["sizes"] = str({key: s for key, s in variable.sizes.items() if key != chosen.dim})
+        properties[f"global attribute {key!r}"] = repr(dataset.attrs.get(key))
+    properties["sizes"] = str({key: s for key, s in variable.sizes.items() if key != chosen.dim})
     packing = chosen.packing(dataset, name)
     if holds_words(variable):
-        return found | {"dtype": "words"}
+        return properties | {"dtype": "words"}
     if packing.stays_whole(label=name in chosen.whole):
-        found["missing values"] = str(packing.marks)
+        properties["missing values"] = str(packing.marks)
     values = packing.decode(np.empty(0, packing.stored), whole=name in chosen.whole)
-    return found | {"dtype": str(values.dtype)}
+    return properties | {"dtype": str(values.dtype)}
 
 
 def reference_of(dataset: Any, name: str, *, packed: bool = False) -> Reference:
-    """What the numbers of a variable refer to, as a manifest keeps it."""
+    """Return the `Field.reference` of a variable."""
     variable = dataset[name]
     keys = (*_REFERENCE, *UNPACKED) if packed else _REFERENCE
-    said = _plain({key: variable.attrs.get(key) for key in keys})
-    said |= {f"{key} of the file": v for key, v in _plain(dataset.attrs).items() if key in _GLOBAL}
+    reference = _scalar_attributes({key: variable.attrs.get(key) for key in keys})
+    reference |= {
+        f"{key} of the file": v
+        for key, v in _scalar_attributes(dataset.attrs).items()
+        if key in _GLOBAL
+    }
     mapping = variable.attrs.get("grid_mapping", variable.encoding.get("grid_mapping"))
     if mapping in dataset.variables:
-        found = _plain(dataset[mapping].attrs)
-        said |= {f"{key} of the grid": v for key, v in found.items() if key not in ASIDE}
-    return said
+        grid = _scalar_attributes(dataset[mapping].attrs)
+        reference |= {f"{key} of the grid": v for key, v in grid.items() if key not in ASIDE}
+    return reference
 
 
-def _plain(attributes: Mapping[str, Any]) -> dict[str, float | str]:
-    """Those that are one number or a text."""
+def _scalar_attributes(attributes: Mapping[str, Any]) -> dict[str, float | str]:
     single = {key: value for key, value in attributes.items() if np.ndim(value) == 0}
     return {
         key: value if isinstance(value, str) else float(value)

@@ -1,1 +1,1 @@
-"""Tables: files of any format give columns of Arrow (`source`), which become fields of samples."""
+"""Reads tables of any format as Arrow columns, and converts the columns to fields."""

@@ -1,4 +1,4 @@
-"""Files of Parquet, Arrow and Feather: any rows of them, with few in memory at a time."""
+"""Reads row ranges of Parquet, Arrow and Feather files with bounded memory."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from mpidl.data.tables.stored import ROWS, Share, StoredTable
 from mpidl.errors import DataError
 
 _REMEDY = "copy the file again; Parquet, and Arrow or Feather 2 files (no streams) can be read"
-BUFFERS = 64 << 20  # bytes of all columns of a file that is read in pieces
+BUFFERS = 64 << 20  # total size of the column read buffers of a Parquet file
 DAMAGED = (*MALFORMED, arrow.ArrowException)
 
 
 class ArrowFile(NamedTuple):
-    """One file.
+    """An open Parquet or Arrow file.
 
     Attributes:
-        rows: Numbers of rows of its groups.
-        batches: (group, names of columns) -> its rows in order, in pieces.
+        rows: Number of rows in each row group.
+        batches: Yields the record batches of a row group for the given columns.
     """
 
     path: Path
@@ -34,13 +34,13 @@ class ArrowFile(NamedTuple):
 
 
 class ArrowTable(StoredTable):
-    """Files of the same columns, one behind the other.
+    """The concatenation of files with the same schema.
 
     Args:
-        share: Rank and number of ranks, which divide the rows.
+        share: This rank and the number of ranks that split the rows.
 
     Raises:
-        DataError: A file cannot be read, or has other columns than the first one.
+        DataError: A file is unreadable, or its schema differs from the first file's.
     """
 
     def __init__(self, paths: Sequence[Path], share: Share = (0, 1)) -> None:
@@ -49,15 +49,14 @@ class ArrowTable(StoredTable):
             _check_schema(part, self._parts[0])
         self.share = share
         self.schema = self._parts[0].schema
-        self.names = _different(self.schema.names, paths[0])
+        self.names = _unique_names(self.schema.names, paths[0])
         groups = [(p, group, rows) for p in self._parts for group, rows in enumerate(p.rows)]
         self._groups = [(part, group) for part, group, rows in groups if rows]
         self._edges = [0, *accumulate(rows for *_, rows in groups if rows)]
         self.total = self._edges[-1]
-        self._open: _Reading | None = None
+        self._open: _Cursor | None = None
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         row += self.own[0]
         for part in self._parts:
             if row < sum(part.rows):
@@ -66,13 +65,12 @@ class ArrowTable(StoredTable):
         return f"row {row}" + (f" of {part.path.name}" if len(self._parts) > 1 else "")
 
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        """See `StoredTable.read`."""
         names = list(names)
         if start >= stop:
             return [self.read(names, 0, 1)[0].slice(0, 0)]
         reading = self._open
         if reading is None or reading.names != names or not reading.low <= start:
-            reading = self._open = _Reading(names, self._batches(names, start))
+            reading = self._open = _Cursor(names, self._batches(names, start))
             reading.low = reading.high = self._edges[self._group(start)]
         batches = reading.take(start, stop)
         if sum(batch.num_rows for batch in batches) != stop - start:
@@ -85,7 +83,7 @@ class ArrowTable(StoredTable):
         return next(index for index, edge in enumerate(self._edges[1:]) if row < edge)
 
     def _batches(self, names: list[str], start: int) -> Iterator[Any]:
-        """All rows from the beginning of the group of `start` on."""
+        """Yield all batches, starting at the row group that contains row `start`."""
         for part, group in self._groups[self._group(start) :]:
             try:
                 for batch in part.batches(group, names):
@@ -95,38 +93,37 @@ class ArrowTable(StoredTable):
                 raise unusable(error, part.path, _REMEDY) from error
 
 
-class _Reading:
-    """Rows that are read one after the other; the last ones are kept, as they are often next.
+class _Cursor:
+    """A forward-only reader that buffers the latest batches, which the next read often needs.
 
     Attributes:
-        names: Names of the columns that are read.
-        low: The first row at hand.
-        high: Behind the last row at hand.
+        low: First buffered row.
+        high: End of the buffered rows.
     """
 
     def __init__(self, names: list[str], batches: Iterator[Any]) -> None:
         self.names = names
         self.low = self.high = 0
         self._batches = batches
-        self._held: list[Any] = []
+        self._buffered: list[Any] = []
 
     def take(self, start: int, stop: int) -> list[Any]:
-        """The rows [start, stop), from `low` on."""
+        """Return the batches of the rows [start, stop); `start` must be at least `low`."""
         while self.high < stop:
             batch = next(self._batches, None)
             if batch is None:
                 break
-            self._held.append(batch)
+            self._buffered.append(batch)
             self.high += batch.num_rows
-            while self._held and self.low + self._held[0].num_rows <= start:
-                self.low += self._held.pop(0).num_rows
-        found, low = [], self.low
-        for batch in self._held:
+            while self._buffered and self.low + self._buffered[0].num_rows <= start:
+                self.low += self._buffered.pop(0).num_rows
+        slices, low = [], self.low
+        for batch in self._buffered:
             first, last = max(start - low, 0), min(stop - low, batch.num_rows)
             if first < last:
-                found.append(batch.slice(first, last - first))
+                slices.append(batch.slice(first, last - first))
             low += batch.num_rows
-        return found
+        return slices
 
 
 def _open(path: Path) -> ArrowFile:
@@ -162,8 +159,7 @@ def _open_arrow(path: Path) -> ArrowFile:
     return ArrowFile(path, file.schema, rows, batches)
 
 
-def _different(names: Sequence[str], path: Path) -> tuple[str, ...]:
-    """The names of columns, each of which needs its own."""
+def _unique_names(names: Sequence[str], path: Path) -> tuple[str, ...]:
     if twice := [name for name in names if list(names).count(name) > 1]:
         raise DataError(
             f"has several columns {twice[0]!r}",
@@ -175,7 +171,7 @@ def _different(names: Sequence[str], path: Path) -> tuple[str, ...]:
 
 
 def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
-    """Refuse a file whose columns are others than those of the first one."""
+    """Check that a file has the first file's column names and types."""
     if part.schema.names != first.schema.names:
         raise DataError(
             f"has the columns {', '.join(part.schema.names)}, where {first.path} has "
@@ -183,11 +179,12 @@ def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
             file=part.path,
             remedy="shard tables of one kind together",
         )
-    for one, other in zip(part.schema, first.schema, strict=True):
-        if one.type != other.type:
+    for column, other in zip(part.schema, first.schema, strict=True):
+        if column.type != other.type:
             raise DataError(
-                f"the column {one.name!r} holds {one.type}, where {first.path} has {other.type}",
+                f"the column {column.name!r} holds {column.type}, where {first.path} has "
+                f"{other.type}",
                 file=part.path,
-                column=one.name,
+                column=column.name,
                 remedy="convert the column to one type in all files",
             )

@@ -1,4 +1,4 @@
-"""DataFrames of pandas, polars and the like as tables."""
+"""Presents pandas, polars and similar DataFrames as tables."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ class FrameTable(HeldTable):
     """A DataFrame in memory.
 
     Args:
-        frame: Has `columns`, and gives each by its name.
+        frame: An object with a `columns` attribute that is indexed by column name.
 
     Raises:
-        DataError: Two columns have one name.
+        DataError: Two columns have the same name.
     """
 
     def __init__(self, frame: Any) -> None:
@@ -35,12 +35,11 @@ class FrameTable(HeldTable):
         self.total = len(frame)
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         return f"row {row}"
 
 
 def _to_arrow(column: Any) -> Any:
-    """A column as an Arrow array; of unlike objects as texts."""
+    """Convert a column to Arrow, falling back to strings for mixed object types."""
     if hasattr(column, "to_arrow"):  # of polars
         return column.to_arrow()
     try:
@@ -52,5 +51,5 @@ def _to_arrow(column: Any) -> Any:
 
 
 def is_missing(value: Any) -> bool:
-    """None, NaN, or what pandas puts for a missing value."""
+    """Return whether a value is None, NaN, or pandas' NA or NaT."""
     return value is None or type(value).__name__ in ("NAType", "NaTType") or bool(value != value)

@@ -1,1 +1,1 @@
-"""What the columns of a table are, and the fields that they become."""
+"""Infers the types of table columns, and encodes the columns as fields."""

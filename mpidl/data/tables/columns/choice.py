@@ -1,4 +1,4 @@
-"""Which columns of a table are labels, which are features, and which a trained model needs."""
+"""Chooses the label and feature columns of a table, including a trained model's inputs."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from mpidl.messages import MessageText, Option
 
 
 class ColumnRoles(NamedTuple):
-    """What columns are for.
+    """The roles of a table's columns.
 
     Attributes:
-        features: Those that a user names, or that a model has learned from; none: all that can be.
-        learned: Feature of a trained model -> its words; none of one with numbers.
-        said: What is known of each column.
-        optional: Whether labels may be left out where they are no good: a trained model needs none.
-        series: What orders series, and tells them apart.
+        features: Columns named by the user or used by a trained model; empty for all suitable ones.
+        learned: The categories of each input column of a trained model; empty for a numeric column.
+        said: The known plan of each column.
+        optional: Whether unusable labels may be dropped, as for prediction.
+        series: Columns that identify and order time series.
     """
 
     labels: tuple[str, ...]
@@ -36,27 +36,24 @@ class ColumnRoles(NamedTuple):
     series: tuple[str, ...] = ()
 
     def of(self, name: str) -> ColumnPlan:
-        """What is known of a column."""
+        """Return the known plan of a column."""
         said = self.said.get(name, ColumnPlan())
         if words := self.learned.get(name):
             return structs.replace(said, kind="word", words=words)
         return said
 
     def needs(self, name: str) -> bool:
-        """Whether a column must be read: a trained model needs few."""
+        """Return whether a column must be read."""
         if not self.learned:
             return self.of(name).kind != "drop"
         return name in (*self.labels, *self.features, *self.series) or is_id(name, self.of(name))
 
 
 def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRoles:
-    """What the columns of these names are for.
-
-    Args:
-        roles: What a user and a trained model say.
+    """Return the roles of the columns `names`.
 
     Raises:
-        DataError: A named column is not there, or several could be the label.
+        DataError: A named column is missing, or several columns could be the label.
     """
     plan = roles.plan
     learned = _learned(names, roles, where)
@@ -121,12 +118,12 @@ def _of_role(names: Sequence[str], said: Mapping[str, ColumnPlan], role: str) ->
 
 
 def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[str, ...]]:
-    """The columns that a trained model has learned from -> their words; none if it has no names.
+    """Return a trained model's input columns with their categories; {} if they have no names.
 
     Raises:
-        DataError: Some of them are not there.
+        DataError: Some of these columns are missing.
     """
-    found: dict[str, tuple[str, ...]] = {}
+    learned: dict[str, tuple[str, ...]] = {}
     lacking = []
     for known in roles.known:
         name = (
@@ -138,27 +135,27 @@ def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[
             lacking.append(known)
         else:
             word = () if name == known else (known.removeprefix(f"{name}="),)
-            found[name] = (*found.get(name, ()), *word)
-    columns = dict.fromkeys(one.partition("=")[0] for one in lacking)
-    if lacking and (found or not roles.plan.columns.keys().isdisjoint(columns)):
-        takes = dict.fromkeys(one.partition("=")[0] for one in roles.known)
+            learned[name] = (*learned.get(name, ()), *word)
+    columns = dict.fromkeys(feature.partition("=")[0] for feature in lacking)
+    if lacking and (learned or not roles.plan.columns.keys().isdisjoint(columns)):
+        takes = dict.fromkeys(feature.partition("=")[0] for feature in roles.known)
         raise DataError(
             f"has no column {', '.join(map(repr, columns))}; the model takes {', '.join(takes)}",
             file=where,
             column=next(iter(columns)),
-            remedy="add what is missing; where it has another name, --rename OLD=NEW"
-            + ("; --read NAME=drop lets models take its mean" if roles.missing else ""),
+            remedy="add the column, or use --rename OLD=NEW if it has another name"
+            + ("; --read NAME=drop imputes its mean" if roles.missing else ""),
         )
-    return found
+    return learned
 
 
 def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
-    """Refuse words for columns that are not there."""
+    """Reject reading options for columns that do not exist."""
     for name in roles.plan.columns:
         if name not in names:
             known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
             raise DataError(
-                f"has no column {name!r}, of which --read or --missing-value speaks; its columns "
+                f"has no column {name!r}, which --read or --missing-value refers to; its columns "
                 f"are {known}",
                 file=where,
                 column=name,
@@ -169,10 +166,10 @@ def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
 def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
     if wanted.strip() in names:
         return wanted.strip()
-    alike = [name for name in names if name.casefold() == wanted.strip().casefold()]
-    alike = alike or list(match_names(names, {wanted: ""}, {}))
-    if len(alike) == 1:
-        return alike[0]
+    matching = [name for name in names if name.casefold() == wanted.strip().casefold()]
+    matching = matching or list(match_names(names, {wanted: ""}, {}))
+    if len(matching) == 1:
+        return matching[0]
     known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
     raise DataError(
         f"has no column {wanted!r}; its columns are {known}",
@@ -184,7 +181,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
 
 
 def is_row(names: Sequence[str], roles: Roles) -> bool:
-    """Whether a line that was taken for names is a row of a table that a trained model knows."""
+    """Return whether a presumed header is really a data row of a trained model's table."""
     columns = roles.plan.columns
     if not roles.known or set(names) & set(columns):
         return False
@@ -200,14 +197,10 @@ def is_row(names: Sequence[str], roles: Roles) -> bool:
 
 
 def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str, ...]:
-    """The names that a trained model knows, for the columns of a table that has none.
-
-    Args:
-        names: Names that were made up for the columns.
-        roles: What the model knows.
+    """Return a trained model's column names for a headerless table with the generated `names`.
 
     Raises:
-        DataError: There are more or fewer columns than in its training data.
+        DataError: The number of columns differs from the training data.
     """
     columns = roles.plan.columns
     if not columns or not roles.known or set(names) <= set(columns) or roles.plan == OPEN:

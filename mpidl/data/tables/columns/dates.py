@@ -1,4 +1,4 @@
-"""Dates and times as people write them, and what they are in seconds."""
+"""Recognizes dates and times in common formats, and converts them to seconds."""
 
 from __future__ import annotations
 
@@ -14,15 +14,11 @@ from numpy.typing import NDArray
 from mpidl.data.tables.arrays import one, places_in, to_arrow, to_numpy
 
 DAY = 86400.0
-CLEAR = 3.0  # so many times as uneven are steps that a wrong order makes
+CLEAR = 3.0  # ratio of unevenness that is evidence of a wrong day/month order
 
 
 def swap(times: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Dates with the number of the day for that of the month, and the other way round.
-
-    Args:
-        times: (n,) seconds since 1970, in the first twelve days of a month; NaN for others.
-    """
+    """Exchange day and month of dates in seconds since 1970. Days must be at most 12."""
     known = np.isfinite(times)
     days = np.floor(np.where(known, times, 0) / DAY).astype("datetime64[D]")
     months = days.astype("datetime64[M]")
@@ -34,9 +30,11 @@ def swap(times: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
-    """Whether `swap` gives what was meant; None: nothing tells, and it changes the order.
+    """Return whether day and month should be swapped; None if that is unclear and changes the
+    order.
 
-    Rows are in order in one of both ways; else steps are even in one.
+    The interpretation that sorts the rows wins. If that does not decide, the one with more even
+    intervals wins.
     """
     other = swap(times)
     sorted_now, sorted_then = _is_sorted(times), _is_sorted(other)
@@ -47,7 +45,7 @@ def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
         return then < now
     if not np.array_equal(np.argsort(times, kind="stable"), np.argsort(other, kind="stable")):
         return None
-    # with several rows for each, as hours have, they are days and no months
+    # Dates that repeat, as with hourly rows, are more likely days than months
     repeated = len(np.unique(times)) < len(times)
     return repeated and _usual_step(other) < _usual_step(times)
 
@@ -58,7 +56,7 @@ def _is_sorted(times: NDArray[Any]) -> bool:
 
 
 def _unevenness(times: NDArray[np.float64]) -> float:
-    """The longest step, in usual ones; 1 where there are hardly any."""
+    """Return the ratio of the longest interval to the median; 1 if there are fewer than two."""
     steps = np.diff(np.unique(times[np.isfinite(times)]))
     return float(steps.max() / np.median(steps)) if len(steps) > 1 else 1.0
 
@@ -79,7 +77,7 @@ _CLOCK = (
     r"(?: ?(?P<p>[AaPp])\.?[Mm]\.?)?"
 )
 _ZONE = r"(?: ?(?P<z>Z|UTC|GMT|[+-]\d{2}:?\d{2}))?"
-# What comes before the time of day; "e" and "f" are day and month, or month and day
+# Patterns of the date before the time of day; "e" and "f" are day and month, or month and day
 _DAYS = {
     "year first": r"(?P<y>\d{4})[-/.](?P<m>\d{1,2})(?:[-/.](?P<d>\d{1,2}))?",
     "year last": rf"(?P<e>\d{{1,2}})[-/.](?P<f>\d{{1,2}})[-/.]{_YEAR}",
@@ -103,19 +101,19 @@ _WORDS = {"w": "%V", "m": "%m", "d": "%d", "M": "%M", "S": "%S", "p": "%p", "z":
 
 
 def is_text(kind: Any) -> bool:
-    """Whether an Arrow type is that of texts, maybe by way of a dictionary."""
+    """Return whether an Arrow type holds strings, possibly dictionary-encoded."""
     if arrow.types.is_dictionary(kind):
         kind = kind.value_type
     return kind in (arrow.string(), arrow.large_string(), arrow.string_view())
 
 
 class Dates(NamedTuple):
-    """The dates among some cells.
+    """The result of `find_dates`.
 
     Attributes:
-        is_date: (n,) which cells hold a date, a time, or both.
-        day_first: Cells as 31/1/2024, whose first number is too large for a month.
-        month_first: Cells as 1/31/2024.
+        is_date: Mask of the cells that hold a date, a time, or both.
+        day_first: Number of cells like 31/1/2024, whose first number cannot be a month.
+        month_first: Number of cells like 1/31/2024.
     """
 
     is_date: NDArray[np.bool_]
@@ -124,14 +122,14 @@ class Dates(NamedTuple):
 
 
 def find_dates(cells: Any) -> Dates:
-    """The dates among different texts, an Arrow array."""
-    found = np.zeros(len(cells), np.bool_)
+    """Find the dates in an Arrow array of distinct strings."""
+    is_date = np.zeros(len(cells), np.bool_)
     day_first = month_first = 0
-    while (rest := np.flatnonzero(~found)).size:
+    while (rest := np.flatnonzero(~is_date)).size:
         left = cells.take(to_arrow(rest))
         name = _pattern_of(left[0].as_py())
-        if name is None:  # the first one is none: are others?
-            name = next((one for one in _PATTERNS if _matches(left, one).any()), None)
+        if name is None:  # the first cell is not a date, but others may be
+            name = next((pattern for pattern in _PATTERNS if _matches(left, pattern).any()), None)
         if name is None:
             break
         here = _matches(left, name)
@@ -144,12 +142,12 @@ def find_dates(cells: Any) -> Dates:
             month_first += int((second > 12)[~wrong].sum())
         if not here.any():
             break
-        found[rest[here]] = True
-    return Dates(found, day_first, month_first)
+        is_date[rest[here]] = True
+    return Dates(is_date, day_first, month_first)
 
 
 SERIAL = "days since 1899-12-30"  # as Excel counts them
-# Numbers that count time -> seconds of 1, and the number of the first second of 1970
+# Numeric time formats -> (seconds per unit, value at the start of 1970)
 COUNTED = {
     SERIAL: (86400.0, 25569.0),
     "seconds since 1970-01-01": (1.0, 0.0),
@@ -158,30 +156,30 @@ COUNTED = {
 
 
 def form_of(cell: str, *, day_first: bool = False) -> str:
-    """The format of `strptime` in which a date is written."""
+    """Return the `strptime` format of a date string, or ""."""
     name = _pattern_of(cell)
     match = re.match(_PATTERNS[name], cell) if name else None
     if match is None:
         return ""
-    held = {key: text for key, text in match.groupdict().items() if text is not None}
+    groups = {key: text for key, text in match.groupdict().items() if text is not None}
     words = _WORDS | {"e": "%d" if day_first else "%m", "f": "%m" if day_first else "%d"}
-    words["y"] = "%y" if len(held.get("y", "")) == 2 else "%Y"
-    words["H"] = "%I" if "p" in held else "%H"
+    words["y"] = "%y" if len(groups.get("y", "")) == 2 else "%Y"
+    words["H"] = "%I" if "p" in groups else "%H"
     for key, short in (("a", "%a"), ("b", "%b")):
-        words[key] = short if len(held.get(key, "")) <= 3 else short.upper()
-    text, behind = "", 0
-    for key in sorted(held, key=match.start):
-        text += cell[behind : match.start(key)] + words.get(key, held[key])
-        behind = match.end(key) + (key == "p")  # "PM" is %p
-    return text + cell[behind:]
+        words[key] = short if len(groups.get(key, "")) <= 3 else short.upper()
+    text, end = "", 0
+    for key in sorted(groups, key=match.start):
+        text += cell[end : match.start(key)] + words.get(key, groups[key])
+        end = match.end(key) + (key == "p")  # "PM" is %p
+    return text + cell[end:]
 
 
 def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]:
-    """Dates as seconds since 1970, or since midnight where there is no day; NaN for others.
+    """Convert dates to seconds since 1970, times to seconds since midnight, and others to NaN.
 
     Args:
-        cells: An Arrow array of texts, or of its types of dates and times.
-        form: What `form_of` has found, which tells whether 1/2/2024 is in January.
+        cells: An Arrow array of strings, numbers or temporal values.
+        form: A format from `form_of` or `COUNTED`. It decides whether 1/2/2024 is in January.
     """
     if arrow.types.is_temporal(cells.type):
         return _typed_seconds(cells)
@@ -192,15 +190,15 @@ def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]
     if not is_text(cells.type):  # days as 20240131
         cells = cells.cast(arrow.int64(), safe=False)
     cells = cells.cast(arrow.string())
-    found = np.full(len(cells), np.nan)
+    times = np.full(len(cells), np.nan)
     day_first = form is not None and "%d" in form and form.find("%d") < form.find("%m")
     cells = compute.fill_null(cells, one(""))
     for name, pattern in _PATTERNS.items():
-        places = np.flatnonzero(np.isnan(found) & _matches(cells, name))
+        places = np.flatnonzero(np.isnan(times) & _matches(cells, name))
         if places.size:
             parts = compute.extract_regex(cells.take(to_arrow(places)), pattern)
-            found[places] = _seconds(parts, day_first=day_first)
-    return found
+            times[places] = _seconds(parts, day_first=day_first)
+    return times
 
 
 def _typed_seconds(cells: Any) -> NDArray[np.float64]:
@@ -214,7 +212,7 @@ def _typed_seconds(cells: Any) -> NDArray[np.float64]:
 
 
 def _seconds(parts: Any, *, day_first: bool) -> NDArray[np.float64]:
-    """Seconds of what `_PATTERNS` have found."""
+    """Convert the regex groups of a `_PATTERNS` match to seconds."""
     names = [field.name for field in parts.type]
     day, month = ("e", "f") if day_first else ("f", "e")
     months = _number(parts, month if "e" in names else "m", 1)
@@ -241,7 +239,7 @@ def _seconds(parts: Any, *, day_first: bool) -> NDArray[np.float64]:
 
 
 def _number(parts: Any, name: str, default: int) -> NDArray[np.int64]:
-    """A group of digits as numbers; `default` where there is none."""
+    """Return a regex group as integers, with `default` if it is absent."""
     if name not in [field.name for field in parts.type]:
         return np.full(len(parts), default)
     texts = compute.struct_field(parts, name)
@@ -265,7 +263,7 @@ def _months(names: Any) -> NDArray[np.int64]:
 
 
 def _offsets(parts: Any) -> Any:
-    """Seconds that the zones are ahead of UTC."""
+    """Return the UTC offsets in seconds."""
     if "z" not in [field.name for field in parts.type]:
         return 0.0
     zones = compute.struct_field(parts, "z").dictionary_encode()
@@ -282,8 +280,8 @@ def _ahead(zone: str) -> float:
 
 @cache
 def _pattern_of(cell: str) -> str | None:
-    """Which of `_PATTERNS` a text is written in."""
-    return next((name for name, one in _PATTERNS.items() if re.match(one, cell)), None)
+    """Return the name of the first of `_PATTERNS` that matches a string, or None."""
+    return next((name for name, pattern in _PATTERNS.items() if re.match(pattern, cell)), None)
 
 
 def _matches(cells: Any, name: str) -> NDArray[np.bool_]:

@@ -1,4 +1,4 @@
-"""Columns of a table, as they are stored, as the fields of samples."""
+"""Encodes table columns as numbers, and assembles them into the fields of samples."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from mpidl.data.tables.columns.profile import is_gap, is_missing_number, plain_t
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
-GAP, UNKNOWN = -1, -2  # in place of the number of a word
-_EXACT = 2.0**53  # up to here float64 has every whole number
+GAP, UNKNOWN = -1, -2  # category codes of a missing and of an unknown value
+_EXACT = 2.0**53  # up to here float64 represents every integer
 Refuse = Callable[[int, str], Exception]
 
 
 class Encoder(NamedTuple):
-    """Makes numbers of a column.
+    """Converts the cells of a column to numbers according to its plan.
 
     Attributes:
-        gaps: Texts and numbers that stand for no value, besides the usual ones.
-        is_label: Classes are whole numbers, and amounts have float64 where they are whole.
+        gaps: Additional cell values that count as missing.
+        is_label: Whether the column is a label, whose values are not rounded to float32.
     """
 
     plan: ColumnPlan
@@ -37,13 +37,10 @@ class Encoder(NamedTuple):
     is_label: bool = False
 
     def encode(self, column: Any, refuse: Refuse) -> NDArray[Any]:
-        """The numbers of an Arrow array: (n,) real ones with NaN, or places among `plan.words`.
-
-        Dates are seconds since 1970.
+        """Encode an Arrow array as floats (NaN if missing), category codes, or seconds since 1970.
 
         Args:
-            column: Some cells.
-            refuse: (row, text) -> the error for a cell that the plan does not allow.
+            refuse: Returns the error for the (row, text) of a cell that violates the plan.
         """
         if self.plan.kind in ("word", "class") and self.plan.words:
             return _places(column, self.plan.words, self.gaps)
@@ -56,7 +53,7 @@ class Encoder(NamedTuple):
             return numbers if self.is_label else numbers.astype(np.float32, copy=False)
 
     def _real(self, column: Any, refuse: Refuse) -> NDArray[Any]:
-        """(n,) real numbers, NaN where one is missing."""
+        """Return the cells as floats, with NaN for missing values."""
         if self.plan.words:  # of booleans
             places = _places(column, self.plan.words, self.gaps)
             return np.where(places < 0, np.nan, places)
@@ -77,7 +74,7 @@ class Encoder(NamedTuple):
         return numbers
 
     def _whole(self, column: Any, refuse: Refuse) -> NDArray[np.int64]:
-        """(n,) whole numbers of classes, which no row may lack."""
+        """Return the cells as int64, rejecting missing and fractional values."""
         numbers = self._real(column, refuse)
         bad = ~np.isfinite(numbers) | (numbers != np.rint(numbers))
         if bad.any():
@@ -94,10 +91,10 @@ class Encoder(NamedTuple):
 
 
 def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[Any]:
-    """(n,) the place of each cell among some words; `GAP` and `UNKNOWN` where there is none."""
+    """Return each cell's index in `words`, or `GAP` or `UNKNOWN`."""
     coded = column if arrow.types.is_dictionary(column.type) else column.dictionary_encode()
     known = {word: place for place, word in enumerate(words)}
-    booleans = words == ("False", "True")  # which other programs write in other letters
+    booleans = words == ("False", "True")  # matched case-insensitively
     texts = spell(coded.dictionary)
     missing = is_gap(texts, gaps)
     places = [
@@ -112,14 +109,14 @@ def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[A
 
 
 def spell(column: Any) -> Any:
-    """Different cells as texts: whole numbers without a point, booleans as Python writes them."""
+    """Format cells as strings: integers without a decimal point, booleans as in Python."""
     if is_text(column.type):
         return compute.fill_null(plain_texts(column), one(""))
     if arrow.types.is_floating(column.type):
-        held = [
+        strings = [
             f"{cell:.0f}" if cell == round(cell) else f"{cell:g}" for cell in column.to_pylist()
         ]
-        return to_texts(held)
+        return to_texts(strings)
     return to_texts([str(cell) for cell in column.to_pylist()])
 
 
@@ -129,11 +126,11 @@ Columns = Callable[[Sequence[str], int, int], Mapping[str, NDArray[Any]]]
 
 
 class FeatureColumn(NamedTuple):
-    """A feature column.
+    """A column of the feature vector.
 
     Attributes:
-        words: Each a feature of 0 and 1; none: the column holds numbers.
-        start: Its first place among the features.
+        words: Categories of a one-hot column; empty for a numeric column.
+        start: Index of its first element in the feature vector.
     """
 
     name: str
@@ -142,7 +139,7 @@ class FeatureColumn(NamedTuple):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of its features."""
+        """Return the names of the column's elements, such as "color=red"."""
         return tuple(f"{self.name}={word}" for word in self.words) or (self.name,)
 
 
@@ -153,8 +150,8 @@ class Fields(NamedTuple):
         slots: The columns of the vector "features".
         arrays: Columns of lists, each a field of its own.
         labels: The columns of "label".
-        real: Whether labels are amounts; None: they are classes.
-        number: A column of numbers that tells samples apart, the field "id".
+        real: Dtype of continuous labels; None for class labels.
+        number: An integer id column, which becomes the field "id".
     """
 
     slots: tuple[FeatureColumn, ...]
@@ -165,46 +162,46 @@ class Fields(NamedTuple):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of all columns that are needed."""
-        found = [slot.name for slot in self.slots]
+        """Return the names of all columns that are needed."""
+        features = [slot.name for slot in self.slots]
         more = (self.number,) if self.number else ()
-        return tuple(dict.fromkeys((*found, *self.arrays, *self.labels, *more)))
+        return tuple(dict.fromkeys((*features, *self.arrays, *self.labels, *more)))
 
     @property
     def features(self) -> tuple[str, ...]:
-        """Names of the columns of "features"."""
+        """Return the names of the elements of the feature vector."""
         return tuple(name for slot in self.slots for name in slot.names)
 
     def only(self, name: str) -> Fields:
-        """What one field is made of."""
+        """Return the description of only the field `name`."""
         return Fields(
             self.slots if name == "features" else (),
-            tuple(one for one in self.arrays if one == name),
+            tuple(column for column in self.arrays if column == name),
             self.labels if name == "label" else (),
             self.real,
             self.number if name == "id" else None,
         )
 
-    def read(self, held: Mapping[str, NDArray[Any]]) -> Arrays:
-        """Samples by field, of the cells of their columns."""
-        found: Arrays = {}
+    def read(self, columns: Mapping[str, NDArray[Any]]) -> Arrays:
+        """Assemble the fields from encoded columns."""
+        arrays: Arrays = {}
         if self.slots:
-            found["features"] = self._vectors(held)
-        found |= {name: held[name] for name in self.arrays}
+            arrays["features"] = self._vectors(columns)
+        arrays |= {name: columns[name] for name in self.arrays}
         if self.labels:
-            found["label"] = self._label(held)
+            arrays["label"] = self._label(columns)
         if self.number:
-            found["id"] = held[self.number]
-        return found
+            arrays["id"] = columns[self.number]
+        return arrays
 
-    def _vectors(self, held: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
-        """(n, features); NaN where a value is missing."""
-        rows = len(held[self.slots[0].name])
+    def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
+        """Return the feature matrix (n, features), with NaN for missing values."""
+        rows = len(columns[self.slots[0].name])
         vectors = np.empty((rows, len(self.features)), np.float32)
         for low in range(0, rows, BLOCK):
             block = vectors[low : low + BLOCK]
             for name, words, start in self.slots:
-                cells = held[name][low : low + BLOCK]
+                cells = columns[name][low : low + BLOCK]
                 if not words:
                     with np.errstate(over="ignore"):  # infinities, which the writer refuses
                         block[:, start] = cells
@@ -214,19 +211,19 @@ class Fields(NamedTuple):
                 ones[cells == GAP] = np.nan
         return vectors
 
-    def _label(self, held: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
-        """(n,) of one column, (n, columns) of several."""
-        columns = [held[name] for name in self.labels]
-        found = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
-        real: Any = np.int64 if found.dtype.kind in "biu" else np.float32  # of lists
+    def _label(self, encoded: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
+        """Return the labels: (n,) for one column, (n, columns) for several."""
+        columns = [encoded[name] for name in self.labels]
+        labels = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
+        real: Any = np.int64 if labels.dtype.kind in "biu" else np.float32  # of lists
         with np.errstate(over="ignore"):
-            return found.astype(self.real or real, copy=False)
+            return labels.astype(self.real or real, copy=False)
 
 
 def make_slots(
     columns: Mapping[str, ColumnPlan], names: Sequence[str]
 ) -> tuple[FeatureColumn, ...]:
-    """The places of some columns among the features."""
+    """Lay out the columns `names` in the feature vector."""
     slots, start = [], 0
     for name in names:
         words = columns[name].words if columns[name].kind in ("word", "class") else ()
@@ -236,11 +233,7 @@ def make_slots(
 
 
 def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where: str) -> None:
-    """Refuse several labels of which one holds words, or lists.
-
-    Args:
-        arrays: Columns of lists.
-    """
+    """Reject multiple label columns if one holds strings or is among the list columns `arrays`."""
     for name, plan in columns.items() if len(columns) > 1 else ():
         if plan.words or name in arrays:
             raise DataError(
@@ -258,11 +251,7 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
 def label_candidates(
     vectors: NDArray[np.float32], slots: Sequence[FeatureColumn]
 ) -> tuple[str, ...]:
-    """Columns of words, and of few whole numbers from 0 on; else all columns.
-
-    Args:
-        vectors: (n, features) of some samples.
-    """
+    """Return the columns that look like class labels in the sample `vectors`, or else all."""
     few = []
     for slot in slots:
         column = vectors[:, slot.start]

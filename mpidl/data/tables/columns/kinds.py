@@ -1,4 +1,4 @@
-"""What a column of a table is, decided by all of its cells; what a user says counts more."""
+"""Infers the type of a table column from all of its cells, unless the user specifies it."""
 
 from __future__ import annotations
 
@@ -15,31 +15,30 @@ from mpidl.data.tables.columns.profile import PLAIN, Profile
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
-MOST = 100  # words of a column that are features
-FEW = 20  # different whole numbers that may be classes, however few samples there are
-SPARSE = 1000  # numbers of classes, of which a tenth must occur if there are more
-_NUMBERED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")  # rows, by pandas
-# Tells rows apart: id, sample_id, PassengerId
+MOST = 100  # maximum number of categories for one-hot encoding
+FEW = 20  # this many distinct integers may be classes regardless of the number of rows
+SPARSE = 1000  # with more classes than this, a tenth of them must occur
+_NUMBERED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")  # index columns of pandas
+# Names of id columns: id, sample_id, PassengerId
 _ID = re.compile(r"(?i:id|sampleid|key|uu?id|.*[ _-]id)|.*[a-z]I[dD]")
 # Names of columns that hold a date
 _DATED = re.compile(r"(?i)(.*[ _-])?(date|datum|fecha|data|datetime|timestamp|when|day)([ _-].*)?")
 _CLOCK = re.compile(
     r"(?i)(.*[ _-])?(date|datetime|time|timestamp|ts|epoch|unix|unixtime)([ _-].*)?"
 )
-_SOME, _DAYS = 10, (36_526, 54_788)  # rows, and numbers of days, see `may_be_days`
+_SOME, _DAYS = 10, (36_526, 54_788)  # minimum rows, and range of values, for `may_be_days`
 _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
 
 
 class Column(NamedTuple):
-    """A column whose kind is wanted.
+    """The inputs for inferring the type of one column.
 
     Attributes:
-        profile: What was counted over all of its cells.
-        said: What a user or a trained model says of it.
-        is_label: Whether it is a label.
-        named: Whether a user names it as a feature, or a model has learned from it.
-        comma: How numbers with a comma are written in other columns; None: nobody knows.
+        profile: Statistics over all cells.
+        said: The plan from the user or a trained model.
+        named: Whether the user or a trained model names the column as a feature.
+        comma: Number format of the other columns (`POINT` or `COMMA`); None if unknown.
     """
 
     name: str
@@ -51,28 +50,27 @@ class Column(NamedTuple):
     comma: str | None = POINT
 
     def error(self, what: str, remedy: str) -> DataError:
-        """An error about its file."""
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
 
     def say(self, word: str, option: str = "--read") -> str:
-        """What a user types to say this of it."""
+        """Return the command-line argument that assigns `word` to this column."""
         return write_option(option, self.name, word)
 
     def plan(self, kind: Kind, why: str, **more: object) -> ColumnPlan:
-        """A plan for it."""
-        found = ColumnPlan(kind, why=why, **more)  # type: ignore[arg-type]
-        missing = (*self.said.missing, *(found.missing or ()))
+        """Return a plan for this column, with the user's unit and missing values."""
+        base = ColumnPlan(kind, why=why, **more)  # type: ignore[arg-type]
+        missing = (*self.said.missing, *(base.missing or ()))
         return ColumnPlan(
-            found.kind, None, self.said.unit or found.unit, found.form, missing, found.words, why
+            base.kind, None, self.said.unit or base.unit, base.form, missing, base.words, why
         )
 
 
 def decide(column: Column) -> ColumnPlan:
-    """What a column is.
+    """Return the plan of a column.
 
     Raises:
-        DataError: It cannot be what it is said to be, or could be several things between which only
-            the user can choose; the message names the first such cell and the word that decides.
+        DataError: The cells contradict the specified type, or only the user can resolve the type.
+            The message names the first such cell and the deciding option.
     """
     profile, said = column.profile, column.said.kind
     if said in ("drop", "text", "id", "date"):
@@ -100,36 +98,36 @@ def decide(column: Column) -> ColumnPlan:
 
 
 def is_id(name: str, said: ColumnPlan) -> bool:
-    """Whether a column tells samples apart, by its name or by what is known of it."""
+    """Return whether a column identifies samples, by its plan or its name."""
     return said.kind == "id" or (said.kind is None and _ID.fullmatch(name) is not None)
 
 
 def _by_name(name: str) -> Kind | None:
-    """What a column is that tells rows apart by its name; None: it does not."""
+    """Return the kind of an index or id column by its name, otherwise None."""
     if _NUMBERED.fullmatch(name):
         return "drop"
     return "id" if _ID.fullmatch(name) else None
 
 
 def gaps_of(profile: Profile, plan: ColumnPlan) -> int:
-    """Cells without a value; "-" and "NA" may be words."""
+    """Return the number of missing cells, not counting spellings that are categories."""
     return sum(cells for text, cells in profile.gaps.items() if text not in plan.words)
 
 
 def _are_signs(profile: Profile) -> bool:
-    """Whether "-" is a word beside "+" and the like, as of strands, and no gap."""
+    """Return whether "-" is a category next to "+", as for DNA strands, and not missing."""
     others = "".join(profile.texts)
     return profile.gaps.get("-", 0) > 0 and "+" in others and not re.search(r"\w", others)
 
 
 def _are_codes(profile: Profile) -> bool:
-    """Whether numbers are names beside others with letters, and these no slips."""
+    """Return whether a mix of numbers and strings is categorical, not numbers with typos."""
     words = [text for text in profile.texts if not re.fullmatch(PLAIN, text)]
     return len(words) > 1 and 10 * (profile.words + profile.dates) >= profile.cells
 
 
 def _date_form(column: Column) -> str | None:
-    """The form of the first date; None of one that is not written as text."""
+    """Return the format of the first date, or None if dates are not strings."""
     profile, said = column.profile, column.said.form or ""
     text = profile.first.get("date", ("", ""))[1]
     known = said.find("%d") < said.find("%m") if "%d" in said else "." in text
@@ -139,7 +137,7 @@ def _date_form(column: Column) -> str | None:
 
 
 def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
-    """Whether 1/2/2024 could be in January or in February, in all dates."""
+    """Return whether no cell shows if the day or the month comes first."""
     form = plan.form or ""
     numbers = "%d/%m/%" in form or "%m/%d/%" in form or "%m-%d-%" in form
     return numbers and not (profile.day_first or profile.month_first)
@@ -147,7 +145,7 @@ def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
 
 # --- numbers ---
 def _numbers(column: Column) -> ColumnPlan:
-    """A column of numbers, however they are written."""
+    """Return the plan of a numeric column in any notation."""
     profile = column.profile
     if profile.stamps and not column.named and column.said.kind is None and profile.plain:
         return column.plan("date", "all numbers are days, as 20240131", form="%Y%m%d")
@@ -171,12 +169,12 @@ def _numbers(column: Column) -> ColumnPlan:
 
 
 def _counted_form(column: Column) -> str | None:
-    """What numbers count that are times: 45292 is the first day of 2024 in Excel."""
+    """Return the format of numbers that are timestamps (Excel days or Unix time), or None."""
     low, high = column.profile.extent
-    told = column.said.kind == "date"
-    if 20_000 <= low <= high <= 80_000 and (told or _DATED.fullmatch(column.name.strip())):
+    declared = column.said.kind == "date"
+    if 20_000 <= low <= high <= 80_000 and (declared or _DATED.fullmatch(column.name.strip())):
         return SERIAL
-    if told or is_clock(column.name):
+    if declared or is_clock(column.name):
         for form, unit in (("seconds", 1), ("milliseconds", 1000)):
             if 3e8 * unit <= low <= high <= 4e9 * unit:  # 1979 to 2096
                 return f"{form} since 1970-01-01"
@@ -184,72 +182,74 @@ def _counted_form(column: Column) -> str | None:
 
 
 def may_be_days(profile: Profile) -> bool:
-    """Whether all cells are whole numbers that are days of 2000 to 2049 in Excel."""
+    """Return whether all cells are integers that Excel would show as dates in 2000 to 2049."""
     low, high = profile.extent
     whole = profile.whole and profile.plain == profile.cells >= _SOME
     return whole and _DAYS[0] <= low < high <= _DAYS[1]
 
 
 def is_clock(name: str) -> bool:
-    """Whether numbers of a column of this name may count seconds since 1970."""
+    """Return whether a column name suggests Unix timestamps."""
     return _CLOCK.fullmatch(name.strip()) is not None
 
 
 def form_of_numbers(column: Column) -> str | None:
-    """How the numbers of a column are written; None: as programs do.
+    """Return a column's number format, or None for plain numbers.
 
     Raises:
-        DataError: A comma may be the decimal mark, or group thousands.
+        DataError: A comma could be either the decimal mark or a thousands separator.
     """
-    found = column.profile.points
+    marks = column.profile.points
     if _groups_by_points(column):
         return COMMA
     if not column.profile.written:
         return None
     if column.said.form in (POINT, COMMA):
         return column.said.form
-    either = found.get("comma?", 0) > 0
-    if found.get("comma") and not found.get("point"):
+    either = marks.get("comma?", 0) > 0
+    if marks.get("comma") and not marks.get("point"):
         return COMMA
-    if found.get("comma") or (either and column.comma is None):
+    if marks.get("comma") or (either and column.comma is None):
         place, text = column.profile.first["written"]
         raise column.error(
             f"{place} has {text!r} in column {column.name!r}: a comma may be a decimal comma or "
             "group thousands",
-            f"{column.say('comma')} says the former, {column.say('point')} the latter",
+            f"add {column.say('comma')} for a decimal comma, or {column.say('point')} for "
+            "thousands",
         )
-    return column.comma if either and not found.get("point") else POINT
+    return column.comma if either and not marks.get("point") else POINT
 
 
 def _groups_by_points(column: Column) -> bool:
-    """Whether points group thousands, 411.000, as commas are decimal in other columns."""
+    """Return whether the point in 411.000 separates thousands, given decimal commas elsewhere."""
     profile, said = column.profile, column.said.form
     return said is None and column.comma == COMMA and profile.grouped > 0 == profile.pointed
 
 
 def _refuse_marks(column: Column) -> None:
-    """Refuse -999 and the like, unless somebody says what it is."""
+    """Reject an obvious sentinel such as -999, unless the user has specified its meaning."""
     profile = column.profile
     mark, sure = find_mark(profile.marks, profile.low, profile.high) or (0.0, False)
     if sure and column.said.kind != "number" and not column.said.missing:
         raise column.error(
             f"the column {column.name!r} has {mark:g}, where all others lie between "
             f"{profile.low:g} and {profile.high:g}",
-            f"if it stands for no value, add --missing-value {mark:g}, or of this column alone "
-            f"{column.say(f'{mark:g}', '--missing-value')}; if it is one, {column.say('number')}",
+            f"if it means a missing value, add --missing-value {mark:g}, or for this column only "
+            f"{column.say(f'{mark:g}', '--missing-value')}; if it is data, add "
+            f"{column.say('number')}",
         )
 
 
 def no_number(column: Column) -> DataError:
-    """The first cell of a column of numbers that is none."""
+    """Return the error for the first non-numeric cell of a numeric column."""
     profile = column.profile
     kinds = [kind for kind in ("word", "date") if kind in profile.first]
     place, text = profile.first[kinds[0]] if kinds else ("", "")
     numbers = profile.plain + profile.written
     remedy = (
         f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; or "
-        f"add {column.say(text, '--missing-value')} if it stands for none, or "
-        f"{column.say('word')} if these are names"
+        f"add {column.say(text, '--missing-value')} if it means a missing value, or "
+        f"{column.say('word')} if these are categories"
     )
     if not numbers:
         remedy = "write numbers there, or true and false; the column cannot be read as others are"
@@ -260,7 +260,7 @@ def no_number(column: Column) -> DataError:
 
 # --- words ---
 def _words(column: Column) -> ColumnPlan:
-    """A column of words: features of 0 and 1, or left out."""
+    """Return the plan of a string column: one-hot encoded, an id, or ignored."""
     profile, said = column.profile, column.said
     words = tuple(sorted(profile.texts))
     if _are_signs(profile):
@@ -275,8 +275,8 @@ def _words(column: Column) -> ColumnPlan:
     if wanted:
         raise column.error(
             f"the column {column.name!r} is not a number and holds more than {MOST} different "
-            "words, too many for a feature of 0 and 1 each",
-            f"leave it out with {column.say('drop')}, or join rare words",
+            "values, too many for one-hot encoding",
+            f"ignore it with {column.say('drop')}, or merge rare categories",
         )
     if profile.unique and profile.cells >= 5:
         return column.plan("id", "each row has a word of its own")
@@ -290,7 +290,7 @@ def _words(column: Column) -> ColumnPlan:
 
 # --- labels ---
 def _label(column: Column) -> ColumnPlan:
-    """A label: amounts, numbers of classes, or their names."""
+    """Return the plan of a label column: a continuous target, class indices or class names."""
     profile, said = column.profile, column.said.kind
     numbers = profile.plain + profile.written
     if said == "word" or not numbers or (said == "class" and numbers < profile.cells):
@@ -299,15 +299,15 @@ def _label(column: Column) -> ColumnPlan:
         place, text = profile.first["infinite"]
         raise column.error(
             f"{place} has the label {text[:40]!r} in column {column.name!r}, which is not finite",
-            "correct that label, or leave out that line",
+            "correct that label, or remove that line",
         )
     if numbers < profile.cells:
-        (number, one) = profile.first.get("plain") or profile.first["written"]
+        (number, example) = profile.first.get("plain") or profile.first["written"]
         (word, other) = profile.first.get("word") or profile.first["date"]
         raise column.error(
-            f"the label column {column.name!r} mixes numbers ({number}: {one!r}) and words "
+            f"the label column {column.name!r} mixes numbers ({number}: {example!r}) and words "
             f"({word}: {other!r})",
-            f"repair these lines; where all of them are names of classes, add {column.say('word')}",
+            f"repair these lines; if all values are class names, add {column.say('word')}",
         )
     units = [unit for unit in profile.units if unit]
     if said is None and any(not _MONEY.fullmatch(unit) for unit in units) and _is_few(profile):
@@ -321,9 +321,9 @@ def _label(column: Column) -> ColumnPlan:
     if max(high, -low) >= 2.0**63:
         raise column.error(
             f"the label column {column.name!r} holds numbers too large for a class",
-            f"number the classes from 0; if these are amounts, add {column.say('number')}",
+            f"number the classes from 0; for a continuous target, add {column.say('number')}",
         )
-    if why := _why_amounts(profile):
+    if why := _why_continuous(profile):
         return column.plan("number", why)
     if low < 0:  # -1 and 1
         return _numbered_classes(column)
@@ -335,7 +335,7 @@ def _is_few(profile: Profile) -> bool:
 
 
 def _classes(column: Column) -> ColumnPlan:
-    """Words that name classes; also those that elsewhere stand for no value."""
+    """Return the plan of class names, among which spellings like "NA" count as classes."""
     profile = column.profile
     words = {*profile.texts, *(text for text in profile.gaps if text)}
     if len(words) > MAX_CLASSES:
@@ -347,7 +347,7 @@ def _classes(column: Column) -> ColumnPlan:
 
 
 def _numbered_classes(column: Column) -> ColumnPlan:
-    """Whole numbers that a user calls classes: as they are if they count from 0, else as names."""
+    """Return the plan of integer classes: indices if they are 0..n-1, otherwise names."""
     values, said = column.profile.values, column.said
     # A stored plan (it has a reason) fixes the numbering, whichever classes this file contains.
     are_indices = not said.words if said.why else values == list(range(len(values)))
@@ -357,8 +357,8 @@ def _numbered_classes(column: Column) -> ColumnPlan:
     return column.plan("class", "as requested", words=words)
 
 
-def _why_amounts(profile: Profile) -> str:
-    """Why whole numbers are no classes; "" if they may be."""
+def _why_continuous(profile: Profile) -> str:
+    """Return the reason that integer labels are not classes, or "" if they may be."""
     different = len(profile.values)
     if different > profile.limit or (different > FEW and 5 * different > profile.cells):
         return f"it has {different:,} different whole numbers in {profile.cells:,} rows"

@@ -1,4 +1,4 @@
-"""The plan of all columns of a table, and the fields that they become."""
+"""Plans all columns of a table, and the fields that they become."""
 
 from __future__ import annotations
 
@@ -30,20 +30,18 @@ from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
-_OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # in notes: what a user types
+_OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
 class TableLayout(NamedTuple):
-    """What the columns of a table are, and what becomes of them.
+    """The types of a table's columns and their mapping to fields.
 
     Attributes:
-        columns: The plan of each, in the order of the file.
-        fields: How fields are made of them.
-        key: A column of words that tells samples apart.
-        asides: Columns that are no fields but may order series, or tell them apart: how their cells
-            become numbers.
-        arrays: Columns of lists.
-        notes: What is not obvious, for people.
+        columns: The plan of each column, in file order.
+        key: A string column that identifies samples.
+        asides: Encoding plans of columns that are not fields but may order or identify series.
+        arrays: The list columns.
+        notes: Notes for the user on decisions that are not obvious.
     """
 
     columns: dict[str, ColumnPlan]
@@ -55,20 +53,18 @@ class TableLayout(NamedTuple):
 
     @property
     def class_names(self) -> tuple[str, ...] | None:
-        """Of a label of words."""
+        """Return the class names of a single string label, or None."""
         labels = self.fields.labels
         return (self.columns[labels[0]].words or None) if len(labels) == 1 else None
 
 
 class Planner(NamedTuple):
-    """Decides what the columns of a table are.
+    """Infers the types and roles of a table's columns.
 
     Attributes:
-        names: Names of all columns.
-        profiles: Name of a column that was read -> what was counted over its cells.
-        roles: What a user or a trained model says.
-        comma: How numbers with a comma are written in this table; None: nobody knows.
-        units: Column -> the unit of its numbers, where the file says it.
+        profiles: Cell statistics of each column that was read.
+        comma: The table's number format (`POINT` or `COMMA`); None if unknown.
+        units: The unit of each column for which the file states one.
     """
 
     names: Sequence[str]
@@ -80,13 +76,10 @@ class Planner(NamedTuple):
     units: Mapping[str, str] = {}
 
     def plan(self, arrays: Sequence[str]) -> TableLayout:
-        """The plan of all columns.
-
-        Args:
-            arrays: Columns of lists.
+        """Return the layout of the table, whose list columns are `arrays`.
 
         Raises:
-            DataError: One cannot be what it should be, or lacks values.
+            DataError: A column does not fit its role, or has missing values that are not allowed.
         """
         try:
             labels = {name: self._decide(name, arrays) for name in self.choice.labels}
@@ -98,15 +91,15 @@ class Planner(NamedTuple):
             if not self.choice.optional:
                 raise
             labels = {}  # a trained model needs none
-        found = {**labels}
+        plans = {**labels}
         for name in self.names:
-            if name not in found:
-                found[name] = self._decide(name, arrays)
-        found = {name: found[name] for name in self.names}
-        features = self._features(found, labels)
+            if name not in plans:
+                plans[name] = self._decide(name, arrays)
+        plans = {name: plans[name] for name in self.names}
+        features = self._features(plans, labels)
         scalars = [name for name in features if name not in arrays]
         for name in scalars:
-            self._check_feature(name, found[name])
+            self._check_feature(name, plans[name])
         for name in features:
             taken = (name == "features" and scalars) or (name == "label" and labels)
             if name in arrays and taken:
@@ -116,7 +109,7 @@ class Planner(NamedTuple):
                     column=name,
                     remedy="rename it",
                 )
-        return self._layout(found, tuple(labels), features, tuple(arrays))
+        return self._layout(plans, tuple(labels), features, tuple(arrays))
 
     def _decide(self, name: str, arrays: Sequence[str] = ()) -> ColumnPlan:
         said = self.choice.of(name)
@@ -137,32 +130,33 @@ class Planner(NamedTuple):
     def _features(
         self, columns: Mapping[str, ColumnPlan], labels: Mapping[str, ColumnPlan]
     ) -> tuple[str, ...]:
-        """The feature columns: those that are named, or all that can be."""
+        """Return the named feature columns, or else all suitable columns."""
         if self.choice.features:
             return self.choice.features
-        found = tuple(
+        features = tuple(
             name
             for name, plan in columns.items()
             if name not in labels
             and plan.kind in FEATURES
             and self.choice.of(name).role not in ("other", "label")
         )
-        if not found and not (labels and self.roles.plan.series):  # whose past is the feature
+        if not features and not (labels and self.roles.plan.series):  # whose past is the feature
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
                 file=self.where,
-                remedy="add columns with numbers, or say what a column is, as in --read NAME=word",
+                remedy="add columns with numbers, or specify a column's type, as in --read "
+                "NAME=word",
             )
-        return found
+        return features
 
     def _check_feature(self, name: str, plan: ColumnPlan) -> None:
-        """Refuse a feature that is none, or that lacks values where it must not."""
+        """Reject a feature of an unusable type, or with missing values that are not allowed."""
         if plan.kind not in FEATURES:
             raise DataError(
                 f"the column {name!r} is not a number, as {plan.why}",
                 file=self.where,
                 column=name,
-                remedy="leave it out, or say what it is, as in "
+                remedy="drop it, or specify its type, as in "
                 f"{write_option('--read', name, 'word')}",
             )
         profile = self.profiles[name]
@@ -173,11 +167,11 @@ class Planner(NamedTuple):
                 Phrase("shard", "shard"),
                 " with ",
                 Option("--missing", "mean"),
-                ", fill the gap, or leave out that row or column",
+                ", fill the gap, or remove that row or column",
             )
             if text and plan.kind == "word" and name not in self.choice.learned:
                 known = write_option("--read", name, "class")
-                remedy += f"; if {text!r} is a word as others are: {known}"
+                remedy += f"; if {text!r} is a category, add {known}"
             raise DataError(
                 f"{place} has no value{shown} in column {name!r}",
                 file=self.where,
@@ -186,9 +180,9 @@ class Planner(NamedTuple):
             )
 
     def _check_label(self, name: str, plan: ColumnPlan) -> None:
-        """Refuse a label that lacks values, but for amounts where they may be missing."""
+        """Reject missing labels, unless the label is continuous and missing values are allowed."""
         profile = self.profiles[name]
-        amounts = plan.kind == "number"
+        continuous = plan.kind == "number"
         gaps = gaps_of(profile, plan)
         if plan.kind not in FEATURES:
             raise DataError(
@@ -198,17 +192,17 @@ class Planner(NamedTuple):
                 option="--label",
                 remedy=MessageText("name another column with ", Option("--label")),
             )
-        if not gaps or (amounts and self.roles.missing):
+        if not gaps or (continuous and self.roles.missing):
             return
         place, text = profile.first["gap"]
         shown = f" ({text!r})" if text else ""
-        remedy = "fill the gap, or leave out that line"
-        if amounts:
+        remedy = "fill the gap, or remove that line"
+        if continuous:
             remedy = MessageText(
                 Phrase("shard", "shard"), " with ", Option("--missing", "mean"), f", {remedy}"
             )
         elif self.roles.missing:
-            remedy += "; only real numbers may be missing, and whole ones are classes"
+            remedy += "; only continuous labels may be missing, and integers count as classes"
         what = f"{place} has no label{shown} in column {name!r}"
         raise DataError(what, file=self.where, column=name, remedy=remedy)
 
@@ -223,7 +217,7 @@ class Planner(NamedTuple):
         ids = [
             name for name, plan in columns.items() if plan.kind == "id" and name in self.profiles
         ]
-        number = next((name for name in ids[:1] if _is_counted(self.profiles[name])), None)
+        number = next((name for name in ids[:1] if _has_integer_ids(self.profiles[name])), None)
         fields = Fields(
             slots,
             tuple(name for name in features if name in arrays),
@@ -244,10 +238,10 @@ class Planner(NamedTuple):
     def _asides(
         self, columns: Mapping[str, ColumnPlan], taken: Sequence[str]
     ) -> dict[str, ColumnPlan]:
-        """See `TableLayout.asides`: dates, and what a user or a model names for series."""
+        """Return `TableLayout.asides`: the date columns and the named series columns."""
         series = self.roles.plan.series
         named = () if series is None else (*series.by, *series.order)
-        found = {}
+        asides = {}
         for name, profile in self.profiles.items():
             plan = columns[name]
             if name in taken or not (plan.kind == "date" or name in named):
@@ -256,11 +250,11 @@ class Planner(NamedTuple):
                 plan = ColumnPlan("word", words=tuple(sorted(profile.texts)))
             elif plan.kind != "date":
                 plan = ColumnPlan("number", form=plan.form)
-            found[name] = plan
-        return found
+            asides[name] = plan
+        return asides
 
     def _real(self, columns: Mapping[str, ColumnPlan], labels: Sequence[str]) -> Any:
-        """The dtype of labels that are amounts; None: they are classes."""
+        """Return the dtype of continuous labels, or None for class labels."""
         amounts = [name for name in labels if columns[name].kind == "number"]
         if not amounts:
             return None
@@ -268,68 +262,67 @@ class Planner(NamedTuple):
         return np.dtype(np.float64 if whole else np.float32)
 
     def _notes(self, columns: Mapping[str, ColumnPlan]) -> list[str]:
-        """What is not obvious of the columns; what is true of several is said once."""
-        found: dict[str, list[str]] = {}
+        """Return the notes on all columns, combining columns that have the same note."""
+        names_by_note: dict[str, list[str]] = {}
         for name, plan in columns.items():
             if name in self.profiles and (text := self._note(name, plan)):
-                found.setdefault(text, []).append(name)
-        return [_say(names, text) for text, names in found.items()]
+                names_by_note.setdefault(text, []).append(name)
+        return [_format_note(names, text) for text, names in names_by_note.items()]
 
     def _note(self, name: str, plan: ColumnPlan) -> str:
-        """What is not obvious of a column."""
+        """Return a note on a decision about a column that is not obvious, or ""."""
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
             new = sorted(set(profile.texts) - set(plan.words))
             if plan.kind != "word" or not new:
                 return ""
             return (
-                f"the model does not know some words, such as {new[0]!r}: they count as none of "
-                "those that it knows"
+                f"the model does not know some categories, such as {new[0]!r}: they are encoded "
+                "as all zeros"
             )
         if plan.kind == "date" and is_doubtful_date(plan, profile) and not known.form:
             first = "month" if "%m/%d" in (plan.form or "") else "day"
             other = {"month": "day", "day": "month"}[first]
             return (
-                f"left out, as its cells are dates such as {profile.first['date'][1]!r}, with the "
+                f"ignored, as its cells are dates such as {profile.first['date'][1]!r}, with the "
                 f"{first} first (--read NAME={other}: with the {other})"
             )
         if plan.role == "other" and known.kind is None and not self.choice.features:
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
-            return f"left out, as {plan.why}{more}"
+            return f"ignored, as {plan.why}{more}"
         if plan.kind == "word" and plan.role == "feature":
-            alike = doubtful_words(plan.words, "words")
-            more = f"; {alike[0]}" if alike else ""
-            several = f"{len(plan.words)} words, each" if len(plan.words) > 1 else "one word,"
-            return f"{several} a feature of 0 and 1{more}"
+            doubts = doubtful_words(plan.words, "categories")
+            more = f"; {doubts[0]}" if doubts else ""
+            count = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
+            return f"{count}, one-hot encoded{more}"
         amounts = plan.role == "label" and plan.kind == "number" and known.kind is None
         if amounts and profile.whole and profile.plain:
-            return f"amounts, as {plan.why}; for classes add --read NAME=class"
+            return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
         return _numbers_note(plan, profile, told=known.kind is not None)
 
 
 def _numbers_note(plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
-    """What is not obvious of numbers; `told`: a user has said what they are."""
+    """Return a note on a numeric column, or ""; `told` means that the user set its type."""
     if plan.form == COMMA:
         return "numbers have decimal commas: 1,5 is 1.5"
     if plan.kind == "number" and (plan.form or plan.unit) and "written" in profile.first:
         return f"numbers are written as {profile.first['written'][1]!r}"
     if plan.kind == "number" and not told and may_be_days(profile):
         return (
-            "taken as amounts; where they are days as Excel counts them (45000 is 2023-03-15), "
-            "add --read NAME=date"
+            "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
         )
     mark = find_mark(profile.marks, profile.low, profile.high)
     if mark and plan.kind == "number" and not plan.missing and not told:
         return (
-            f"{mark[0]:g} is far from all other numbers; if it stands for no value, add "
+            f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "
             f"--missing-value NAME={mark[0]:g}"
         )
     return ""
 
 
 def _feature_word(profile: Profile) -> str:
-    """The word of --read that makes features of a column; "" if none does."""
+    """Return the --read keyword that would make a column a feature, or ""."""
     if not profile.cells or profile.dates == profile.cells:
         return ""
     if profile.plain + profile.written == profile.cells:
@@ -337,32 +330,26 @@ def _feature_word(profile: Profile) -> str:
     return "word" if len(profile.texts) <= MOST else ""
 
 
-def _say(names: Sequence[str], text: str) -> str:
-    """A note on some columns; NAME in it stands for the only one."""
+def _format_note(names: Sequence[str], text: str) -> str:
+    """Prefix a note with its columns, substituting NAME if there is only one."""
     if len(names) == 1:
-        text = _OPTION.sub(lambda found: write_option(found[1], names[0], found[2]), text)
+        text = _OPTION.sub(lambda match: write_option(match[1], names[0], match[2]), text)
         return f"column {names[0]!r}: {text}"
     more = f" and {len(names) - 10} more" if len(names) > 10 else ""
     return f"columns {', '.join(map(repr, names[:10]))}{more}: {text}"
 
 
-def _is_counted(profile: Profile) -> bool:
-    """Whether ids are whole numbers."""
+def _has_integer_ids(profile: Profile) -> bool:
     whole = profile.whole and not profile.missing and profile.plain == profile.cells
     return whole and profile.low > -(2.0**63) and profile.high < 2.0**63
 
 
 def find_comma(profiles: Mapping[str, Profile], separator: str) -> str | None:
-    """What a comma is in numbers such as 1,234; None: nobody knows.
-
-    Args:
-        profiles: Name of each column -> what was counted over its cells.
-        separator: Between columns.
-    """
-    commas = any(one.points.get("comma") for one in profiles.values())
+    """Return the table's format for ambiguous numbers like 1,234, or None if it is unknown."""
+    commas = any(profile.points.get("comma") for profile in profiles.values())
     points = any(
-        one.points.get("point") or one.pointed or not (one.whole or one.grouped)
-        for one in profiles.values()
+        profile.points.get("point") or profile.pointed or not (profile.whole or profile.grouped)
+        for profile in profiles.values()
     )
     if commas != points:
         return COMMA if commas else (None if separator == ";" else POINT)

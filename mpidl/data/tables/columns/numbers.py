@@ -1,4 +1,4 @@
-"""Numbers as people write them: 1,234.5 or 1.234,5, 8.7%, $12, 5 km, (300), 1.5M."""
+"""Parses formatted numbers: 1,234.5 or 1.234,5, 8.7%, $12, 5 km, (300), 1.5M."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import pyarrow.compute as compute
 
 from mpidl.data.tables.arrays import one, places_in, to_arrow, to_numpy
 
-# How numbers with marks are written, as `ColumnPlan.form` says it
+# Values of `ColumnPlan.form` for a decimal point and a decimal comma
 POINT, COMMA = "1,234.5", "1.234,5"
 Mark = Literal["point", "comma", "point?", "comma?", "none"]
-# Also spaces that break no line, which group thousands: \s is of ASCII only
+# Includes the non-breaking spaces that separate thousands, since \s matches only ASCII
 SPACE = "\\s\u00a0\u2007\u2009\u202f"
 _CODES = "USD EUR GBP JPY CHF CNY INR AUD CAD SEK NOK DKK PLN CZK BRL KRW TRY ZAR MXN SGD NZD HKD"
 _CURRENCY = rf"(?:[A-Z]{{0,2}}[$€£¥₹₩₽₪₫₺฿₴]|{_CODES.replace(' ', '|')}|Rs\.?|kr\.?|zł)"
@@ -34,13 +34,12 @@ _GROUPS = {POINT: rf"[,'’{SPACE}]", COMMA: rf"[.'’{SPACE}]"}
 
 
 class NumberFormats(NamedTuple):
-    """How the numbers among some cells are written.
+    """The result of `describe_numbers`.
 
     Attributes:
-        is_number: (n,) which cells hold a number.
-        marks: What their commas and points are -> cells: "point" and "comma" name the decimal mark;
-            "comma?" is as 1,234, which may be a thousand or not, "point?" as 1.234.
-        units: Their units -> cells; "" of those without.
+        is_number: Mask of the cells that hold a number.
+        marks: Number of cells by decimal mark. "comma?" (1,234) and "point?" (1.234) are ambiguous.
+        units: Number of cells by unit; "" for no unit.
     """
 
     is_number: Any
@@ -49,12 +48,12 @@ class NumberFormats(NamedTuple):
 
 
 def describe_numbers(cells: Any) -> NumberFormats:
-    """How the numbers among different texts, an Arrow array, are written."""
+    """Find the numbers and their formats in an Arrow array of distinct strings."""
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
     point, comma = (_matches(digits, _VALID[form]) for form in (POINT, COMMA))
     with_comma, with_point = (_matches(digits, mark) for mark in (",", r"\."))
-    found = point | comma
+    is_number = point | comma
     both = point & comma
     marks: dict[Mark, Any] = {
         "point": point & ~comma,
@@ -63,17 +62,16 @@ def describe_numbers(cells: Any) -> NumberFormats:
         "point?": both & with_point,
         "none": both & ~with_comma & ~with_point,
     }
-    counted = compute.value_counts(_units(parts).filter(to_arrow(found)))
-    units = {str(one["values"]): int(one["counts"]) for one in counted.to_pylist()}
-    return NumberFormats(found, {mark: int(held.sum()) for mark, held in marks.items()}, units)
+    counted = compute.value_counts(_units(parts).filter(to_arrow(is_number)))
+    units = {str(entry["values"]): int(entry["counts"]) for entry in counted.to_pylist()}
+    return NumberFormats(is_number, {mark: int(mask.sum()) for mark, mask in marks.items()}, units)
 
 
 def to_numbers(cells: Any, form: str | None = None) -> Any:
-    """Texts as float64 in an Arrow array; null where a cell is no number of this form.
+    """Parse an Arrow array of strings as float64, with null for cells that do not parse.
 
     Args:
-        cells: An Arrow array of texts, some of them null.
-        form: `POINT` or `COMMA`; None: as programs write numbers.
+        form: `POINT`, `COMMA`, or None for plain numbers.
     """
     if form != COMMA:
         with suppress(arrow.ArrowInvalid):
@@ -95,10 +93,10 @@ def to_numbers(cells: Any, form: str | None = None) -> Any:
 
 
 def _units(parts: Any) -> Any:
-    before, behind = (compute.struct_field(parts, name) for name in ("before", "unit"))
-    return compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, behind, one("")))
+    before, after = (compute.struct_field(parts, name) for name in ("before", "unit"))
+    return compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, after, one("")))
 
 
 def _matches(texts: Any, pattern: str) -> Any:
-    """(n,) whether each text matches; a null does not."""
+    """Return a mask of the strings that match; false for nulls."""
     return to_numpy(compute.match_substring_regex(texts, pattern))

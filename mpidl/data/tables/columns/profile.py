@@ -1,4 +1,4 @@
-"""What a column of a table holds, counted over all of its cells, on all ranks."""
+"""Collects mergeable statistics over all cells of a table column, for type inference."""
 
 from __future__ import annotations
 
@@ -26,33 +26,33 @@ Place = Callable[[int], str]
 
 
 class Profile(msgspec.Struct):
-    """The cells of one column.
+    """Statistics over the cells of one column.
 
     Attributes:
-        limit: So many different texts, or numbers, are kept.
-        counted: Whether different numbers are counted.
-        gaps: Cells without a value, by their texts; "" also of those that are null.
-        plain: Numbers as programs write them.
-        low: The smallest of them, but for `marks`.
-        high: The largest of them.
-        whole: Whether all of them are whole numbers.
-        stamps: Whether all of them are days as 20240131.
-        grouped: Those in texts as 411.000, where the point may group thousands.
-        pointed: Those in texts with a point that does not.
-        marks: Numbers of `mpidl.data.schema.missing` at the ends of their range -> cells.
-        values: Different ones, if they are counted.
-        texts: Distinct strings -> their counts. Holds at most the `limit` + 1 that sort last, so
-            that neither strings nor counts depend on how the rows were partitioned.
-        written: Numbers as people write them, see `numbers`.
-        points: What their commas and points are -> cells, see `Written.marks`.
-        units: Their units -> cells.
-        dates: Cells with dates or times.
-        day_first: Cells as 31/1/2024, whose first number is too large for a month.
-        month_first: Cells as 1/31/2024.
-        words: Cells with anything else.
-        length: Characters of these.
-        first: What a cell can be ("gap", "plain", "infinite", "written", "date", "word") -> where
-            the first one is, and its text.
+        limit: Number of distinct strings or numbers to keep.
+        counted: Whether distinct numbers are collected in `values`.
+        gaps: Number of missing cells by spelling; "" includes nulls.
+        plain: Number of cells with plain numbers, such as -1.5e3.
+        low: Minimum of the plain numbers, without `marks`.
+        high: Maximum of the plain numbers, without `marks`.
+        whole: Whether all plain numbers are integers.
+        stamps: Whether all plain numbers are dates like 20240131.
+        grouped: Number of strings like 411.000, whose point may separate thousands.
+        pointed: Number of numeric strings whose point must be a decimal point.
+        marks: Count of each common sentinel value, if one is at an end of the range.
+        values: The distinct numbers, if `counted`.
+        texts: Count of each distinct string. Holds at most the `limit` + 1 that sort last, so that
+            neither strings nor counts depend on how the rows were partitioned.
+        written: Number of cells with formatted numbers, such as $1,200.
+        points: Number of formatted numbers by decimal mark, see `NumberFormats.marks`.
+        units: Number of formatted numbers by unit.
+        dates: Number of cells with dates or times.
+        day_first: Number of cells like 31/1/2024, whose first number cannot be a month.
+        month_first: Number of cells like 1/31/2024.
+        words: Number of cells with other strings.
+        length: Total length of these strings.
+        first: Location and text of the first cell of each type: "gap", "plain", "infinite",
+            "written", "date" or "word".
     """
 
     limit: int = 1000
@@ -80,33 +80,32 @@ class Profile(msgspec.Struct):
 
     @property
     def cells(self) -> int:
-        """Those that hold a value."""
+        """Return the number of cells that have a value."""
         return self.plain + self.written + self.dates + self.words
 
     @property
     def missing(self) -> int:
-        """Cells without a value."""
         return sum(self.gaps.values())
 
     @property
     def extent(self) -> tuple[float, float]:
-        """The smallest and the largest number, `marks` among them; 0 if there is none."""
+        """Return the minimum and maximum including `marks`; (0, 0) if there are no numbers."""
         ends = (self.low, self.high, *self.marks)
-        held = [end for end in ends if abs(end) < np.inf or "infinite" in self.first]
-        return min(held, default=0.0), max(held, default=0.0)
+        bounds = [end for end in ends if abs(end) < np.inf or "infinite" in self.first]
+        return min(bounds, default=0.0), max(bounds, default=0.0)
 
     @property
     def unique(self) -> bool:
-        """Whether no text was seen twice."""
+        """Return whether every string occurred only once."""
         return max(self.texts.values(), default=0) == 1
 
     def add(self, column: Any, place: Place, gaps: Sequence[str] = ()) -> None:
         """Count the cells of an Arrow array.
 
         Args:
-            column: Texts, numbers, booleans or dates.
-            place: Number of a cell -> where it is, for messages.
-            gaps: Texts that stand for no value, besides the usual ones.
+            column: Strings, numbers, booleans or dates.
+            place: Returns the location of a row, for messages.
+            gaps: Additional cell values that count as missing.
         """
         kind = column.type
         if arrow.types.is_boolean(kind):
@@ -139,7 +138,6 @@ class Profile(msgspec.Struct):
         self.gaps[text] = self.gaps.get(text, 0) + cells
 
     def _add_numbers(self, numbers: NDArray[np.floating[Any]], gaps: Sequence[str] = ()) -> None:
-        """Numbers as programs write them, (n,)."""
         missing = is_missing_number(numbers, gaps)
         if missing.any():
             self._miss("", int(missing.sum()))
@@ -148,8 +146,8 @@ class Profile(msgspec.Struct):
         if not len(numbers):
             return
         if self.counted and len(self.values) <= self.limit:
-            held = np.union1d(self.values, np.unique(numbers))
-            self.values = held[: self.limit + 1].tolist()
+            distinct = np.union1d(self.values, np.unique(numbers))
+            self.values = distinct[: self.limit + 1].tolist()
         self.whole = self.whole and bool((numbers == np.rint(numbers)).all())
         low, high = float(numbers.min()), float(numbers.max())
         self.stamps = self.stamps and self.whole and are_stamps(numbers, low, high)
@@ -157,9 +155,9 @@ class Profile(msgspec.Struct):
         if marked.any():
             marked = are_marks(numbers)
         if marked.any():
-            found, counts = np.unique(numbers[marked], return_counts=True)
-            for one, count in zip(found.tolist(), counts.tolist(), strict=True):
-                self.marks[one] = self.marks.get(one, 0) + count
+            sentinels, counts = np.unique(numbers[marked], return_counts=True)
+            for sentinel, count in zip(sentinels.tolist(), counts.tolist(), strict=True):
+                self.marks[sentinel] = self.marks.get(sentinel, 0) + count
             numbers = numbers[~marked]
             low, high = numbers.min(initial=np.inf), numbers.max(initial=-np.inf)
         self.low, self.high = min(self.low, float(low)), max(self.high, float(high))
@@ -198,7 +196,7 @@ class Profile(msgspec.Struct):
     def _count(
         self, texts: Any, counts: NDArray[np.int64], column: Any, place: Place
     ) -> NDArray[np.bool_]:
-        """Count numbers and dates among different texts; (n,) which are neither."""
+        """Count the numbers and dates among distinct strings; return a mask of the rest."""
         plain = matches(texts, PLAIN)
         if plain.any():
             self._see_text("plain", plain, texts, column, place)
@@ -214,26 +212,26 @@ class Profile(msgspec.Struct):
         rest = ~plain
         if rest.any():
             dates = find_dates(texts.filter(to_arrow(rest)))
-            found = spread(dates.is_date, rest)
-            self.dates += int(counts[found].sum())
+            mask = spread(dates.is_date, rest)
+            self.dates += int(counts[mask].sum())
             self.day_first += dates.day_first
             self.month_first += dates.month_first
-            self._see_text("date", found, texts, column, place)
-            rest &= ~found
+            self._see_text("date", mask, texts, column, place)
+            rest &= ~mask
         if rest.any():
             written = describe_numbers(texts.filter(to_arrow(rest)))
-            found = spread(written.is_number, rest)
-            self.written += int(counts[found].sum())
+            mask = spread(written.is_number, rest)
+            self.written += int(counts[mask].sum())
             self.points = dict(Counter(self.points) + Counter(written.marks))
             self.units = dict(Counter(self.units) + Counter(written.units))
-            self._see_text("written", found, texts, column, place)
-            rest &= ~found
+            self._see_text("written", mask, texts, column, place)
+            rest &= ~mask
         return rest
 
     def _see_text(
         self, what: str, which: NDArray[np.bool_], texts: Any, column: Any, place: Place
     ) -> None:
-        """Keep where the first cell with one of these texts is."""
+        """Record the first cell that has one of the strings selected by `which`."""
         if what not in self.first and which.any():
             text = texts[int(which.argmax())].as_py()
             plain = plain_texts(column)
@@ -241,7 +239,7 @@ class Profile(msgspec.Struct):
             self.first[what] = place(row), text
 
     def _see(self, what: str, which: NDArray[np.bool_], column: Any, place: Place) -> None:
-        """Keep where the first of these cells is."""
+        """Record the first of the cells selected by `which`."""
         if what not in self.first and which.any():
             row = int(which.argmax())
             text = column[row].as_py()
@@ -249,7 +247,6 @@ class Profile(msgspec.Struct):
 
 
 def _at(place: Place, rows: NDArray[np.int64], row: int) -> str:
-    """Where the cell `row` of those in `rows` is."""
     return place(int(rows[row]))
 
 
@@ -259,35 +256,37 @@ def _keep_last(counts: dict[str, int], limit: int) -> dict[str, int]:
 
 
 def merge(profiles: Sequence[Profile]) -> Profile:
-    """The profile of a column whose parts, at least one, were counted one by one."""
+    """Merge the profiles of one or more consecutive parts of a column."""
     return reduce(_merge, profiles)
 
 
-def _merge(one: Profile, other: Profile) -> Profile:
+def _merge(earlier: Profile, other: Profile) -> Profile:
     sums = ("plain", "written", "dates", "day_first", "month_first", "words", "length")
-    found = {
-        name: getattr(one, name) + getattr(other, name) for name in (*sums, "grouped", "pointed")
+    merged = {
+        name: getattr(earlier, name) + getattr(other, name)
+        for name in (*sums, "grouped", "pointed")
     }
     counts = ("gaps", "marks", "texts", "points", "units")
-    found |= {
-        name: dict(Counter(getattr(one, name)) + Counter(getattr(other, name))) for name in counts
+    merged |= {
+        name: dict(Counter(getattr(earlier, name)) + Counter(getattr(other, name)))
+        for name in counts
     }
-    found["texts"] = _keep_last(found["texts"], one.limit + 1)
+    merged["texts"] = _keep_last(merged["texts"], earlier.limit + 1)
     return Profile(
-        limit=one.limit,
-        counted=one.counted,
-        low=min(one.low, other.low),
-        high=max(one.high, other.high),
-        whole=one.whole and other.whole,
-        stamps=one.stamps and other.stamps,
-        values=sorted({*one.values, *other.values})[: one.limit + 1],
-        first={**other.first, **one.first},
-        **found,
+        limit=earlier.limit,
+        counted=earlier.counted,
+        low=min(earlier.low, other.low),
+        high=max(earlier.high, other.high),
+        whole=earlier.whole and other.whole,
+        stamps=earlier.stamps and other.stamps,
+        values=sorted({*earlier.values, *other.values})[: earlier.limit + 1],
+        first={**other.first, **earlier.first},
+        **merged,
     )
 
 
 def are_stamps(numbers: NDArray[Any], low: float, high: float) -> bool:
-    """Whether all whole numbers are days of this time, as 20240131."""
+    """Return whether all integers are plausible dates like 20240131."""
     if low < 19000101 or high > 21001231:
         return False
     months, days = numbers // 100 % 100, numbers % 100
@@ -295,7 +294,7 @@ def are_stamps(numbers: NDArray[Any], low: float, high: float) -> bool:
 
 
 def plain_texts(column: Any) -> Any:
-    """Texts without spaces around them; letters with accents are one character."""
+    """Return the strings stripped and in Unicode NFC form."""
     if arrow.types.is_dictionary(column.type):
         column = column.dictionary_decode()
     if column.type != arrow.string():
@@ -304,31 +303,31 @@ def plain_texts(column: Any) -> Any:
 
 
 def is_gap(texts: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
-    """(n,) which texts stand for no value: the usual ones, and `gaps`."""
-    found = to_numpy(compute.is_in(compute.utf8_lower(texts), to_texts(sorted(MISSING))))
+    """Return a mask of the strings that spell a missing value, including `gaps`."""
+    mask = to_numpy(compute.is_in(compute.utf8_lower(texts), to_texts(sorted(MISSING))))
     for gap in gaps:
         pattern = rf"^{re.escape(gap)}$"
         if re.fullmatch(r"-?\d+", gap):  # -999 is also written as -999.0
             pattern = rf"^{gap}(\.0+)?$"
-        found = found | matches(texts, pattern)
-    return found
+        mask = mask | matches(texts, pattern)
+    return mask
 
 
 def is_missing_number(numbers: NDArray[Any], gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
-    """(n,) which real numbers stand for no value: NaN, and those that `gaps` name."""
-    found: NDArray[np.bool_] = np.isnan(numbers)
+    """Return a mask of the numbers that are NaN or listed in `gaps`."""
+    mask: NDArray[np.bool_] = np.isnan(numbers)
     if marks := [float(gap) for gap in gaps if re.fullmatch(PLAIN, gap)]:
-        found = found | np.isin(numbers.astype(np.float32), np.array(marks, np.float32))
-    return found
+        mask = mask | np.isin(numbers.astype(np.float32), np.array(marks, np.float32))
+    return mask
 
 
 def matches(texts: Any, pattern: str) -> NDArray[np.bool_]:
-    """(n,) whether each text, none of them null, matches."""
+    """Return a mask of the strings that match; false for nulls."""
     return to_numpy(compute.match_substring_regex(texts, pattern))
 
 
-def spread(found: NDArray[np.bool_], among: NDArray[np.bool_]) -> NDArray[np.bool_]:
-    """(n,) of what was found among the elements where `among` is true."""
+def spread(mask: NDArray[np.bool_], among: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Expand a mask over the elements selected by `among` to a mask over all elements."""
     whole = np.zeros(len(among), np.bool_)
-    whole[among] = found
+    whole[among] = mask
     return whole

@@ -129,7 +129,7 @@ def test_no_format_takes_the_files_of_another_one(
     name: str, example: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if name != "npz":  # the crash probe starts an interpreter; one format is enough to run it
-        monkeypatch.setattr("mpidl.data.formats.matlab._try_apart", lambda path: None)
+        monkeypatch.setattr("mpidl.data.formats.matlab._probe_in_subprocess", lambda path: None)
     paths, *_ = example
     for other in EXAMPLES:
         if other != name:

@@ -208,7 +208,7 @@ def matlab(path: Path, arrays: dict[str, NDArray[Any]], *, new: bool) -> Path:
 @pytest.mark.parametrize("new", [False, True])
 def test_matlab(tmp_path: Path, new: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     # The crash probe starts an interpreter for each file; `test_words_of_matlab` runs it.
-    monkeypatch.setattr("mpidl.data.formats.matlab._try_apart", lambda path: None)
+    monkeypatch.setattr("mpidl.data.formats.matlab._probe_in_subprocess", lambda path: None)
     rng = np.random.default_rng(1)
     images = rng.integers(0, 255, (8, 9, 3, 30), np.uint8)
     classes = Y[:, None].astype(np.float64)  # MATLAB has float64 and two axes for everything

@@ -269,6 +269,16 @@ def test_steps_are_sorted_by_the_coordinate_of_time(tmp_path: Path) -> None:
         ("days since 2000-03-01", "360_day", (30 * 360 + 60 + 2) * 86400),
         ("seconds since 1969-12-31T23:59:58Z", "standard", 0),
         ("days since 2000-03-01", "gregorian", 951868800 + 2 * 86400),
+        ("hours since 1970-01-01 00:00:00 -6:00", "", 8 * 3600),
+        ("hours since 1970-01-01T05:30+0530", "", 2 * 3600),
+        ("days since 1971-01-01", "all_leap", (366 + 2) * 86400),
+        ("days since 1900-01-01", "julian", (2 - 70 * 365 - 18) * 86400),  # 1900 is a leap year
+        ("days since 1-1-1 00:00:0.0", "standard", -62135596800),  # the date is Julian
+        ("days since 1582-10-15", "standard", -12219292800 + 2 * 86400),
+        ("days since 0000-00-00", "standard", -62167219200 + 2 * 86400),
+        ("Weeks since 1970-01-01  24:00", "none", 15 * 86400),
+        ("msecs since 1970-01-01", "", 0.002),
+        ("parsecs since 1970-01-01", "", 2),
         ("K", "", 2),
     ],
 )
