@@ -42,7 +42,7 @@ def name_object(value: Any) -> str:
 
 
 def is_object_name(text: str) -> bool:
-    """Return whether `name_object` has made a string."""
+    """Return whether a string is a placeholder from `name_object`."""
     return text.startswith("<") and text.endswith(">")
 
 

@@ -1,4 +1,4 @@
-"""Tables of named columns in HDF5: records, as PyTables writes them, and data frames of pandas."""
+"""Reads tables in HDF5 files: compound datasets, PyTables tables and pandas data frames."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from mpidl.data.tables.stored import Share, StoredTable
 from mpidl.errors import DataError, nearest
 from mpidl.files import reading
 
-DEEPEST = 4  # groups within each other that may hold a table
+DEEPEST = 4  # maximum group depth that is searched for tables
 MOST_OPEN = 8  # files at a time
 _NAMES = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
 
 
 class StoredColumn(NamedTuple):
-    """Where a column lies.
+    """The location of a column in an HDF5 file.
 
     Attributes:
-        dataset: Its path in the file.
-        record: Its name in records; empty: the dataset has none.
-        place: Its place among the columns of one type that share a dataset; None: it stands alone.
-        is_date: Nanoseconds since 1970.
+        dataset: Path of its HDF5 dataset.
+        record: Its member name in a compound dtype; "" if the dtype is not compound.
+        place: Its index in a block of columns with the same dtype; None if it is stored alone.
+        is_date: Whether its values are nanoseconds since 1970.
     """
 
     dataset: str
@@ -41,23 +41,23 @@ class StoredColumn(NamedTuple):
 
 
 class Hdf5Table(StoredTable):
-    """Tables of the same columns, one in each file.
+    """The concatenation of tables with the same columns, one per file.
 
     Args:
-        wanted: The path of the table in each; None: its only one.
-        share: Rank and number of ranks, which divide the rows.
+        wanted: HDF5 path of the table; None if each file has only one.
+        share: This rank and the number of ranks that split the rows.
 
     Raises:
-        DataError: A file cannot be read, has several tables, or other columns than the first one.
+        DataError: A file is unreadable, has several tables, or has different columns.
     """
 
     def __init__(self, paths: Sequence[Path], wanted: str | None, share: Share = (0, 1)) -> None:
         self.share = share
         self._paths = paths
-        found = [_choose(path, wanted) for path in paths]
-        self._columns = found[0]
+        tables = [_choose(path, wanted) for path in paths]
+        self._columns = tables[0]
         self.names = tuple(self._columns)
-        for path, columns in zip(paths, found, strict=True):
+        for path, columns in zip(paths, tables, strict=True):
             if set(columns) != set(self.names):
                 other = sorted(set(columns) ^ set(self.names))[0]
                 raise DataError(
@@ -77,32 +77,29 @@ class Hdf5Table(StoredTable):
         return trusted_dataset(self._open(path), column.dataset, path, records=bool(column.record))
 
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        """See `StoredTable.read`."""
-        found = []
+        batches = []
         for path, low, high in zip(self._paths, self._edges, self._edges[1:], strict=False):
             first, last = max(start, low), min(stop, high)
             if first < last:
-                found.append(self._batch(path, names, first - low, last - low))
-        return found or [self._batch(self._paths[0], names, 0, 0)]
+                batches.append(self._batch(path, names, first - low, last - low))
+        return batches or [self._batch(self._paths[0], names, 0, 0)]
 
     def _batch(self, path: Path, names: Sequence[str], start: int, stop: int) -> Any:
-        """Rows of one file."""
-        held: dict[str, NDArray[Any]] = {}  # a dataset, or the records of one, is read once
+        cache: dict[str, NDArray[Any]] = {}  # columns of one block share a single read
         arrays = []
         with reading(path):
             for name in names:
                 column = self._columns[name]
                 key = f"{column.dataset}\0{column.record}"
-                if key not in held:
+                if key not in cache:
                     dataset = self._dataset(path, column)
                     rows = dataset.fields(column.record) if column.record else dataset
-                    held[key] = np.asarray(rows[start:stop])
-                values = held[key]
+                    cache[key] = np.asarray(rows[start:stop])
+                values = cache[key]
                 arrays.append(_to_arrow(values, column))
         return arrow.RecordBatch.from_arrays(arrays, names=list(names))
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         row += self.own[0]
         index = next(
             i for i, edge in enumerate(self._edges[1:]) if row < edge or edge == self.total
@@ -111,18 +108,14 @@ class Hdf5Table(StoredTable):
 
 
 def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
-    """The tables of a file by path, with their columns; links are not followed.
-
-    Raises:
-        DataError: The file cannot be read.
-    """
+    """Return the columns of each table in a file by its HDF5 path. Links are not followed."""
     with reading(path), open_file(path) as file:
         return dict(_walk(file, ""))
 
 
 def _walk(group: Any, prefix: str) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
-    said = str(read_attribute(group, "pandas_type") or "")
-    if said == "frame":
+    pandas_type = str(read_attribute(group, "pandas_type") or "")
+    if pandas_type == "frame":
         yield prefix.rstrip("/"), _frame(group, prefix)
         return
     for name in group:
@@ -136,34 +129,36 @@ def _walk(group: Any, prefix: str) -> Iterator[tuple[str, dict[str, StoredColumn
         elif isinstance(item, h5py.Dataset) and len(item.shape or ()) == 1:
             columns = _records(item, prefix + name)
             if columns:
-                table = prefix.rstrip("/") if said == "frame_table" else prefix + name
+                table = prefix.rstrip("/") if pandas_type == "frame_table" else prefix + name
                 yield table, columns
 
 
 def _records(dataset: Any, path: str) -> dict[str, StoredColumn]:
-    """The columns of a dataset of records; none: it is none."""
+    """Return the columns of a compound HDF5 dataset, or {} for any other."""
     kind = dataset.id.get_type()
     if kind.get_class() != h5py.h5t.COMPOUND or not has_plain_records(kind):
         return {}
-    found = {}
+    columns = {}
     for index in range(kind.get_nmembers()):
         name = kind.get_member_name(index).decode(errors="replace")
         member = kind.get_member_type(index)
         if member.get_class() != h5py.h5t.ARRAY:
-            if name != "index" or not name_blocks(dataset):  # the numbers of rows of pandas
-                found[name] = StoredColumn(path, name)
+            if name != "index" or not name_blocks(dataset):  # skip pandas' row index
+                columns[name] = StoredColumn(path, name)
             continue
         names = _block_names(dataset, name)
         size = member.get_array_dims()
         if len(size) == 1 and len(names) == size[0]:
-            found |= {one: StoredColumn(path, name, place) for place, one in enumerate(names)}
+            columns |= {
+                column: StoredColumn(path, name, place) for place, column in enumerate(names)
+            }
         elif size == (1,):
-            found[name] = StoredColumn(path, name, 0)
-    return found
+            columns[name] = StoredColumn(path, name, 0)
+    return columns
 
 
 def has_plain_records(kind: Any) -> bool:
-    """Whether the members of a type are numbers and texts: h5py may crash in reading others."""
+    """Return whether all members are numbers or strings: h5py may crash on other types."""
     plain = (h5py.h5t.INTEGER, h5py.h5t.FLOAT, h5py.h5t.STRING)
     for index in range(kind.get_nmembers()):
         member = kind.get_member_type(index)
@@ -176,40 +171,44 @@ def has_plain_records(kind: Any) -> bool:
 
 
 def name_blocks(dataset: Any) -> bool:
-    """Whether pandas has written the records, with its columns in blocks of one type."""
+    """Return whether pandas wrote the table, which groups columns into blocks by dtype."""
     return "index_kind" in dataset.attrs
 
 
 def _block_names(dataset: Any, block: str) -> list[str]:
-    """The columns of a block, which pandas names in a pickled list: it is read, and never run."""
+    """Return a block's column names from pandas' pickled list, without unpickling it."""
     try:
         raw = dataset.attrs.get(f"{block}_kind", b"")
-        held = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)
-        return [str(said) for code, said, _ in pickletools.genops(held) if code.name in _NAMES]
+        pickled = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)
+        return [
+            str(argument)
+            for code, argument, _ in pickletools.genops(pickled)
+            if code.name in _NAMES
+        ]
     except (*DAMAGED, IndexError):
         return []
 
 
 def _frame(group: Any, prefix: str) -> dict[str, StoredColumn]:
-    """The columns of a data frame in pandas' fixed format, in blocks of one type each."""
-    found: dict[str, StoredColumn] = {}
+    """Return the columns of a data frame in pandas' fixed format."""
+    columns: dict[str, StoredColumn] = {}
     for block in range(int(read_attribute(group, "nblocks") or 0)):
         items, values = (group.get(f"block{block}_{part}") for part in ("items", "values"))
         if items is None or values is None or len(values.shape or ()) != 2:
-            continue  # texts, which are pickled
+            continue  # string blocks are pickled
         is_date = str(read_attribute(values, "value_type") or "").startswith("datetime64")
         for place, name in enumerate(items[:]):
             word = name.decode(errors="replace") if isinstance(name, bytes) else str(name)
-            found[word] = StoredColumn(f"{prefix}block{block}_values", "", place, is_date)
+            columns[word] = StoredColumn(f"{prefix}block{block}_values", "", place, is_date)
     order = [
-        one.decode(errors="replace") if isinstance(one, bytes) else str(one)
-        for one in group["axis0"][:]
+        label.decode(errors="replace") if isinstance(label, bytes) else str(label)
+        for label in group["axis0"][:]
     ]
-    return {name: found[name] for name in order if name in found}
+    return {name: columns[name] for name in order if name in columns}
 
 
 def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
-    """The columns of the table to read in a file."""
+    """Return the columns of the table `wanted`, or of the file's only table."""
     tables = find_tables(path)
     if wanted is None and len(tables) == 1:
         (columns,) = tables.values()
@@ -228,12 +227,13 @@ def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
 
 
 def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:
-    """A column as Arrow has it."""
     if column.place is not None:
         values = values[:, column.place]
     values = np.ascontiguousarray(values, values.dtype.newbyteorder("="))
     if values.dtype.kind in "SO":
-        texts = [one.decode(errors="replace") if isinstance(one, bytes) else one for one in values]
+        texts = [
+            cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in values
+        ]
         return arrow.array(texts, arrow.string())
     if column.is_date:
         return arrow.array(values.view("datetime64[ns]"))

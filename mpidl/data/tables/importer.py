@@ -1,4 +1,4 @@
-"""The base class of formats that hold tables."""
+"""Defines `TableImporter`, the base class of table formats."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from mpidl.data.sources.source import Importer, Roles, Source, name_files, toget
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 
-MANY = 20  # times as many rows as are enough: then some are read
-LARGEST = 1 << 28  # bytes of files that each rank reads whole, as they are not alike
+MANY = 20  # a table with this many times `Roles.few` rows is subsampled
+LARGEST = 1 << 28  # size limit in bytes for heterogeneous files, which every rank reads whole
 
 
 class TableImporter(Importer):
-    """A format of tables: a subclass gives columns of Arrow, which become fields here."""
+    """A table format. Subclasses supply Arrow columns, which this class converts to fields."""
 
     COLLECTIVE: ClassVar[bool] = True
     HEEDS_ROLES: ClassVar[bool] = True
@@ -30,24 +30,19 @@ class TableImporter(Importer):
     def table(
         cls, paths: Sequence[Path], roles: Roles, options: Any, context: Context | None
     ) -> TableFile:
-        """The rows of some files. Collective if a context is given.
-
-        Args:
-            roles: What is said of their columns.
-            options: An instance of `Options`.
-            context: The ranks, of which each gets its share; None: this one has all rows.
+        """Open files as one table, split among the ranks of `context`. Collective if it is given.
 
         Raises:
-            DataError: A file cannot be read; the message names it.
+            DataError: A file cannot be read.
         """
 
     @classmethod
     def open(
         cls, paths: Sequence[Path], roles: Roles, options: Any, context: Context | None = None
     ) -> Source:
-        """See `Importer.open`; collective if a context is given.
+        """Return the samples of the table. Collective if `context` is given.
 
-        Files of other columns, or other marks in their numbers, are read one by one.
+        Files with different columns or number formats are parsed separately and then united.
         """
         importers = [(cls, options)] * len(paths)
         if roles.left_out():
@@ -66,13 +61,10 @@ def open_apart(
     roles: Roles,
     context: Context | None = None,
 ) -> Source:
-    """Files of one table, each read by its own rules. Collective if a context is given.
+    """Parse each file separately and unite the tables. Collective if `context` is given.
 
     Args:
-        importers: The format of each file, and its options.
-
-    Raises:
-        DataError: See `UnitedTable`.
+        importers: The importer and its options for each file.
     """
     from mpidl.data.tables.union import OwnTable, UnitedTable
 
@@ -85,19 +77,18 @@ def open_apart(
         empty = roles.left_out()
         file = UnitedTable(parts, roles, share, empty)
         columns = dict(roles.plan.columns)
-        for name in empty:  # whose values are missing
+        for name in empty:  # read as all-missing columns
             columns[name] = structs.replace(columns[name], kind=None)
         roles = replace(roles, plan=structs.replace(roles.plan, columns=columns))
     return _read(file, paths, roles, context)
 
 
 def _size(paths: Sequence[Path]) -> int:
-    """Bytes of some files."""
     return sum(path.stat().st_size for path in paths)
 
 
 def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context | None) -> Source:
-    """The samples of a table; of a large one some, where few are enough."""
+    """Return the samples of a table, subsampling a large one if `roles.few` allows it."""
     from mpidl.data.tables.read import read_table
 
     total = None
@@ -108,7 +99,7 @@ def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context
     if total is None:
         return source
     note = (
-        f"what the columns hold was determined from {source.samples:,} of {total:,} rows "
+        f"column types were determined from {source.samples:,} of {total:,} rows "
         "(--samples 0 looks at all)"
     )
     return replace(source, total=total, notes=(note, *source.notes))

@@ -1,4 +1,4 @@
-"""A table of any format as samples: its columns are counted, planned, and become fields."""
+"""Converts a table of any format to a `Source`: profiles its columns, plans and encodes them."""
 
 from __future__ import annotations
 
@@ -51,17 +51,11 @@ from mpidl.data.tables.stored import (
 from mpidl.errors import DataError
 
 _KNOWN = (is_array, is_number_type, is_text, arrow.types.is_temporal, arrow.types.is_null)
-SHOWN = 10_000  # samples that show which column could be the label
+SHOWN = 10_000  # rows that are examined to suggest a label column
 
 
 class Table(NamedTuple):
-    """A table that is being read.
-
-    Attributes:
-        file: Its rows.
-        roles: What a user or a trained model says of its columns.
-        context: The ranks that read it together; None: this one reads it alone.
-    """
+    """A table that is being read, with the user's roles and the ranks that read it."""
 
     file: TableFile
     roles: Roles
@@ -69,41 +63,35 @@ class Table(NamedTuple):
     context: Context | None = None
 
     def together(self, activity: str) -> AbstractContextManager[None]:
-        """See `mpidl.data.sources.source`."""
         return together(self.context, activity)
 
     def gather(self, value: Any, kind: Any) -> list[Any]:
-        """The values of all ranks. Collective."""
+        """Return the values of all ranks. Collective."""
         return [value] if self.context is None else self.context.allgather_object(value, kind)
 
     def encoder(self, name: str, layout: TableLayout) -> Encoder:
-        """What makes numbers of a column."""
+        """Return the encoder of a column."""
         plan = layout.asides.get(name, layout.columns[name])
         gaps = (*self.roles.plan.missing, *layout.columns[name].missing)
         return Encoder(plan, gaps, name in (*layout.fields.labels, *layout.asides))
 
     def refuse(self, name: str, row: int, text: str) -> DataError:
-        """The error for a cell that does not fit the plan of its column."""
+        """Return the error for a cell that does not fit its column's plan."""
         return DataError(
             f"{self.file.place(row)} has {text[:40]!r} in column {name!r}, which is not a number "
             "as the others are",
             file=self.where,
             column=name,
-            remedy="correct that cell, or say what the column is, as in "
+            remedy="correct that cell, or specify the column's type, as in "
             f"{write_option('--read', name, 'word')}",
         )
 
 
 def read_table(file: TableFile, roles: Roles, where: str, context: Context | None = None) -> Source:
-    """The samples of a table. Collective if a context is given.
-
-    Args:
-        file: Its rows; with a context each rank has a share of them.
-        roles: What a user or a trained model says of its columns.
-        context: The ranks that read it together; None: this one reads it alone.
+    """Return the samples of a table. Collective if `context` is given.
 
     Raises:
-        DataError: A column cannot be what it should be; the message names cell and remedy.
+        DataError: A column does not fit its type or role. The message names the cell.
     """
     table = Table(file, roles, where, context)
     stored = isinstance(file, StoredTable)
@@ -117,8 +105,8 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         arrays = _arrays(file, choice, where) if isinstance(file, StoredTable) else []
         wanted = _wanted(file.names, choice, roles, arrays)
         types = {} if stored else choose_types(file, wanted)
-        own, kept = scan_columns(file, wanted, types, keep=not stored)
-    scans = table.gather(own, Scan)
+        local, kept = scan_columns(file, wanted, types, keep=not stored)
+    scans = table.gather(local, Scan)
     with table.together("planning the columns"):
         whole = merge_scans(scans)
         if not whole.rows:
@@ -128,7 +116,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
     keys = _keys(table, layout, kept)
     ragged = _ragged_columns(table, layout.fields.arrays)
-    columns = _stored(table, layout, ragged) if stored else _held(table, layout, kept)
+    columns = _lazy_columns(table, layout, ragged) if stored else _load_columns(table, layout, kept)
     sizes = {name: column.sizes for name, column in ragged.items()}
     return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
 
@@ -154,13 +142,15 @@ def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
 
 
 def _as_known(file: TableFile, roles: Roles) -> TableFile:
-    """The table with the names of its columns that a user gives them, or a trained model knows."""
+    """Rename the columns as the user specifies, or to match a trained model's names."""
     plan = roles.plan
-    known = {name: one.unit or "" for name, one in plan.columns.items()} if roles.known else {}
-    found = match_names(file.names, known, plan.names)
-    if not found:
+    known = (
+        {name: column.unit or "" for name, column in plan.columns.items()} if roles.known else {}
+    )
+    renames = match_names(file.names, known, plan.names)
+    if not renames:
         return file
-    names = [found.get(name, name) for name in file.names]
+    names = [renames.get(name, name) for name in file.names]
     return (
         RenamedColumns(file, names) if isinstance(file, StoredTable) else RenamedTable(file, names)
     )
@@ -169,10 +159,10 @@ def _as_known(file: TableFile, roles: Roles) -> TableFile:
 def _settle_dates(
     table: Table, planner: Planner, layout: TableLayout, arrays: Sequence[str]
 ) -> TableLayout:
-    """The layout with dates of series in the order that fits, where 1/2/2024 may be two days.
+    """Resolve the day/month order of ambiguous date columns of a time series.
 
     Raises:
-        DataError: Nothing tells, and it matters.
+        DataError: The order cannot be inferred, and it affects the order of the steps.
     """
     if table.roles.plan.series is None:
         return layout
@@ -186,11 +176,11 @@ def _settle_dates(
         if swapped is None:
             text = planner.profiles[name].first["date"][1]
             raise DataError(
-                f"the column {name!r} has dates such as {text!r}, and nothing tells whether the "
+                f"the column {name!r} has dates such as {text!r}, and it is unclear whether the "
                 "day or the month comes first",
                 file=table.where,
                 column=name,
-                remedy=f"say it with {words[0]} or {words[1]}",
+                remedy=f"add {words[0]} or {words[1]}",
             )
         if swapped:
             day_first = (plan.form or "").find("%m") < (plan.form or "").find("%d")
@@ -198,7 +188,7 @@ def _settle_dates(
             first = "day" if day_first else "month"
             notes.append(
                 f"column {name!r}: the {first} comes first, as steps are even then "
-                f"({words[day_first]} says otherwise)"
+                f"({words[day_first]} overrides this)"
             )
     if not notes:
         return layout
@@ -207,11 +197,7 @@ def _settle_dates(
 
 
 class SampleKeys(Sequence[str]):
-    """Texts that tell samples apart.
-
-    Args:
-        texts: An Arrow array.
-    """
+    """A sequence of sample names, backed by an Arrow string array."""
 
     def __init__(self, texts: Any) -> None:
         self._texts = texts
@@ -220,8 +206,8 @@ class SampleKeys(Sequence[str]):
         return len(self._texts)
 
     def __getitem__(self, number: Any) -> Any:
-        found = self._texts[number]
-        return found.to_pylist() if isinstance(number, slice) else found.as_py()
+        selected = self._texts[number]
+        return selected.to_pylist() if isinstance(number, slice) else selected.as_py()
 
 
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:
@@ -233,16 +219,12 @@ def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> S
         pieces = kept.get(name) or [
             piece.batch.column(name) for piece in table.file.pieces([name], {})
         ]
-        texts = [text for one in pieces for text in spell(one).to_pylist()]
+        texts = [text for cells in pieces for text in spell(cells).to_pylist()]
     return SampleKeys(to_texts([text for part in table.gather(texts, list[str]) for text in part]))
 
 
 def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
-    """The columns of lists.
-
-    Raises:
-        DataError: A column that is needed holds neither these nor numbers, words or dates.
-    """
+    """Return the needed list columns, after checking that all needed columns have usable types."""
     kinds = {name: file.schema.field(name).type for name in file.names if choice.needs(name)}
     for name, kind in kinds.items():
         if not any(is_one(kind) for is_one in _KNOWN):
@@ -250,7 +232,7 @@ def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
                 f"the column {name!r} holds {kind}, which is not a number",
                 file=where,
                 column=name,
-                remedy=f"leave it out with {write_option('--read', name, 'drop')}",
+                remedy=f"ignore it with {write_option('--read', name, 'drop')}",
             )
     return [name for name, kind in kinds.items() if is_array(kind)]
 
@@ -258,7 +240,7 @@ def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
 def _wanted(
     names: Sequence[str], choice: ColumnRoles, roles: Roles, arrays: Sequence[str]
 ) -> list[WantedColumn]:
-    """The columns whose cells must be seen."""
+    """Return the non-list columns that must be profiled."""
     return [
         WantedColumn(
             name,
@@ -313,7 +295,7 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
 
 
 def read_aside(table: Table, layout: TableLayout, name: str) -> NDArray[Any]:
-    """All cells of a column that is no field, (n,): numbers, or codes of words; not collective.
+    """Read a whole non-field column as numbers or string codes. Not collective.
 
     Raises:
         KeyError: There is no such column.
@@ -332,11 +314,11 @@ def read_aside(table: Table, layout: TableLayout, name: str) -> NDArray[Any]:
 
 
 # --- columns in memory ---
-def _held(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Columns:
-    """The columns of all ranks in memory, as numbers. Collective."""
-    held: dict[str, NDArray[Any]] = {}
+def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Columns:
+    """Encode this rank's rows and gather all rows in memory on every rank. Collective."""
+    encoded: dict[str, NDArray[Any]] = {}
     names = layout.fields.names
-    if table.roles.plan.series is not None:  # they order samples, or tell series apart
+    if table.roles.plan.series is not None:  # also load the time and series columns
         names += tuple(layout.asides)
     with table.together("reading columns once more"):
         again = {
@@ -346,26 +328,26 @@ def _held(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Colu
         }
         for name in [name for name in kept if name in again or name not in names]:
             del kept[name]
-        held |= encode_again(table.file, again, table.refuse)
-        for name in [one for one in names if one in kept]:
+        encoded |= encode_again(table.file, again, table.refuse)
+        for name in [column for column in names if column in kept]:
             encoder = table.encoder(name, layout)
-            held[name] = encode_kept(kept.pop(name), encoder, partial(table.refuse, name))
+            encoded[name] = encode_kept(kept.pop(name), encoder, partial(table.refuse, name))
     if table.context is not None and table.context.size > 1:
-        held = {name: held[name] for name in names}  # in the same order on all ranks
-        table.context.join_arrays(held)
-    return lambda names, start, stop: {name: held[name][start:stop] for name in names}
+        encoded = {name: encoded[name] for name in names}  # in the same order on all ranks
+        table.context.join_arrays(encoded)
+    return lambda names, start, stop: {name: encoded[name][start:stop] for name in names}
 
 
 # --- columns in files ---
-def _stored(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged]) -> Columns:
-    """The columns as their files give them whenever they are needed."""
+def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged]) -> Columns:
+    """Return a function that reads and encodes rows from the files on demand."""
     file = table.file
     assert isinstance(file, StoredTable)
     needed = (*layout.fields.names, *layout.asides)
     encoders = {name: table.encoder(name, layout) for name in needed}
     arrays = layout.arrays
 
-    def one(name: str, cells: Any, first: int) -> Any:
+    def encode(name: str, cells: Any, first: int) -> Any:
         if name in ragged:
             return lists_to_ragged(cells, name, table.where, ragged[name].values.shape[1:])
         if name in arrays:
@@ -374,17 +356,17 @@ def _stored(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged]) -> 
         return encoders[name].encode(cells, refuse)
 
     def columns(names: Sequence[str], start: int, stop: int) -> Mapping[str, NDArray[Any]]:
-        found: dict[str, list[NDArray[Any]]] = {name: [] for name in names}
+        chunks: dict[str, list[NDArray[Any]]] = {name: [] for name in names}
         for batch in file.read(names, start, stop):
             for name in names:
-                found[name].append(one(name, batch.column(name), start))
+                chunks[name].append(encode(name, batch.column(name), start))
             start += batch.num_rows
         for name in arrays:
-            if name not in ragged and len({cells.shape[1:] for cells in found.get(name, ())}) > 1:
+            if name not in ragged and len({cells.shape[1:] for cells in chunks.get(name, ())}) > 1:
                 what = f"the column {name!r} of lists changes their length"
                 raise DataError(
                     what, file=table.where, column=name, remedy="pad the lists to one length"
                 )
-        return {n: (join_samples if n in ragged else joined)(parts) for n, parts in found.items()}
+        return {n: (join_samples if n in ragged else joined)(parts) for n, parts in chunks.items()}
 
     return columns

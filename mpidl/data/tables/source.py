@@ -1,4 +1,4 @@
-"""What a file with a table gives: pieces of Arrow columns, to each rank its share of the rows."""
+"""Defines `TableFile`, which yields each rank's share of a table as Arrow record batches."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 
 class Piece(NamedTuple):
-    """Some rows that follow each other.
+    """Consecutive rows of a table.
 
     Attributes:
-        start: Number of the first one among the rows of this rank, from 0.
-        batch: A `pyarrow.RecordBatch` of the wanted columns, in their order.
+        start: Index of the first row among this rank's rows.
+        batch: A `pyarrow.RecordBatch` with the requested columns, in the requested order.
     """
 
     start: int
@@ -20,18 +20,18 @@ class Piece(NamedTuple):
 
 
 class TableFile(ABC):
-    """One file, or several of the same columns, one behind the other.
+    """A table in one file, or in several concatenated files with the same columns.
 
-    The rows are divided among the ranks in order: those of rank 0 come first. No method waits for
-    other ranks, and each may fail on one rank alone.
+    The rows are split among the ranks in order. No method is collective, so each may fail on a
+    single rank.
 
     Attributes:
-        names: Names of the columns, each once; made up where the file has none.
-        named: Whether the file has these names.
-        notes: What was assumed of the file, for people.
-        units: Column -> the unit of its numbers, where the file says it.
-        total: Rows of all ranks, where that is known before they are read.
-        separator: Between the columns of a text file.
+        names: Unique column names; generated if the file has none.
+        named: Whether the names come from the file.
+        notes: Assumptions made about the file, for the user.
+        units: The unit of each column for which the file states one.
+        total: Number of rows over all ranks, if known before reading.
+        separator: Column separator of a text file.
     """
 
     names: tuple[str, ...]
@@ -45,57 +45,40 @@ class TableFile(ABC):
     def pieces(
         self, names: Sequence[str], types: Mapping[str, Any] | None = None
     ) -> Iterator[Piece]:
-        """This rank's rows in order; each call reads them anew, and needs memory for few of them.
+        """Yield this rank's rows of the columns `names` in order, reading them anew in batches.
 
-        Cells of text files are strings as they are written, without quotes and spaces around them;
-        one that is missing is empty. Those of other files have the types of the file, with nulls.
+        Cells of text files are strings without quotes and surrounding spaces, and empty if missing.
+        Cells of other files keep their types, and are null if missing.
 
         Args:
-            names: Names of the wanted columns.
-            types: Column of a text file -> the type of Arrow that its cells are wanted in, as
-                float64 or a dictionary of strings; usual words for missing numbers are null then.
-                Where a piece has a cell that is no such value, the column comes as strings in it.
+            types: For text files, the Arrow type to parse each column as, such as float64. Missing
+                numbers then become null. In a batch that fails to parse, the column stays strings.
 
         Raises:
-            DataError: A row is malformed; the message names file and line.
+            DataError: A row is malformed. The message names the file and line.
         """
 
     @abstractmethod
     def place(self, row: int) -> str:
-        """Where a row of this rank is, for messages: "line 17", or "row 17 of part2.parquet".
-
-        Args:
-            row: Its number as in `Piece.start`.
-        """
+        """Describe where this rank's row `row` is, such as "line 17" or "row 17 of part2.parquet"."""
 
     @abstractmethod
     def whole(self) -> TableFile:
-        """The same table, whose rows are all those of this rank."""
+        """Return a view of the table in which this rank has all rows."""
 
     @abstractmethod
     def sampled(self, rows: int) -> TableFile:
-        """About so many rows, evenly spaced over the files, on each rank the same.
-
-        It reads little of a large file.
-        """
+        """Return about `rows` evenly spaced rows, the same on all ranks, with little reading."""
 
 
 def note_names(origins: Mapping[str, str]) -> tuple[str, ...]:
-    """A note on columns that are called otherwise in their file.
-
-    Args:
-        origins: Name -> that in the file.
-    """
-    pairs = [f"{own!r} as {name!r}" for name, own in origins.items() if name != own]
+    """Return a note on renamed columns; `origins` maps new names to names in the file."""
+    pairs = [f"{original!r} as {name!r}" for name, original in origins.items() if name != original]
     return (f"columns are taken as others: {', '.join(pairs[:20])}",) if pairs else ()
 
 
 class RenamedTable(TableFile):
-    """A file whose columns have other names, as a user or a trained model calls them.
-
-    Args:
-        names: New names of its columns, in their order.
-    """
+    """A view of a table with the new column `names`, in column order."""
 
     def __init__(self, file: TableFile, names: Sequence[str]) -> None:
         self._file = file
@@ -103,7 +86,7 @@ class RenamedTable(TableFile):
         self.names = tuple(names)
         self.notes = file.notes
         self.units = {
-            name: file.units[own] for name, own in self._origins.items() if own in file.units
+            name: file.units[old] for name, old in self._origins.items() if old in file.units
         }
         self.total = file.total
         self.separator = file.separator
@@ -115,19 +98,15 @@ class RenamedTable(TableFile):
     def pieces(
         self, names: Sequence[str], types: Mapping[str, Any] | None = None
     ) -> Iterator[Piece]:
-        """See `TableFile.pieces`."""
-        own = {self._origins[name]: kind for name, kind in (types or {}).items()}
-        for start, batch in self._file.pieces([self._origins[name] for name in names], own):
+        old_types = {self._origins[name]: kind for name, kind in (types or {}).items()}
+        for start, batch in self._file.pieces([self._origins[name] for name in names], old_types):
             yield Piece(start, batch.rename_columns(list(names)))
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         return self._file.place(row)
 
     def whole(self) -> TableFile:
-        """See `TableFile.whole`."""
         return RenamedTable(self._file.whole(), self.names)
 
     def sampled(self, rows: int) -> TableFile:
-        """See `TableFile.sampled`."""
         return RenamedTable(self._file.sampled(rows), self.names)

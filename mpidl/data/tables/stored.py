@@ -1,4 +1,4 @@
-"""Tables that give any of their rows at once, as those in columns: Parquet, Arrow, HDF5."""
+"""Tables with random access to rows, as in Parquet, Arrow and HDF5, and their list columns."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ Share = tuple[int, int]  # rank and number of ranks
 
 
 class StoredTable(TableFile):
-    """A table with random access.
+    """A table with random access to its rows.
 
     Attributes:
-        total: Its rows.
-        share: Rank and number of ranks, which divide the rows.
+        total: Number of rows.
+        share: This rank and the number of ranks that split the rows.
     """
 
     schema: Any
@@ -36,22 +36,17 @@ class StoredTable(TableFile):
 
     @abstractmethod
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        """The rows [start, stop) of all as batches of these columns, at least one."""
-
-    @abstractmethod
-    def place(self, row: int) -> str:
-        """See `TableFile.place`."""
+        """Return the rows [start, stop) of the whole table as one or more record batches."""
 
     @property
     def own(self) -> tuple[int, int]:
-        """The rows of this rank."""
+        """Return the (start, stop) range of this rank's rows."""
         rank, ranks = self.share
         return self.total * rank // ranks, self.total * (rank + 1) // ranks
 
     def pieces(
         self, names: Sequence[str], types: Mapping[str, Any] | None = None
     ) -> Iterator[Piece]:
-        """See `TableFile.pieces`."""
         first, last = self.own
         for low in range(first, last, ROWS):
             for batch in self.read(names, low, min(low + ROWS, last)):
@@ -59,73 +54,64 @@ class StoredTable(TableFile):
                 low += batch.num_rows
 
     def whole(self) -> TableFile:
-        """See `TableFile.whole`."""
-        found = copy(self)
-        found.share = (0, 1)
-        return found
+        view = copy(self)
+        view.share = (0, 1)
+        return view
 
     def sampled(self, rows: int) -> TableFile:
-        """See `TableFile.sampled`: all of it, as any rows can be read."""
+        """Return the table itself: with random access, the caller can sample any rows."""
         return self
 
 
 class HeldTable(StoredTable):
-    """Such a table whose rows are all in memory."""
+    """A `StoredTable` whose rows are all in memory."""
 
     _table: Any  # of Arrow
 
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        """See `StoredTable.read`."""
         rows = self._table.select(list(names)).slice(start, stop - start).combine_chunks()
         if not rows.num_rows:
             return [arrow.record_batch([column.combine_chunks() for column in rows], list(names))]
-        found: Sequence[Any] = rows.to_batches()
-        return found
+        batches: Sequence[Any] = rows.to_batches()
+        return batches
 
 
 class RenamedColumns(StoredTable):
-    """Such a table whose columns have other names, as a trained model calls them.
-
-    Args:
-        names: New names of its columns, in their order.
-    """
+    """A view of a `StoredTable` with the new column `names`, in column order."""
 
     def __init__(self, file: StoredTable, names: Sequence[str]) -> None:
         self._file, self.names = file, tuple(names)
         self._origins = dict(zip(names, file.names, strict=True))
         self.schema = arrow.schema(
-            [file.schema.field(own).with_name(name) for name, own in self._origins.items()]
+            [file.schema.field(old).with_name(name) for name, old in self._origins.items()]
         )
-        self.units = {n: file.units[own] for n, own in self._origins.items() if own in file.units}
+        self.units = {n: file.units[old] for n, old in self._origins.items() if old in file.units}
         self.notes = (*file.notes, *note_names(self._origins))
         self.total, self.share = file.total, file.share
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         return self._file.place(row)
 
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        """See `StoredTable.read`."""
-        found = self._file.read([self._origins[name] for name in names], start, stop)
-        return [batch.rename_columns(list(names)) for batch in found]
+        batches = self._file.read([self._origins[name] for name in names], start, stop)
+        return [batch.rename_columns(list(names)) for batch in batches]
 
     def whole(self) -> TableFile:
-        """See `TableFile.whole`."""
         whole = self._file.whole()
         assert isinstance(whole, StoredTable)
         return RenamedColumns(whole, self.names)
 
 
 def is_array(kind: Any) -> bool:
-    """Whether a column holds an array in each row."""
+    """Return whether an Arrow type holds an array in each cell."""
     return bool(arrow.types.is_nested(kind) or isinstance(kind, arrow.BaseExtensionType))
 
 
 def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
-    """(rows, *shape) numbers of a column of lists, which are dimensions.
+    """Convert a column of equally long, possibly nested lists to an array (rows, *shape).
 
     Raises:
-        DataError: It holds something else, or lists of different lengths.
+        DataError: The column is not numeric, has nulls, or has lists of different lengths.
     """
 
     def error(what: str, remedy: str) -> DataError:
@@ -133,7 +119,7 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
 
     shape: list[int] = []
     if column.null_count:
-        raise error(f"a row has no value in column {name!r}", "leave out that row or column")
+        raise error(f"a row has no value in column {name!r}", "remove that row or column")
     if isinstance(column, arrow.ExtensionArray):  # FixedShapeTensor
         shape = list(getattr(column.type, "shape", ()))
         permutation = getattr(column.type, "permutation", None)
@@ -149,10 +135,10 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
     if not is_number_type(kind):
         raise error(
             f"the column {name!r} holds {kind}, which is not a number",
-            f"leave it out with {write_option('--read', name, 'drop')}",
+            f"ignore it with {write_option('--read', name, 'drop')}",
         )
     if column.null_count:
-        raise error(f"a list in column {name!r} has a gap", "write NaN into the gaps")
+        raise error(f"a list in column {name!r} has a null", "replace the nulls with NaN")
     if arrow.types.is_decimal(kind):
         column = column.cast(arrow.float64())
     return to_numpy(column).reshape(rows, *(shape or lists))
@@ -181,7 +167,7 @@ def lists_to_ragged(column: Any, name: str, where: str, row_shape: Sequence[int]
 
 
 def is_number_type(kind: Any) -> bool:
-    """Whether an Arrow type is one of numbers, or booleans."""
+    """Return whether an Arrow type is numeric or boolean."""
     return bool(
         arrow.types.is_integer(kind)
         or arrow.types.is_floating(kind)
@@ -191,11 +177,7 @@ def is_number_type(kind: Any) -> bool:
 
 
 def _length(column: Any, name: str, where: str) -> int:
-    """The one length of all lists of a column.
-
-    Raises:
-        DataError: They have several, or are no lists.
-    """
+    """Return the common length of a column's lists; raise a `DataError` if there is none."""
     kind = column.type
     if arrow.types.is_fixed_size_list(kind):
         return int(kind.list_size)
@@ -204,7 +186,7 @@ def _length(column: Any, name: str, where: str) -> int:
             f"the column {name!r} holds {kind}",
             file=where,
             column=name,
-            remedy=f"leave it out with {write_option('--read', name, 'drop')}",
+            remedy=f"ignore it with {write_option('--read', name, 'drop')}",
         )
     lengths = np.unique(to_numpy(column.value_lengths()))
     if len(lengths) > 1:

@@ -1,6 +1,6 @@
-"""Files of one table that are not alike: other formats, marks, orders or names of columns.
+"""Unites table files that differ in format, number notation, or column order or names.
 
-Each file is read by its own rules; then its columns are put below those of the others, in memory.
+Each file is parsed separately, and the columns are then concatenated in memory.
 """
 
 from __future__ import annotations
@@ -32,27 +32,22 @@ _AS_TEXT = ("word", "class", "id", "text")
 
 
 class OwnTable(NamedTuple):
-    """One file.
-
-    Attributes:
-        file: All of its rows.
-    """
+    """One file and its complete table."""
 
     path: Path
     file: TableFile
 
 
 class UnitedTable(HeldTable):
-    """Files one behind the other, each read by its own rules. Every rank holds all rows.
+    """The concatenation of separately parsed files. Every rank holds all rows.
 
     Args:
-        parts: The files; the first one has the names of the columns.
-        roles: What a user or a trained model says of them.
-        share: Rank and number of ranks, which divide the rows.
-        empty: Columns that no file needs to have: there they hold no values.
+        parts: The files; the first one determines the column names.
+        share: This rank and the number of ranks that split the rows.
+        empty: Columns that may be absent from all files; they are filled with nulls.
 
     Raises:
-        DataError: A file lacks a column, or has a cell that is not as the others are.
+        DataError: A file lacks a column, or has a cell that does not fit its column.
     """
 
     def __init__(
@@ -70,9 +65,11 @@ class UnitedTable(HeldTable):
         for part in parts:
             known = {name: self.units.get(name, "") for name in first}
             names = match_names(part.file.names, known, roles.plan.names)
-            own = {names.get(name, name): unit for name, unit in part.file.units.items()}
-            notes |= dict.fromkeys((*part.file.notes, *_note_units(part.path, own, self.units)))
-            self.units = {**own, **self.units}
+            file_units = {names.get(name, name): unit for name, unit in part.file.units.items()}
+            notes |= dict.fromkeys(
+                (*part.file.notes, *_note_units(part.path, file_units, self.units))
+            )
+            self.units = {**file_units, **self.units}
             tables.append(_read_columns(part, names, roles))
         self.names = tuple(dict.fromkeys([name for table in tables for name in table] + [*empty]))
         self._dropped = {n for n in self.names if roles.plan.column(n).kind == "drop"}
@@ -87,20 +84,20 @@ class UnitedTable(HeldTable):
         self._table = arrow.table(columns)
         self.schema = self._table.schema
         if len(parts) > 1:
-            notes[f"{len(parts)} files that are not alike: each is read on its own"] = None
+            notes[f"{len(parts)} files differ in format or columns: each is read on its own"] = None
         self.notes = tuple(notes)
 
     def _note_gaps(self, tables: Sequence[Mapping[str, Any]]) -> list[str]:
-        """A line for each column that some files lack."""
-        found = []
+        """Return a note for each column that some files lack."""
+        notes = []
         for name in self.names:
             lacking = [p.name for p, t in zip(self._paths, tables, strict=True) if name not in t]
             if lacking and name not in self._dropped:
-                found.append(f"column {name!r} has no values in {', '.join(lacking)}")
-        return found
+                notes.append(f"column {name!r} has no values in {', '.join(lacking)}")
+        return notes
 
     def _check_columns(self, tables: Sequence[Mapping[str, Any]]) -> None:
-        """Refuse a file without a column that another one has."""
+        """Check that every file has every column that is not dropped."""
         for path, table in zip(self._paths, tables, strict=True):
             for name in self.names:
                 if name not in table and name not in self._dropped:
@@ -111,37 +108,32 @@ class UnitedTable(HeldTable):
                         column=name,
                         remedy=MessageText(
                             Option("--missing", "mean"),
-                            " lets models take its mean there; "
-                            f"{write_option('--read', name, 'drop')} leaves it out; "
+                            " imputes its mean there; "
+                            f"{write_option('--read', name, 'drop')} ignores it; "
                             "if it has another name in one of the files, rename it "
                             "there",
                         ),
                     )
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         row += self.own[0]
         number = next(number for number, stop in enumerate(self._stops) if row < stop)
         first = self._stops[number - 1] if number else 0
         return f"row {row - first + 1} of {self._paths[number].name}"
 
 
-def _note_units(path: Path, own: Mapping[str, str], units: Mapping[str, str]) -> list[str]:
-    """A line for each column whose unit is another one than in the files before."""
+def _note_units(path: Path, file_units: Mapping[str, str], units: Mapping[str, str]) -> list[str]:
+    """Return a note for each column whose unit differs from the earlier files."""
     return [
         f"column {name!r} is in {unit!r} in {path.name}, and in {units[name]!r} before: its "
         "numbers are taken as they are"
-        for name, unit in own.items()
+        for name, unit in file_units.items()
         if not is_same_unit(unit, units.get(name, ""))
     ]
 
 
 def _read_columns(part: OwnTable, names: Mapping[str, str], roles: Roles) -> dict[str, Any]:
-    """Column -> its cells: real numbers, times, or texts.
-
-    Args:
-        names: Name in the file -> the common one, where they differ.
-    """
+    """Return a file's columns as floats, timestamps or strings, renamed according to `names`."""
     file, wanted = part.file, []
     for name in file.names:
         said = roles.plan.column(names.get(name, name))
@@ -152,16 +144,16 @@ def _read_columns(part: OwnTable, names: Mapping[str, str], roles: Roles) -> dic
     comma = find_comma(scan.profiles, file.separator)
     pieces = [piece.batch for piece in file.pieces([column.name for column in wanted], {})]
     rows = arrow.Table.from_batches(pieces).combine_chunks()
-    found = {names.get(name, name): arrow.nulls(scan.rows) for name in file.names}
+    columns = {names.get(name, name): arrow.nulls(scan.rows) for name in file.names}
     for name, said, _, gaps, _ in wanted:
         cells = rows.column(name).combine_chunks()
         about = Column(name, scan.profiles[name], said, where=str(part.path), comma=comma)
-        found[names.get(name, name)] = _typed(cells, about, gaps, file)
-    return found
+        columns[names.get(name, name)] = _typed(cells, about, gaps, file)
+    return columns
 
 
 def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> Any:
-    """The cells of a column in a type that does not depend on how its file writes them."""
+    """Convert a column to a type that does not depend on its file's notation."""
     profile, said = about.profile, about.said
 
     def refuse(row: int, text: str) -> DataError:
@@ -180,20 +172,20 @@ def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> A
         return to_arrow(numbers)
     if profile.dates == profile.cells:
         seconds = Encoder(decide(about), gaps).encode(cells, refuse)
-        held = to_arrow(np.nan_to_num(seconds * 1e6).astype(np.int64)).cast(arrow.timestamp("us"))
-        gap = arrow.nulls(1, held.type)[0]
-        return compute.if_else(to_arrow(np.isnan(seconds)), gap, held)
+        stamps = to_arrow(np.nan_to_num(seconds * 1e6).astype(np.int64)).cast(arrow.timestamp("us"))
+        gap = arrow.nulls(1, stamps.type)[0]
+        return compute.if_else(to_arrow(np.isnan(seconds)), gap, stamps)
     return _texts(cells)
 
 
 def _texts(cells: Any) -> Any:
-    """The cells of a column as texts, null where there is none."""
+    """Convert cells to strings, keeping nulls."""
     coded = cells if arrow.types.is_dictionary(cells.type) else cells.dictionary_encode()
     return spell(coded.dictionary).take(coded.indices)
 
 
 def _join(pieces: Sequence[Any], rows: Sequence[int]) -> Any:
-    """A column of all files; where one lacks it, nothing."""
+    """Concatenate a column over all files, with nulls for files that lack it."""
     kinds = {piece.type for piece in pieces if piece is not None} or {arrow.null()}
     if len(kinds) > 1:  # numbers in one file, and words in another
         pieces = [None if piece is None else _texts(piece) for piece in pieces]

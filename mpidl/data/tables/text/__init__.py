@@ -1,1 +1,1 @@
-"""Text files as tables: rows and separators, read in parts by all ranks."""
+"""Parses delimited and fixed-width text tables, in parallel on all ranks."""

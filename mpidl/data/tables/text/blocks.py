@@ -1,4 +1,4 @@
-"""A text file in blocks of whole rows: found once, by all ranks together, then read again fast."""
+"""Splits a text table into blocks of whole rows, which are located once and then parsed quickly."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from mpidl.data.tables.text.rows import Types, count_plain, cut_rows, from_cells
 
 BLOCK = 4 << 20  # bytes of rows in memory at a time, or one row
 LONGEST = 64 << 20  # bytes of a row
-_CUT_OFF = "unexpected end of data"  # what csv says of a cell that goes on behind the text
+_CUT_OFF = "unexpected end of data"  # the csv module's message for an unterminated quote
 
 
 class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Some whole rows.
+    """The location and contents summary of consecutive whole rows.
 
     Attributes:
-        start: Byte where they begin.
-        size: Bytes.
-        lines: Number of lines of text.
-        rows: Without those that are left out.
-        usual: Whether pyarrow can read them.
-        dropped: Numbers of the rows that are left out.
-        totals: So many rows behind `rows` sum the table up, and are left out too.
-        filled: Columns without a name that have values.
-        last: Whether nothing follows.
+        start: Byte offset.
+        size: Size in bytes.
+        lines: Number of text lines.
+        rows: Number of data rows, without the skipped ones.
+        usual: Whether pyarrow can parse the block.
+        dropped: Indices of the skipped rows.
+        totals: Number of summary rows at the end, which are skipped too.
+        filled: The unnamed columns that have values.
+        last: Whether this is the file's last block.
     """
 
     start: int
@@ -49,12 +49,12 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class WholeRows(NamedTuple):
-    """Some whole rows as they are in the file.
+    """The bytes of consecutive whole rows.
 
     Attributes:
-        start: Byte where they begin.
-        usual: Whether their quotes are.
-        last: Whether nothing follows.
+        start: Byte offset.
+        usual: Whether the quoting is regular enough for pyarrow.
+        last: Whether these are the file's last rows.
     """
 
     start: int
@@ -64,11 +64,11 @@ class WholeRows(NamedTuple):
 
 
 class MalformedRow(Exception):
-    """A row that does not fit, or a text that is none.
+    """A row with the wrong number of cells or an unmatched quote.
 
     Args:
-        what: For people; "{line}" stands for a line number.
-        start: Byte from which lines are counted.
+        what: The message, with "{line}" as a placeholder for the line number.
+        start: Byte offset from which `line` is counted.
     """
 
     def __init__(self, what: str, start: int, line: int = 0) -> None:
@@ -81,9 +81,9 @@ class TextRows:
     """The rows of one file below its header.
 
     Attributes:
-        encoding: Encoding of the text, as Python calls it.
-        start: Byte where the first row begins.
-        lines: Above it.
+        encoding: Python codec name.
+        start: Byte offset of the first row.
+        lines: Number of lines before the first row.
     """
 
     text: TextBytes
@@ -116,7 +116,7 @@ class TextRows:
                 if size:
                     yield WholeRows(start, data[:size], usual, final and size == len(data))
                 elif final or len(data) > LONGEST:
-                    raise _quote(start, 1, "unexpected end of data")
+                    raise _quote_error(start, 1, "unexpected end of data")
                 start, left = start + size, data[size:]
 
     def partition(self, rank: int, ranks: int) -> tuple[int, int]:
@@ -150,7 +150,7 @@ class TextRows:
         return None
 
     def _cut(self, data: bytes, start: int, *, final: bool) -> tuple[int, bool]:
-        """Bytes of whole rows, and whether pyarrow can read them."""
+        """Return the size of the whole rows in `data`, and whether pyarrow can parse them."""
         if self.dialect.edges:
             return (len(data) if final else data.rfind(b"\n") + 1), False
         whole = data if not final or data.endswith((b"\n", b"\r")) else data + b"\n"
@@ -160,7 +160,7 @@ class TextRows:
         return self._careful_end(data, start, final=final), False
 
     def _careful_end(self, data: bytes, start: int, *, final: bool) -> int:
-        """Bytes of whole rows where quotes are not as usual."""
+        """Return the size of the whole rows in `data` with irregular quoting."""
         lines = data.splitlines(keepends=True)
         if not final:
             lines.pop()
@@ -170,25 +170,24 @@ class TextRows:
                 whole = line
         except QuoteError as error:
             if final or _CUT_OFF not in str(error):
-                raise _quote(start, error.line, error) from error
+                raise _quote_error(start, error.line, error) from error
             return sum(map(len, lines[:whole]))
         return sum(map(len, lines))
 
     def decode(self, data: bytes) -> str:
-        """Bytes of the file as text."""
         return data.decode(self.encoding, "replace")
 
     def parse(self, data: bytes, types: Types) -> Any:
-        """Columns of usual rows, with those that are left out; None: they are not usual."""
+        """Parse rows with pyarrow, including those to be skipped; None if they are irregular."""
         if self.encoding != "utf-8":
             data = self.decode(data).encode()
         return parse_rows(data, self.dialect, types)
 
     def careful(self, data: bytes, start: int, *, last: bool = False) -> Iterator[Row]:
-        """Rows one by one, without those that are left out, with their lines from `start` on.
+        """Parse rows one by one in Python, skipping comments, empty rows and repeated headers.
 
         Raises:
-            Malformed: One has more or fewer cells than the others.
+            MalformedRow: A row has the wrong number of cells.
         """
         width, above = self.dialect.width, self.header.above
         rows = self._rows(data, start)
@@ -203,7 +202,7 @@ class TextRows:
                     return
                 what = f"line {{line}} has {len(cells)} column(s), most lines have {width}; the "
                 what += (
-                    f"separator found is the {SEPARATORS.get(self.dialect.separator, 'one told')}"
+                    f"separator found is the {SEPARATORS.get(self.dialect.separator, 'one given')}"
                 )
                 raise MalformedRow(what, start, line)
             yield line, cells
@@ -212,73 +211,64 @@ class TextRows:
         try:
             yield from self.dialect.rows(self.decode(data))
         except QuoteError as error:
-            raise _quote(start, error.line, error) from error
+            raise _quote_error(start, error.line, error) from error
 
     def columns(self, block: RowBlock, data: bytes, types: Types) -> Any:
-        """Columns of a block that was found before, without rows that are left out."""
-        found = self.parse(data, types) if block.usual else None
-        if found is None:
+        """Parse the data rows of a block from `examine` into an Arrow table."""
+        table = self.parse(data, types) if block.usual else None
+        if table is None:
             rows = self.careful(data, block.start, last=block.last)
-            found = from_cells([cells for _, cells in rows], types)
+            table = from_cells([cells for _, cells in rows], types)
         elif block.dropped:
-            found = found.filter(_but(found.num_rows, block.dropped))
-        return found.slice(0, block.rows)
+            table = table.filter(_mask_without(table.num_rows, block.dropped))
+        return table.slice(0, block.rows)
 
     @cached_property
     def nameless(self) -> tuple[int, ...]:
-        """Columns without a name where others have one."""
+        """Return the indices of the columns that the header leaves unnamed."""
         return tuple(
             n for n, name in enumerate(self.header.names) if self.header.named and not name
         )
 
     def examine(self, piece: WholeRows) -> RowBlock:
-        """What is in some whole rows.
-
-        Raises:
-            Malformed: A row does not fit.
-        """
+        """Count the rows in `piece` and find those to skip; raise `MalformedRow` for a bad row."""
         start, data, usual, last = piece
         size, lines = len(data), count_lines(data)
         if usual and not last and (counted := self._count_plain(data)) is not None:
             return RowBlock(start, size, lines, counted)
         types = dict.fromkeys((0, *self.nameless), arrow.string())
-        found = self.parse(data, types) if usual else None
-        if found is None:
+        table = self.parse(data, types) if usual else None
+        if table is None:
             rows = [cells for _, cells in self.careful(data, start, last=last)]
             summed = totals(rows) if last else 0
             filled = tuple(n for n in self.nameless if any(row[n] for row in rows))
             return RowBlock(start, size, lines, len(rows) - summed, False, (), summed, filled, last)
-        dropped = self._dropped(data, found.column(0).combine_chunks())
-        count = found.num_rows - len(dropped)
+        dropped = self._dropped(data, table.column(0).combine_chunks())
+        count = table.num_rows - len(dropped)
         summed = totals(self._last(data, dropped)) if last and count else 0
-        filled = tuple(n for n in self.nameless if any(found[str(n)].unique().to_pylist()))
+        filled = tuple(n for n in self.nameless if any(table[str(n)].unique().to_pylist()))
         return RowBlock(start, size, lines, count - summed, True, dropped, summed, filled, last)
 
     def _count_plain(self, data: bytes) -> int | None:
-        """The number of rows, if none needs a closer look; their cells are counted when read."""
+        """Count the rows without parsing them, or return None if some may have to be skipped."""
         if self.nameless or self.dialect.separator == " ":
             return None
         above = {cells[0] for cells in self.header.above if cells}
         return count_plain(data, {*above, self.dialect.comment, self.dialect.separator} - {""})
 
     def has_grown(self, last: RowBlock) -> bool:
-        """Whether there are bytes behind the last block."""
+        """Return whether the file size no longer matches the end of its last block."""
         return self.text.size not in (None, last.start + last.size)
 
     def _last(self, data: bytes, dropped: Sequence[int]) -> list[list[str]]:
-        """The last rows, and some before them."""
-        found = self.parse(data, dict.fromkeys(range(self.dialect.width), arrow.string()))
-        found = found.filter(_but(found.num_rows, dropped)) if dropped else found
-        found = found.slice(max(0, found.num_rows - 100))
-        return [list(row) for row in zip(*found.to_pydict().values(), strict=True)]
+        """Return up to 100 of the last rows as strings."""
+        table = self.parse(data, dict.fromkeys(range(self.dialect.width), arrow.string()))
+        table = table.filter(_mask_without(table.num_rows, dropped)) if dropped else table
+        table = table.slice(max(0, table.num_rows - 100))
+        return [list(row) for row in zip(*table.to_pydict().values(), strict=True)]
 
     def _dropped(self, data: bytes, first: Any) -> tuple[int, ...]:
-        """Rows that are none: comments, empty ones, and the header once more.
-
-        Args:
-            data: The rows.
-            first: Their first cells.
-        """
+        """Return the indices of comments, empty rows and repeated headers; `first` is column 0."""
         starts = {cells[0] for cells in self.header.above if cells} | {""}
         mark = self.dialect.comment if self.dialect.counted else ""
         places = [
@@ -303,24 +293,23 @@ class TextRows:
         return bool(mark) and self.dialect.counted and row[0].startswith(mark)
 
 
-def _but(rows: int, dropped: Sequence[int]) -> Any:
-    """Which rows stay."""
+def _mask_without(rows: int, dropped: Sequence[int]) -> Any:
     mask = np.ones(rows, bool)
     mask[list(dropped)] = False
     return to_arrow(mask)
 
 
-def _quote(start: int, line: int, error: object) -> MalformedRow:
+def _quote_error(start: int, line: int, error: object) -> MalformedRow:
     what = "cannot be read as a table: the row from line {line} on has an unmatched quote"
     return MalformedRow(f"{what}, or a huge cell ({error})", start, line)
 
 
 def _is_remark(cells: Sequence[str], width: int) -> bool:
-    """Whether a short last line is text, as "Source: ...", and not a row that was cut off."""
+    """Return whether a short last line is a remark like "Source: ...", not a truncated row."""
     return len(cells) == 1 < width - 1 and (" " in cells[0] or cells[0] == "```")
 
 
 def count_lines(data: bytes) -> int:
-    """Lines, which end as those of Unix, Windows or old Macs; the last one may have no end."""
+    """Count lines that end in LF, CRLF or CR; the last line may be unterminated."""
     lines = data.count(b"\n") + (not data.endswith((b"\n", b"\r")))
     return lines + data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else lines

@@ -1,4 +1,4 @@
-"""The bytes of text files, whatever they are compressed with, from any position on."""
+"""Gives access to the bytes of a text table, decompressing, recoding or converting workbooks."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ _PARTS = {"[Content_Types].xml", "content.xml"}  # of Excel, of LibreOffice
 
 
 def is_workbook(path: Path) -> bool:
-    """Whether a zip archive is a workbook."""
+    """Return whether a zip archive is an Excel or LibreOffice workbook."""
     with suppress(zipfile.BadZipFile, OSError, RuntimeError), zipfile.ZipFile(path) as archive:
         return not _PARTS.isdisjoint(archive.namelist())
     return False
 
 
 def read_sheet(path: Path) -> tuple[bytes, str]:
-    """The first sheet that has rows, as CSV in UTF-8, and a note on the others.
+    """Return the first non-empty sheet as UTF-8 CSV, and a note on the other sheets.
 
     Raises:
-        BadZipFile: The workbook is damaged, or sealed with a password.
+        BadZipFile: The workbook is damaged or password-protected.
         PlatformError: The package that reads workbooks is not installed.
     """
     calamine = load_extra("python_calamine", "reading workbooks")
@@ -54,13 +54,15 @@ def read_sheet(path: Path) -> tuple[bytes, str]:
 
 
 def _write(rows: Iterable[Iterable[Any]]) -> str:
-    found = io.StringIO()
-    csv.writer(found, lineterminator="\n").writerows([_cell(one) for one in row] for row in rows)
-    return found.getvalue()
+    buffer = io.StringIO()
+    csv.writer(buffer, lineterminator="\n").writerows(
+        [_cell(value) for value in row] for row in rows
+    )
+    return buffer.getvalue()
 
 
 def _cell(value: Any) -> Any:
-    """A cell as CSV has it: whole numbers without a point, dates as of ISO 8601."""
+    """Format a cell for CSV: integers without a decimal point, dates in ISO 8601."""
     if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         return int(value)
     if isinstance(value, datetime):
@@ -68,11 +70,11 @@ def _cell(value: Any) -> Any:
     return value.isoformat() if isinstance(value, date | time) else value
 
 
-HEAD = 1 << 18  # bytes at the beginning that tell compression, encoding and dialect
+HEAD = 1 << 18  # bytes that are read to detect the compression, encoding and dialect
 MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 _ZIP = b"PK\x03\x04"
 _OLD_EXCEL = b"\xd0\xcf\x11\xe0"  # .xls
-# The longer ones first: those of UTF-32 begin with those of UTF-16
+# Byte order marks, longest first: the UTF-32 LE mark starts with the UTF-16 LE mark
 MARKS = {
     codecs.BOM_UTF32_LE: "utf-32-le",
     codecs.BOM_UTF32_BE: "utf-32-be",
@@ -92,14 +94,14 @@ _DAMAGED = (
 
 @dataclass(frozen=True)
 class TextBytes:
-    """A text file whose letters of ASCII are one byte each, as `open` gives it.
+    """A text file that `open` presents uncompressed and in an ASCII-compatible encoding.
 
     Attributes:
-        content: Its bytes, where it can be read only once, as a pipe, or holds no text itself.
-        note: What was taken of it, for people.
-        packed: What it is compressed with: "gzip", ..., "zip"; none: "".
-        wide: Its encoding, where letters of ASCII have more than one byte: it becomes UTF-8.
-        start: Bytes before the text, which mark its encoding.
+        content: The bytes, if the file is a pipe or a converted workbook.
+        note: A note for the user on which part of a workbook is read.
+        packed: The compression, such as "gzip" or "zip"; "" for none.
+        wide: The encoding if it is UTF-16 or UTF-32, which is recoded to UTF-8.
+        start: Length of the byte order mark.
     """
 
     path: Path
@@ -111,7 +113,7 @@ class TextBytes:
 
     @property
     def size(self) -> int | None:
-        """Bytes of the text; None: that is known only at its end."""
+        """Return the size of the text in bytes, or None if it is unknown before reading."""
         if self.packed or self.wide:
             return None
         size = self.path.stat().st_size if self.content is None else len(self.content)
@@ -119,7 +121,7 @@ class TextBytes:
 
     @contextmanager
     def open(self, offset: int = 0) -> Iterator[IO[bytes]]:
-        """The text from a byte on.
+        """Open the text at a byte offset.
 
         Raises:
             DataError: The file cannot be read, or is damaged.
@@ -136,7 +138,7 @@ class TextBytes:
             yield file
 
     def head(self) -> bytes:
-        """The beginning of the text, up to `HEAD` bytes."""
+        """Return the first `HEAD` bytes of the text."""
         with self.open() as file:
             return read_up_to(file, HEAD)
 
@@ -165,10 +167,10 @@ class TextBytes:
 
 
 def open_bytes(path: Path) -> TextBytes:
-    """A file by its first bytes.
+    """Detect a file's compression and encoding from its first bytes.
 
     Raises:
-        DataError: It cannot be read, or is no text.
+        DataError: The file is unreadable or damaged.
     """
     with reading(path):
         text = TextBytes(path, None if path.is_file() else path.read_bytes())
@@ -188,16 +190,16 @@ def open_bytes(path: Path) -> TextBytes:
 
 
 def read_up_to(file: IO[bytes], size: int) -> bytes:
-    """So many bytes, or what is left: a compressed file may give fewer at a time."""
-    found = []
+    """Read `size` bytes or up to the end, retrying the short reads of compressed streams."""
+    pieces = []
     while size and (piece := file.read(size)):
-        found.append(piece)
+        pieces.append(piece)
         size -= len(piece)
-    return b"".join(found)
+    return b"".join(pieces)
 
 
 def _unmarked(head: bytes) -> str:
-    """UTF-16 without a mark, where every second byte of the beginning is 0."""
+    """Detect UTF-16 without a byte order mark by its alternating zero bytes; else return ""."""
     first = head[:200]
     if len(first) >= 4 and len(first) % 2 == 0:
         even, odd = first[::2].count(0), first[1::2].count(0)
@@ -209,13 +211,13 @@ def _unmarked(head: bytes) -> str:
 
 
 def skip(file: IO[bytes], size: int) -> None:
-    """Go forward in a file that cannot be entered elsewhere."""
+    """Skip `size` bytes of a stream that cannot seek."""
     while size and (piece := file.read(min(size, HEAD))):
         size -= len(piece)
 
 
 class _Recoded(io.RawIOBase):
-    """The text of a file of another encoding, in UTF-8."""
+    """A stream that recodes a file to UTF-8."""
 
     def __init__(self, file: IO[bytes], encoding: str) -> None:
         self._file, self._left = file, b""
@@ -225,22 +227,17 @@ class _Recoded(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """See `io.RawIOBase`."""
         while not self._left and (piece := self._file.read(HEAD)):
             self._left = self._decoder.decode(piece).encode()
         if not self._left:
             self._decoder.decode(b"", final=True)
-        found, self._left = self._left[: len(buffer)], self._left[len(buffer) :]
-        buffer[: len(found)] = found
-        return len(found)
+        data, self._left = self._left[: len(buffer)], self._left[len(buffer) :]
+        buffer[: len(data)] = data
+        return len(data)
 
 
 def _unzip(file: IO[bytes]) -> IO[bytes]:
-    """The one file in an archive.
-
-    Raises:
-        BadZipFile: There are several, or it is not an archive of tables.
-    """
+    """Open the only file in a zip archive; raise `BadZipFile` unless there is exactly one."""
     archive = zipfile.ZipFile(file)
     names = [
         name
@@ -253,7 +250,7 @@ def _unzip(file: IO[bytes]) -> IO[bytes]:
 
 
 class _Stream(io.RawIOBase):
-    """What pyarrow unpacks, which can only be read forward."""
+    """A forward-only pyarrow decompression stream that seeks backward by restarting."""
 
     def __init__(self, file: IO[bytes], packed: str) -> None:
         self._file, self._packed = file, packed
@@ -268,18 +265,17 @@ class _Stream(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """To a byte from the beginning on."""
+        """Seek to an absolute offset."""
         if offset < self._at:
             self._rewind()
         skip(cast(IO[bytes], self), offset - self._at)
         return self._at
 
     def readinto(self, buffer: Any) -> int:
-        """See `io.RawIOBase`."""
-        found = self._stream.read(len(buffer))
-        buffer[: len(found)] = found
-        self._at += len(found)
-        return len(found)
+        data = self._stream.read(len(buffer))
+        buffer[: len(data)] = data
+        self._at += len(data)
+        return len(data)
 
 
 _UNPACK: dict[str, Callable[[IO[bytes]], Any]] = {

@@ -1,4 +1,4 @@
-"""How the rows of a text file are written: separators, quotes, comments, columns by spaces."""
+"""Detects the dialect of a text table: separator, comments and fixed-width columns."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from dataclasses import dataclass
 
 SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "|", " ": "space"}
 COMMENTS = ("#", "%", "//")
-SAMPLE = 1000  # lines that tell separator and header
-# Of these ends of cells pyarrow and Python's csv make the same
+SAMPLE = 1000  # lines that are examined to detect the separator and the header
 _NUMBER = re.compile(
     r"[+-]?(\d+\.?\d*|\.\d+)([eEdD][+-]?\d+)?|[+-]?(nan|inf|infinity)", re.IGNORECASE
 )
@@ -20,7 +19,7 @@ Row = tuple[int, list[str]]  # the number of the line where it ends, its cells
 
 
 class QuoteError(csv.Error):
-    """A quote is missing or one too many, in the row that begins at `line`."""
+    """An unmatched quote in the row that starts at `line`."""
 
     def __init__(self, error: csv.Error, line: int) -> None:
         super().__init__(*error.args)
@@ -29,15 +28,15 @@ class QuoteError(csv.Error):
 
 @dataclass(frozen=True)
 class Dialect:
-    """How rows are written.
+    """The syntax of a table's rows.
 
     Attributes:
-        separator: Between cells; a space stands for any number of spaces and tabs.
-        width: Cells of a row.
-        comment: Begins lines that are no rows; none: "".
-        counted: The first column holds numbers, so that a row of `width` cells may be a comment.
-        edges: Where columns begin, if they do so at the same place in each line, and cells may
-            hold spaces or nothing; then `separator` is a space.
+        separator: Cell separator; a space matches any run of spaces and tabs.
+        width: Number of cells per row.
+        comment: Prefix of comment lines; "" for none.
+        counted: Whether the first column is numeric. A line with the comment prefix is then a
+            comment even if it has `width` cells.
+        edges: Start position of each column in a fixed-width table, whose `separator` is a space.
     """
 
     separator: str = ","
@@ -47,27 +46,23 @@ class Dialect:
     edges: tuple[int, ...] = ()
 
     def is_number(self, cell: str) -> bool:
-        """Whether a cell holds a plain number, maybe with a decimal comma."""
+        """Return whether a cell holds a plain number, possibly with a decimal comma."""
         text = cell.strip()
         if self.separator != ",":
             text = text.replace(",", ".", 1)
         return _NUMBER.fullmatch(text) is not None
 
     def is_comment(self, line: str) -> bool:
-        """Whether a line that begins a row is none."""
+        """Return whether a line at the start of a row is a comment."""
         if not self.comment or not line.lstrip().startswith(self.comment):
             return False
         return self.counted or len(next(self.split([line]), (0, []))[1]) != self.width
 
     def rows(self, text: str, *, strict: bool = True) -> Iterator[Row]:
-        """The rows of a text: no comments, and no empty lines.
-
-        Args:
-            text: Whole lines.
-            strict: Refuse quotes in impossible places.
+        """Yield the rows in whole lines of text, skipping comments and empty lines.
 
         Raises:
-            QuoteError: One is in an impossible place, or missing; or a cell is huge.
+            QuoteError: A cell is too large or, if `strict`, a quote is misplaced.
         """
         lines = _Lines(io.StringIO(text, newline=""), self)
         try:
@@ -78,7 +73,7 @@ class Dialect:
             raise QuoteError(error, lines.first) from error
 
     def split(self, lines: Iterable[str], *, strict: bool = False) -> Iterator[Row]:
-        """The rows in some lines, with the number of lines read."""
+        """Yield each row of `lines` with the number of lines consumed so far."""
         if self.edges:
             stops = (*self.edges[1:], None)
             places = [slice(low, high) for low, high in zip(self.edges, stops, strict=True)]
@@ -93,7 +88,7 @@ class Dialect:
 
 
 class _Lines:
-    """Lines without comments and empty ones where a row `begins`."""
+    """An iterator over lines that skips comments and empty lines while `begins` is true."""
 
     def __init__(self, lines: Iterable[str], dialect: Dialect) -> None:
         self._lines, self._dialect = iter(lines), dialect
@@ -115,23 +110,23 @@ class _Lines:
 
 
 def find_dialect(lines: Sequence[str], told: str = "") -> Dialect:
-    """What splits most lines alike; of several separators, the one that leaves most numbers.
+    """Return the dialect that splits most lines equally; ties go to the most numeric cells.
 
     Args:
-        lines: The first lines of the file, and some others, with their ends.
-        told: The separator, where the file names it.
+        lines: Sample lines with their line ends.
+        told: The separator, if the user or the file specifies it.
     """
     comment = _comment(lines)
     rows = [line for line in lines if line.strip() and not (comment and _begins(line, comment))]
     best, dialect = (0.0, 0.0, 0), Dialect(told or ",", comment=comment)
     for separator in told or SEPARATORS:
-        one = Dialect(separator, comment=comment)
-        split = _try(one, rows)
+        candidate = Dialect(separator, comment=comment)
+        split = _try(candidate, rows)
         width, count = Counter(map(len, split)).most_common(1)[0] if split else (1, 0)
         cells = [cell for row in split for cell in row]
         if width < 2 or (separator == " " and any(cell.endswith((",", ";")) for cell in cells)):
             continue
-        score = count / len(split), sum(map(one.is_number, cells)) / len(cells), width
+        score = count / len(split), sum(map(candidate.is_number, cells)) / len(cells), width
         if score > best and (separator != " " or best[0] < _MOSTLY or score[1] > best[1]):
             best, dialect = score, Dialect(separator, width, comment)
     if (
@@ -145,11 +140,11 @@ def find_dialect(lines: Sequence[str], told: str = "") -> Dialect:
     return Dialect(dialect.separator, dialect.width, comment, counted, dialect.edges)
 
 
-_MOSTLY = 0.8  # of lines: then a separator is believed
+_MOSTLY = 0.8  # fraction of consistent lines above which another separator beats the space
 
 
 def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
-    """The rows in some lines; none if they are not written like that."""
+    """Split lines into rows; return [] if that fails."""
     try:
         return [cells for _, cells in dialect.split(lines) if cells]
     except csv.Error:  # a cell is huge
@@ -157,15 +152,15 @@ def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
 
 
 def _has_spaces(dialect: Dialect, lines: Sequence[str], edges: Sequence[int]) -> bool:
-    """Whether cells of aligned columns hold spaces: in some rows, or in all below the names."""
+    """Return whether aligned columns have cells with spaces, and so need fixed widths."""
     names = len(next(iter(_try(dialect, lines[:1])), []))
     widths = {len(cells) for cells in _try(dialect, lines[1:])}
-    padded = bool(lines) and "  " in lines[0].strip()  # R leaves the names of rows without one
+    padded = bool(lines) and "  " in lines[0].strip()  # R gives the column of row names no header
     return len(widths) > 1 or (padded and len(edges) == names < dialect.width)
 
 
 def find_edges(lines: Sequence[str]) -> tuple[int, ...]:
-    """Where the columns of a fixed width begin; none: the lines have no such columns."""
+    """Return the start positions of fixed-width columns, or () if there are none."""
     shown = [line.rstrip().expandtabs() for line in lines if line.strip()]
     size = max(map(len, shown), default=0)
     blank = [all(line[place : place + 1] in ("", " ") for line in shown) for place in range(size)]
@@ -178,7 +173,7 @@ def _begins(line: str, comment: str) -> bool:
 
 
 def _comment(lines: Sequence[str]) -> str:
-    """What begins comments; not what most lines begin with."""
+    """Return the most common comment prefix, unless most lines start with it."""
     counts = {mark: sum(_begins(line, mark) for line in lines) for mark in COMMENTS}
     mark = max(COMMENTS, key=lambda mark: counts[mark])
     return mark if counts[mark] <= len(lines) / 2 else ""

@@ -1,4 +1,4 @@
-"""What stands above the rows of a text file: titles, names of columns, units."""
+"""Detects what precedes the rows of a text table: titles, column names and units."""
 
 from __future__ import annotations
 
@@ -16,26 +16,25 @@ from mpidl.data.tables.text.dialect import Dialect, Row
 _RULE = re.compile(r"\s*[:+|]?[-=]{2,}[:+|]?\s*")  # between names and rows, as of psql
 _BRACKETS = re.compile(r"[\[(].*[\])]")
 _SHORT = re.compile(r"[^\d\s]\S{0,11}(\s\S{1,6}){0,2}|")  # m, W/m2, kg m-2 s-1
-# Begins rows that sum a table up
+# First cell of a summary row
 _TOTAL = re.compile(
     r"((grand|sub)[ -]?)?(totals?|sums?|mean|average|avg|summe|gesamt|insgesamt|mittelwert|somme|"
     r"moyenne|promedio|totale)\b.{0,20}",
     re.IGNORECASE,
 )
-FEW = 100  # rows that tell whether there is a header
+FEW = 100  # rows that are examined to detect a header
 
 
 @dataclass(frozen=True)
 class TableHeader:
-    """The lines above the rows.
+    """The lines before the data rows.
 
     Attributes:
-        names: Names of the columns, one for each cell of a row; "" for none.
-        lines: So many of the file are no rows.
-        named: Whether the file has the names.
-        above: Rows among these lines, which may come again where files were concatenated.
-        units: Column -> its unit.
-        notes: For people.
+        names: Name of each column; "" if it has none.
+        lines: Number of lines before the data.
+        named: Whether the file names its columns.
+        above: The rows among these lines, which may recur in concatenated files.
+        units: The unit of each column that has one.
     """
 
     names: tuple[str, ...]
@@ -49,12 +48,11 @@ class TableHeader:
 def find_header(
     text: str, dialect: Dialect, said: bool | None = None, expected: Collection[str] = ()
 ) -> TableHeader:
-    """What stands above the rows.
+    """Detect the header in the first lines of a file.
 
     Args:
-        text: The first lines of a file.
-        said: Whether the first row names the columns; None: it is found out.
-        expected: Names of columns that the user gives.
+        said: Whether the first row names the columns; None to detect it.
+        expected: Column names that the user has given.
     """
     rows: list[Row] = []
     with suppress(csv.Error):  # a cell is huge
@@ -79,13 +77,13 @@ def find_header(
     below, units = _units(names, rows, below, dialect)
     units = {name: unit for name in names if (unit := unit_in(name))} | units
     units |= dict(zip(names, *commented[1:], strict=True)) if len(commented) > 1 else {}
-    lines = rows[below - 1][0] if below else _line_before(text, rows)
+    lines = rows[below - 1][0] if below else (rows[0][0] - 1 if rows else 0)
     above = frozenset(tuple(map(str.strip, cells)) for _, cells in rows[:below])
     return TableHeader(names, lines, True, above, units, notes)
 
 
 def _first(rows: Sequence[Row], dialect: Dialect) -> int:
-    """The first row that is no title: as wide as the table, and with more than its first cell."""
+    """Return the index of the first full-width row that is not a title."""
     width = dialect.width
     for place, (_, cells) in enumerate(rows):
         filled = [bool(cell.strip()) for cell in cells]
@@ -98,14 +96,14 @@ def _first(rows: Sequence[Row], dialect: Dialect) -> int:
 
 
 def _are_names_below(rows: Sequence[Row], dialect: Dialect) -> bool:
-    """Whether names, and then a number, follow a first row of two columns with one cell."""
+    """Return whether two-column `rows` start with a header and then numeric data."""
     filled = [cells for _, cells in rows[:FEW] if len(cells) == 2 and all(map(str.strip, cells))]
     numbers = [any(map(dialect.is_number, cells)) for cells in filled[:2]]
     return numbers == [False, True]
 
 
 def _is_above(rows: Sequence[Row], dialect: Dialect) -> bool:
-    """Whether the first row names groups of columns, and only the second one each column."""
+    """Return whether the first row names column groups, and the second row the columns."""
     table = [cells for _, cells in rows if len(cells) == dialect.width]
     if len(table) < 3 or all(cell.strip() for cell in table[0][1:]):
         return False
@@ -122,13 +120,13 @@ def _note_titles(rows: Sequence[Row]) -> tuple[str, ...]:
     if not rows:
         return ()
     shown = " ".join(" ".join(rows[0][1]).split())[:60]
-    return (f"{len(rows)} line(s) above the table are left out, from {shown!r} on",)
+    return (f"{len(rows)} line(s) above the table are skipped, starting with {shown!r}",)
 
 
 def _names(
     rows: Sequence[Row], first: int, dialect: Dialect, expected: Collection[str]
 ) -> tuple[tuple[str, ...] | None, int]:
-    """The names of the columns, and the first row below them; None: there are no names."""
+    """Return the column names (None if there are none) and the index of the next row."""
     table = [cells for _, cells in rows[first : first + FEW] if len(cells) == dialect.width]
     if table and is_header(table, dialect, expected):
         words = "".join(table[0]).split()  # columns may begin elsewhere than their names
@@ -142,7 +140,7 @@ def _names(
         if len(cells) > 1 and all(cells) and len(cells) < dialect.width:
             if not any(cell.strip() for row in spare for cell in row):  # each row ends with a comma
                 return _fit(cells, dialect.width), first
-            if len(cells) == dialect.width - 1:  # R gives the column of the names of rows no name
+            if len(cells) == dialect.width - 1:  # R gives the column of row names no header
                 return ("", *cells), first
         if len(cells) == dialect.width:  # only the header ends with a comma
             return tuple(cells), first
@@ -156,10 +154,10 @@ def _fit(cells: Sequence[str], width: int) -> tuple[str, ...]:
 def is_header(
     table: Sequence[Sequence[str]], dialect: Dialect, expected: Collection[str] = ()
 ) -> bool:
-    """Whether the first row names columns: no number in it, or words above a column of numbers.
+    """Return whether the first row is a header: it has no numbers, or text above a numeric column.
 
-    Also numbers that count from 0, as pandas numbers columns, next to names; and any numbers next
-    to the name of a label, as wavelengths in tables of spectra.
+    A header may also hold 0, 1, 2, ... next to names, as pandas writes, or any numbers next to a
+    label name, such as the wavelengths of spectra.
     """
     first, *rest = table
     numeric = [dialect.is_number(cell) for cell in first]
@@ -180,7 +178,7 @@ def is_header(
 def _names_label(
     first: Sequence[str], rest: Sequence[Sequence[str]], expected: Collection[str]
 ) -> bool:
-    """Whether a cell of the first row is the name of a label, and no value of its column."""
+    """Return whether the first row has an expected name that does not recur in its column."""
     for column, cell in enumerate(first):
         name = normalize("NFC", cell.strip())
         if name in expected or (not expected and name.lower() in LABEL_NAMES):
@@ -191,34 +189,34 @@ def _names_label(
 def _commented(
     text: str, rows: Sequence[Row], first: int, dialect: Dialect
 ) -> list[tuple[str, ...]]:
-    """The names in the last comment above the rows, as in "# t p k"; and units, if below them."""
+    """Return the column names, and possibly units, from comments like "# t p k" above the rows."""
     if not dialect.comment or not rows:
         return []
     lines = text.splitlines()[: rows[first][0] - 1]
     comments = [line.strip() for line in lines if line.lstrip().startswith(dialect.comment)]
-    found = [cells for line in comments[-2:] if (cells := _names_in(line, dialect))]
-    is_unit = len(found) == 2 and len(set(found[0])) == len(found[0]) > len(set(found[1]))
-    return found if is_unit else found[-1:] if comments and _names_in(comments[-1], dialect) else []
+    parsed = [cells for line in comments[-2:] if (cells := _names_in(line, dialect))]
+    is_unit = len(parsed) == 2 and len(set(parsed[0])) == len(parsed[0]) > len(set(parsed[1]))
+    return (
+        parsed if is_unit else parsed[-1:] if comments and _names_in(comments[-1], dialect) else []
+    )
 
 
 def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
-    """The words of a comment, where it has one for each column."""
+    """Return the words of a comment if it has one per column, otherwise ()."""
     bare = comment.removeprefix(dialect.comment)
-    for one in (Dialect(" "), Dialect(",")) if dialect.edges else (dialect, Dialect(" ")):
-        cells = next(one.split([bare]), (0, []))[1]
+    for candidate in (Dialect(" "), Dialect(",")) if dialect.edges else (dialect, Dialect(" ")):
+        cells = next(candidate.split([bare]), (0, []))[1]
         if len(cells) == dialect.width and not any(map(dialect.is_number, cells)):
             return tuple(cells)
     return ()
 
 
-def _line_before(text: str, rows: Sequence[Row]) -> int:
-    return rows[0][0] - 1 if rows else 0
 
 
 def _units(
     names: Sequence[str], rows: Sequence[Row], below: int, dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
-    """The first row that is none of units or a rule, and the units of columns."""
+    """Skip a row of units or a rule; return the index of the first data row and the units."""
     table = [cells for _, cells in rows[below : below + FEW] if len(cells) == dialect.width]
     table = table[: len(table) - totals(table)]
     if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):
@@ -247,16 +245,12 @@ def _units(
 
 
 def totals(rows: Sequence[Sequence[str]]) -> int:
-    """How many of the last rows sum the others up, as their first word says.
-
-    Args:
-        rows: The last ones, and some before them.
-    """
-    found = 0
+    """Return how many of the last `rows` are summary rows, such as "Total" or "Mean"."""
+    count = 0
     for cells in reversed(rows):
         place = next((n for n, cell in enumerate(cells) if cell), 0)
-        usual = {row[place].lower() for row in rows[: len(rows) - found - 1]}
+        usual = {row[place].lower() for row in rows[: len(rows) - count - 1]}
         if not _TOTAL.fullmatch(cells[place]) or cells[place].lower() in usual or not usual:
             break
-        found += 1
-    return found
+        count += 1
+    return count

@@ -1,4 +1,4 @@
-"""What the beginning of a text file says of its rows, and some lines from elsewhere in it."""
+"""Opens a text table: detects its encoding, dialect and header from sample lines."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from mpidl.errors import DataError
 _MARK = r"[\t !#-/:-@\[-`{-~]"  # what may separate cells
 _TOLD = re.compile(rf'"?sep=({_MARK})"?\s*', re.IGNORECASE)  # as Excel writes it
 _LETTER = re.compile(b"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}")  # of UTF-8
-# Letters and signs that Windows-1252 has, and texts of Western Europe use, but for \xff
+# The Windows-1252 characters that Western European text commonly uses
 _WINDOWS = re.compile(
     b"[\x00-\x7f\x80\x85\x8a\x8c\x8e\x91-\x97\x99\x9a\x9c\x9e-\xa3\xa5\xa7\xa9-\xac\xae-\xfe]*"
 )
-_OTHER = re.compile(b"[\xc0-\xfe]{4}")  # letters with accents in a row: of another alphabet
+_OTHER = re.compile(b"[\xc0-\xfe]{4}")  # a run of accented letters suggests another alphabet
 WINDOWS = "cp1252"
 _PIECE = 1 << 16  # bytes of a sample
 _SOME = 100  # lines of it
@@ -31,13 +31,13 @@ _FEW = 20  # lines that are enough to see how rows are written
 
 
 class TextHints(msgspec.Struct, frozen=True):
-    """What is known of a text file.
+    """What is known about a text table before it is read.
 
     Attributes:
-        header: Whether its first row names the columns; None: open.
-        encoding: Encoding of its text, as Python calls it; None: UTF-8, or Windows-1252.
-        separator: Between cells; none: "", it is found out.
-        expected: Names of columns that it should have.
+        header: Whether the first row names the columns; None to detect it.
+        encoding: Python codec name; None for UTF-8 with a fallback to Windows-1252.
+        separator: Cell separator; "" to detect it.
+        expected: Column names that the table should have.
     """
 
     header: bool | None = None
@@ -47,16 +47,16 @@ class TextHints(msgspec.Struct, frozen=True):
 
 
 OPEN = TextHints()
-# What makes a table of a text: rows, the part of them that are alike, and the part of the cells
-# that are numbers, by what else sentences have
+# A text is a table if it has this many rows, this fraction of them of equal width, and, for
+# separators that also occur in prose, this fraction of numeric cells
 _LEAST, _MOSTLY, _NUMBERS = 3, 0.9, {",": 0.25, " ": 0.5}
 
 
 def open_rows(path: Path, said: TextHints) -> TextRows:
-    """The rows of a file, of which little has been read yet.
+    """Detect a file's format and return its rows, without reading them yet.
 
     Raises:
-        DataError: It cannot be read, or is empty.
+        DataError: The file is unreadable or empty.
     """
     text = open_bytes(path)
     encoding = said.encoding or "utf-8"
@@ -82,10 +82,10 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
 
 
 def is_windows(data: bytes, *, strict: bool = False) -> bool:
-    """Whether bytes that are no UTF-8 can be Windows-1252, as Excel writes it.
+    """Return whether non-UTF-8 bytes are plausible Windows-1252, as Excel writes it.
 
     Args:
-        strict: Not yet known to be no UTF-8.
+        strict: First check that the bytes are not valid UTF-8.
     """
     if strict:
         try:
@@ -98,13 +98,13 @@ def is_windows(data: bytes, *, strict: bool = False) -> bool:
 
 
 def note_windows(rows: TextRows) -> TextRows:
-    """The same with a note on its encoding."""
+    """Return the rows with a note that they are read as Windows-1252."""
     note = "the text is not in UTF-8, and is read as Windows-1252, as Excel writes it (--encoding)"
     return replace(rows, header=replace(rows.header, notes=(*rows.header.notes, note)))
 
 
 def is_table(path: Path) -> bool:
-    """Whether a text file holds a table, and no prose."""
+    """Return whether a text file holds a table instead of prose."""
     try:
         raw = _head(open_bytes(path)).splitlines(keepends=True)[:SAMPLE]
     except DataError:
@@ -112,16 +112,16 @@ def is_table(path: Path) -> bool:
     lines = [line.decode("utf-8", "replace") for line in raw]
     dialect = find_dialect(lines)
     rows = [row for _, row in dialect.rows("".join(lines), strict=False)]
-    alike = [row for row in rows if len(row) == dialect.width]
-    if dialect.width < 2 or len(rows) < _LEAST or len(alike) < _MOSTLY * len(rows):
+    regular = [row for row in rows if len(row) == dialect.width]
+    if dialect.width < 2 or len(rows) < _LEAST or len(regular) < _MOSTLY * len(rows):
         return False
-    cells = [cell for row in alike for cell in row]
+    cells = [cell for row in regular for cell in row]
     numbers = sum(map(dialect.is_number, cells)) / len(cells)
     return numbers >= _NUMBERS.get(dialect.separator, 0)
 
 
 def _head(text: TextBytes) -> bytes:
-    """The first lines, more than one even of very wide tables."""
+    """Return the start of the file, extended to cover several lines of a very wide table."""
     size = HEAD
     while True:
         with text.open() as file:
@@ -132,12 +132,12 @@ def _head(text: TextBytes) -> bytes:
 
 
 def _elsewhere(text: TextBytes, encoding: str) -> list[str]:
-    """Some lines from the middle and the end of a large file."""
+    """Return sample lines from the middle and the end of a large file."""
     if text.size is None or text.size < 4 * HEAD:
         return []
-    found = []
+    sample = []
     for start in (text.size // 2, text.size - _PIECE):
         with text.open(start) as file:
             lines = read_up_to(file, _PIECE).splitlines(keepends=True)[1:-1]
-        found += [line.decode(encoding, "replace") for line in lines[:_SOME]]
-    return found
+        sample += [line.decode(encoding, "replace") for line in lines[:_SOME]]
+    return sample

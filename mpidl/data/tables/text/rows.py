@@ -1,4 +1,4 @@
-"""Whole rows of text as columns of Arrow: by pyarrow where they are as usual, else one by one."""
+"""Parses whole rows of text into Arrow columns: with pyarrow if regular, else cell by cell."""
 
 from __future__ import annotations
 
@@ -15,22 +15,17 @@ from mpidl.data.sources.source import MISSING
 from mpidl.data.tables.arrays import one, to_texts
 from mpidl.data.tables.text.dialect import Dialect
 
-# Each spelling of what stands for no number
+# All spellings of a missing number
 GAPS = sorted({spelled for gap in MISSING for spelled in (gap, gap.upper(), gap.title())})
 GAPS += ["NaN", "<NA>", "-NaN"]
 _FAILED = re.compile(r"In CSV column #(\d+)")
-_TAIL = 1 << 16  # bytes at the end of a text where its last row mostly ends
+_TAIL = 1 << 16  # bytes at the end of a block that are searched first for a row end
 _QUOTE, _NEWLINE, _RETURN = 34, 10, 13
 Types = Mapping[int, Any]  # column -> type of Arrow
 
 
 def cut_rows(data: bytes, separator: str) -> tuple[int, bool]:
-    """Bytes of whole rows, and whether their quotes are where pyarrow expects them.
-
-    Args:
-        data: A text that begins with a row.
-        separator: The character between cells.
-    """
+    """Return the size of the whole rows at the start of `data`, and whether pyarrow can parse them."""
     mark = b"\n" if b"\n" in data else b"\r"
     if b'"' not in data:
         return data.rfind(mark, 0, len(data) - (mark == b"\r")) + 1, True
@@ -48,18 +43,18 @@ def cut_rows(data: bytes, separator: str) -> tuple[int, bool]:
 
 
 def count_plain(data: bytes, letters: Collection[str]) -> int | None:
-    """The number of rows in a text, if no line of it can be anything else; None: it may.
+    """Count the rows without parsing them; return None if a line may not be a data row.
 
     Args:
-        data: Whole rows with quotes as usual.
-        letters: What lines that are no rows begin with, besides spaces and quotes.
+        data: Whole rows with regular quoting.
+        letters: Prefixes of lines that may not be data rows, besides spaces and quotes.
     """
     text = np.frombuffer(data, np.uint8)
     returns = np.flatnonzero(text == _RETURN) if b"\r" in data else np.empty(0, np.int64)
     if data[-1] != _NEWLINE or (text[returns + 1] != _NEWLINE).any():
         return None
     doubtful = np.zeros(256, bool)
-    doubtful[[letter for one in (*letters, *" \t\r\n") for letter in one.encode()[:1]]] = True
+    doubtful[[letter for prefix in (*letters, *" \t\r\n") for letter in prefix.encode()[:1]]] = True
     ends = np.flatnonzero(text == _NEWLINE)
     first = text[np.append(0, ends[:-1] + 1)]
     if doubtful[first].any():
@@ -74,7 +69,7 @@ def count_plain(data: bytes, letters: Collection[str]) -> int | None:
 
 
 def _are_usual(letters: NDArray[np.uint8], quotes: NDArray[np.int64], separator: str) -> bool:
-    """Whether quotes stand at the ends of cells, or in pairs."""
+    """Return whether every quote is at a cell boundary or doubled."""
     border = np.zeros(256, bool)
     border[[*separator.encode(), _QUOTE, _NEWLINE, _RETURN]] = True
     if separator == " ":
@@ -86,11 +81,11 @@ def _are_usual(letters: NDArray[np.uint8], quotes: NDArray[np.int64], separator:
 
 
 def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
-    """Columns of whole rows as a `pyarrow.Table`; None: some rows are not as usual.
+    """Parse whole rows into a `pyarrow.Table`; return None if some rows are irregular.
 
     Args:
-        data: UTF-8, with quotes as usual.
-        types: The columns that are wanted; one that does not have its type becomes a string.
+        data: UTF-8 text with regular quoting.
+        types: Arrow type of each wanted column. A column that fails to parse becomes strings.
     """
     if dialect.separator == " ":
         data = single_spaces(data)
@@ -104,7 +99,7 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
     types = dict(types)
     while True:
         try:
-            found = csv.read_csv(
+            table = csv.read_csv(
                 arrow.BufferReader(data),
                 csv.ReadOptions(
                     use_threads=False,
@@ -128,14 +123,14 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
             if failed is None or types.get(int(failed[1])) in (None, arrow.string()):
                 return None
             types[int(failed[1])] = arrow.string()
-    return None if odd else stripped(found, data)
+    return None if odd else stripped(table, data)
 
 
 def single_spaces(data: bytes) -> bytes:
-    """Rows whose cells have one space between them, and none around them."""
+    """Collapse whitespace between cells to one space, and strip it from line ends."""
     data = data.replace(b"\t", b" ")
     if b'"' in data:
-        data = re.sub(rb'("[^"]*")| +', lambda found: found[1] or b" ", data)
+        data = re.sub(rb'("[^"]*")| +', lambda match: match[1] or b" ", data)
     while b"  " in data:
         data = data.replace(b"  ", b" ")
     for end in (b"\n", b"\r"):
@@ -144,12 +139,7 @@ def single_spaces(data: bytes) -> bytes:
 
 
 def stripped(table: Any, data: bytes) -> Any:
-    """The table without spaces around its cells.
-
-    Args:
-        table: The columns that `data` became.
-        data: This text.
-    """
+    """Strip whitespace from the string cells of `table`, if its source `data` has any."""
     if b" " not in data and b"\t" not in data:
         return table
     for place, field in enumerate(table.schema):
@@ -163,7 +153,7 @@ def stripped(table: Any, data: bytes) -> Any:
 
 
 def from_cells(rows: Sequence[Sequence[str]], types: Types) -> Any:
-    """The same of rows that were read one by one."""
+    """Build a `pyarrow.Table` like `parse_rows`, from rows that were parsed in Python."""
     columns = {}
     for column, kind in types.items():
         cells = to_texts([row[column].strip() for row in rows])
@@ -172,7 +162,7 @@ def from_cells(rows: Sequence[Sequence[str]], types: Types) -> Any:
 
 
 def converted(cells: Any, kind: Any) -> Any:
-    """Strings as another type, with nulls for gaps; or as they are, if one is no such value."""
+    """Cast strings to `kind` with nulls for missing values; return them unchanged on failure."""
     if arrow.types.is_dictionary(kind):
         return cells.dictionary_encode().cast(kind)
     if kind != arrow.string():

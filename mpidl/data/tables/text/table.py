@@ -1,7 +1,7 @@
-"""Tables in text files, as CSV: the ranks find the rows together, and each reads its share.
+"""Reads text tables such as CSV in parallel.
 
-The first pass finds all whole rows, what is none (comments, totals, a header in the middle), and
-what is wrong; the ranks exchange it. Later passes only turn cells into columns.
+In a first pass the ranks locate all rows, the lines to skip (comments, totals, repeated headers)
+and any errors, and exchange the results. Later passes only parse cells into columns.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from mpidl.data.tables.text.opening import (
 from mpidl.data.tables.text.rows import cut_rows
 from mpidl.errors import DataError
 
-_SMALL = 1 << 20  # bytes that each rank reads by itself
+_SMALL = 1 << 20  # files below this size in bytes are scanned whole by every rank
 _TEXT = (
     "save it as text in UTF-8, or name its encoding with --encoding, as in --encoding cp1251; "
     "columns are separated by comma, semicolon, tab, | or spaces"
@@ -43,12 +43,7 @@ _QUOTES = 'correct that line; text that holds the separator belongs in "quotes"'
 
 
 class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """What is wrong, and where.
-
-    Attributes:
-        start: Byte from which lines are counted.
-        what: For people, with "{line}" for its number in the file.
-    """
+    """A `MalformedRow` in a form that ranks can exchange and sort."""
 
     start: int
     line: int
@@ -56,15 +51,15 @@ class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class ScannedRows(msgspec.Struct):
-    """What a rank has found in its part.
+    """The result of one rank's scan.
 
     Attributes:
-        problem: The first one with rows.
-        wrong: The first bytes that are no text in the encoding of the file: start, message.
-        letters: Whether other bytes are letters of UTF-8 beyond ASCII.
-        windows: Whether all bytes that are no UTF-8 can be Windows-1252.
-        usual: Whether all quotes are where pyarrow expects them.
-        quotes: How many there are, up to a problem.
+        problem: The first malformed row.
+        wrong: Offset and message of the first bytes that are invalid in the file's encoding.
+        letters: Whether valid non-ASCII characters were seen.
+        windows: Whether all invalid UTF-8 is plausible Windows-1252.
+        usual: Whether the quoting is regular enough for pyarrow.
+        quotes: Number of quotes up to the first problem.
     """
 
     blocks: list[RowBlock] = []
@@ -79,10 +74,10 @@ class ScannedRows(msgspec.Struct):
 def scan_text(
     path: Path, said: TextHints, context: Context | None
 ) -> tuple[TextRows, list[RowBlock]]:
-    """The rows of a file, and where they are. Collective if a context is given.
+    """Open a file and locate its blocks of rows. Collective if `context` is given.
 
     Raises:
-        DataError: They are malformed, or no text; the message names the line.
+        DataError: A row is malformed, or the file is not text.
     """
     if context is None or context.size == 1:
         return _scan_alone(path, said)
@@ -92,46 +87,44 @@ def scan_text(
     if size is not None and size < _SMALL:
         with context.fail_together("reading a table"):
             return _scan_alone(path, said)
-    found = _in_parts(rows, context) if size is not None else None
-    if found is None or not all(one.usual for one in found):
-        found = _in_turns(rows, context)
-    if _is_windows(found, said):
+    scans = _in_parts(rows, context) if size is not None else None
+    if scans is None or not all(scan.usual for scan in scans):
+        scans = _in_turns(rows, context)
+    if _is_windows(scans, said):
         rows, blocks = scan_text(path, msgspec.structs.replace(said, encoding=WINDOWS), context)
         return note_windows(rows), blocks
-    return _checked(rows, found, agreed=True)
+    return _checked(rows, scans, agreed=True)
 
 
 def _scan_alone(path: Path, said: TextHints) -> tuple[TextRows, list[RowBlock]]:
     rows = open_rows(path, said)
-    found = [examine(rows, rows.start, rows.text.size)]
-    if _is_windows(found, said):
+    scans = [examine(rows, rows.start, rows.text.size)]
+    if _is_windows(scans, said):
         rows, blocks = _scan_alone(path, msgspec.structs.replace(said, encoding=WINDOWS))
         return note_windows(rows), blocks
-    return _checked(rows, found)
+    return _checked(rows, scans)
 
 
 def _in_parts(rows: TextRows, context: Context) -> list[ScannedRows] | None:
-    """Each rank reads a part of the bytes; None: quotes do not tell where these begin. Collective.
+    """Scan one byte range per rank; return None if row starts cannot be found. Collective.
 
-    A part begins with a row, which needs the number of quotes before it: a line can end in them.
-    Mostly it is even, which reading the parts shows; else quotes are counted before.
+    A newline ends a row only after an even number of quotes. The first attempt assumes that each
+    range starts outside quotes. If its result contradicts that, the quotes are counted first.
     """
-    found = _from_places(rows, context, inside=False)
-    if found is None or any(one.quotes % 2 or one.problem for one in found):
+    scans = _from_places(rows, context, inside=False)
+    if scans is None or any(scan.quotes % 2 or scan.problem for scan in scans):
         low, high = rows.partition(context.rank, context.size)
         with context.fail_together("counting quotes"):
             quotes = _count_quotes(rows, low, high)
         before = sum(context.allgather_object(quotes, int)[: context.rank])
-        found = _from_places(rows, context, inside=before % 2 == 1)
-    return found
+        scans = _from_places(rows, context, inside=before % 2 == 1)
+    return scans
 
 
 def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[ScannedRows] | None:
     """Scan each rank's blocks. Return None if a rank cannot find its first row. Collective.
 
     Args:
-        rows: The rows of the file.
-        context: The ranks.
         inside: Whether there is an odd number of quotes before the part of this rank.
     """
     end = rows.text.size or 0
@@ -141,8 +134,8 @@ def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[Scan
     if starts != sorted(starts):
         return None
     with context.fail_together("reading rows"):
-        found = examine(rows, starts[context.rank], starts[context.rank + 1])
-    return context.allgather_object(found, ScannedRows)
+        scan = examine(rows, starts[context.rank], starts[context.rank + 1])
+    return context.allgather_object(scan, ScannedRows)
 
 
 def _count_quotes(rows: TextRows, low: int, high: int) -> int:
@@ -155,44 +148,41 @@ def _count_quotes(rows: TextRows, low: int, high: int) -> int:
 
 
 def _in_turns(rows: TextRows, context: Context) -> list[ScannedRows]:
-    """Each rank reads all bytes, as of a compressed file, and parses its share. Collective."""
+    """Read the whole stream on every rank, and scan the blocks round-robin. Collective."""
     with context.fail_together("reading rows"):
-        found = examine(rows, rows.start, rows.text.size, (context.rank, context.size))
-    return context.allgather_object(found, ScannedRows)
+        scan = examine(rows, rows.start, rows.text.size, (context.rank, context.size))
+    return context.allgather_object(scan, ScannedRows)
 
 
 def examine(
     rows: TextRows, start: int, stop: int | None, turns: tuple[int, int] = (0, 1)
 ) -> ScannedRows:
-    """Find whole rows between two bytes, and what is wrong with them.
+    """Scan the rows between two row boundaries; a `stop` of None is the end of the file.
 
     Args:
-        rows: The rows of the file.
-        start: Where a row begins.
-        stop: Where one ends; None: the end of the file.
-        turns: (r, n): only each n-th piece from the r-th on.
+        turns: (r, n) to examine only every n-th block, starting with block r.
     """
-    found = ScannedRows(blocks=[])
+    scan = ScannedRows(blocks=[])
     place = start
     whole = stop is None or stop == rows.text.size
     try:
         for number, piece in enumerate(rows.read(start, stop)):
             place = piece.start
-            found.usual &= piece.usual
-            found.quotes += piece.data.count(b'"')
+            scan.usual &= piece.usual
+            scan.quotes += piece.data.count(b'"')
             if number % turns[1] == turns[0]:
-                _check_text(rows, piece, found)
-                if not found.wrong:
-                    found.blocks.append(rows.examine(piece._replace(last=piece.last and whole)))
+                _check_text(rows, piece, scan)
+                if not scan.wrong:
+                    scan.blocks.append(rows.examine(piece._replace(last=piece.last and whole)))
     except MalformedRow as error:
-        found.problem = RowProblem(error.start, error.line, error.what)
+        scan.problem = RowProblem(error.start, error.line, error.what)
         for piece in _pieces(rows, place, stop):
-            _check_text(rows, piece, found)
-    return found
+            _check_text(rows, piece, scan)
+    return scan
 
 
 def _pieces(rows: TextRows, start: int, stop: int | None) -> Iterator[WholeRows]:
-    """The text from a byte on in pieces that end where lines do."""
+    """Yield the bytes from `start` in chunks that end at line ends."""
     with rows.text.open(start) as file:
         left = b""
         while piece := read_up_to(file, BLOCK if stop is None else min(BLOCK, stop - file.tell())):
@@ -203,57 +193,52 @@ def _pieces(rows: TextRows, start: int, stop: int | None) -> Iterator[WholeRows]
         yield WholeRows(start, left, usual=True, last=True)
 
 
-def _check_text(rows: TextRows, piece: WholeRows, found: ScannedRows) -> None:
-    """Find bytes that are no text."""
+def _check_text(rows: TextRows, piece: WholeRows, scan: ScannedRows) -> None:
+    """Record the first bytes that are not valid text in the scan."""
     data = piece.data
     if b"\0" in data:
         place = piece.start + data.index(b"\0")
-        found.windows = False
-        found.wrong = found.wrong or (place, f"byte 0x00 in position {place} is not text")
+        scan.windows = False
+        scan.wrong = scan.wrong or (place, f"byte 0x00 in position {place} is not text")
     if data.isascii():
         return
     try:
         data.decode(rows.encoding)
-        found.letters = True
+        scan.letters = True
     except UnicodeDecodeError as error:
         first, last = error.start, error.end - 1
         which = f"byte 0x{data[first]:02x} in position {piece.start + first}"
         if first != last:
             which = f"bytes in position {piece.start + first}-{piece.start + last}"
         what = f"{rows.encoding!r} codec can't decode {which}: {error.reason}"
-        found.wrong = found.wrong or (piece.start + first, what)
-        found.windows &= is_windows(data)
+        scan.wrong = scan.wrong or (piece.start + first, what)
+        scan.windows &= is_windows(data)
 
 
-def _is_windows(found: Sequence[ScannedRows], said: TextHints) -> bool:
-    """Whether a text that is no UTF-8 is Windows-1252, as Excel writes it."""
+def _is_windows(scans: Sequence[ScannedRows], said: TextHints) -> bool:
+    """Return whether the scans show that a non-UTF-8 file is Windows-1252."""
     return (
         said.encoding is None
-        and any(one.wrong for one in found)
-        and all(one.windows and not one.letters for one in found)
+        and any(scan.wrong for scan in scans)
+        and all(scan.windows and not scan.letters for scan in scans)
     )
 
 
 def _checked(
-    rows: TextRows, found: Sequence[ScannedRows], *, agreed: bool = False
+    rows: TextRows, scans: Sequence[ScannedRows], *, agreed: bool = False
 ) -> tuple[TextRows, list[RowBlock]]:
-    """The blocks that all ranks have found.
+    """Merge the ranks' scans into sorted blocks, or raise the file's first error.
 
     Args:
-        rows: The rows of the file.
-        found: By each rank.
-        agreed: Whether all ranks know this.
-
-    Raises:
-        DataError: Something is wrong: the first thing that reading the whole file would meet.
+        agreed: Whether all ranks raise the same error.
     """
     path = rows.text.path
-    blocks = sorted(block for one in found for block in one.blocks)
-    if wrong := min((one.wrong for one in found if one.wrong), default=None):
+    blocks = sorted(block for scan in scans for block in scan.blocks)
+    if wrong := min((scan.wrong for scan in scans if scan.wrong), default=None):
         raise DataError(
             f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT, agreed=agreed
         )
-    if problem := min((one.problem for one in found if one.problem), default=None):
+    if problem := min((scan.problem for scan in scans if scan.problem), default=None):
         lines = rows.lines + sum(block.lines for block in blocks if block.start < problem.start)
         error = malformed(rows, MalformedRow(problem.what, problem.start, problem.line), lines)
         raise error.replace(agreed=agreed)
@@ -261,28 +246,23 @@ def _checked(
 
 
 def malformed(rows: TextRows, error: MalformedRow, lines: int) -> DataError:
-    """The error for people.
-
-    Args:
-        rows: The rows of the file.
-        lines: Above the byte that its lines are counted from.
-    """
+    """Convert a `MalformedRow` to a `DataError`; `lines` is the number of lines before its start."""
     what = error.what.replace("{line}", str(lines + error.line))
     return DataError(what, file=rows.text.path, remedy=_QUOTES)
 
 
-PLACES = 64  # that a sample comes from, at most
-_EACH = 10  # rows at each, at least
-_SAMPLE = 1 << 16  # bytes at each, at most
-_ROOM = 4  # times as many bytes as so many rows have on average
+PLACES = 64  # maximum number of blocks that `sampled` draws from
+_EACH = 10  # minimum rows per sampled block
+_SAMPLE = 1 << 16  # maximum bytes per sampled block
+_ROOM = 4  # safety factor on the average size of these rows
 
 
 class TextFile(NamedTuple):
-    """A file of a table, and which of its cells are the columns.
+    """One file of a table.
 
     Attributes:
-        columns: Name -> number of the cell.
-        label: What messages add to a line: " of part2.csv", where there are several files.
+        columns: The cell index of each column by name.
+        label: Suffix for line numbers in messages, such as " of part2.csv"; "" for a single file.
     """
 
     rows: TextRows
@@ -291,14 +271,14 @@ class TextFile(NamedTuple):
 
 
 class PlacedBlock(NamedTuple):
-    """A block of rows of this rank: its file, and the lines above it there."""
+    """A block of rows with its file and the number of lines before it."""
 
     part: TextFile
     block: RowBlock
     lines: int
 
     def shortened(self, size: int) -> PlacedBlock:
-        """The first bytes of the block, or this where they may not show where a row ends."""
+        """Return the block cut to `size` bytes, unless it is smaller or has irregular quoting."""
         if self.block.size <= size or not self.block.usual:
             return self
         return self._replace(block=msgspec.structs.replace(self.block, size=size, last=False))
@@ -306,12 +286,11 @@ class PlacedBlock(NamedTuple):
 
 @dataclass(frozen=True)
 class TextTable(TableFile):
-    """See `TableFile`.
+    """A `TableFile` over text files.
 
     Attributes:
-        own: The blocks of rows of this rank.
-        every: Those of all ranks.
-        separator: Between cells.
+        own: This rank's blocks.
+        every: The blocks of all ranks.
     """
 
     names: tuple[str, ...]
@@ -324,37 +303,35 @@ class TextTable(TableFile):
 
     @cached_property
     def total(self) -> int:  # type: ignore[override]
-        """See `TableFile`."""
         return sum(slot.block.rows for slot in self.every)
 
     def pieces(
         self, names: Sequence[str], types: Mapping[str, Any] | None = None
     ) -> Iterator[Piece]:
-        """See `TableFile.pieces`."""
         start = 0
         for (part, block, lines), data in self._data():
             wanted = {part.columns[name]: (types or {}).get(name, arrow.string()) for name in names}
             if len(data) < block.size or (block.last and part.rows.has_grown(block)):
                 raise _changed(part.rows)
             try:
-                found = part.rows.columns(block, data, wanted)
+                table = part.rows.columns(block, data, wanted)
             except MalformedRow as error:
                 raise malformed(part.rows, error, lines) from error
-            if found.num_rows != block.rows:
+            if table.num_rows != block.rows:
                 raise _changed(part.rows)
-            for batch in found.rename_columns(list(names)).combine_chunks().to_batches():
+            for batch in table.rename_columns(list(names)).combine_chunks().to_batches():
                 yield Piece(start, batch)
             start += block.rows
 
     def _data(self) -> Iterator[tuple[PlacedBlock, bytes]]:
-        """The bytes of the own blocks; a file stays open while they follow each other."""
+        """Yield this rank's blocks with their bytes, keeping a file open between adjacent blocks."""
         with ExitStack() as stack:
             place: tuple[Any, int] = (None, 0)
             file: Any = None
             for slot in self.own:
                 text, block = slot.part.rows.text, slot.block
                 if place[0] == text and text.size is None and place[1] < block.start:
-                    skip(file, block.start - place[1])  # no archive is unpacked twice
+                    skip(file, block.start - place[1])  # reopening would decompress from the start
                 elif place != (text, block.start):
                     stack.close()
                     file = stack.enter_context(text.open(block.start))
@@ -366,11 +343,10 @@ class TextTable(TableFile):
         return list(accumulate(slot.block.rows for slot in self.own))
 
     def place(self, row: int) -> str:
-        """See `TableFile.place`."""
         number = bisect_right(self._stops, row)
         part, block, lines = self.own[number]
         place = row - (self._stops[number] - block.rows)
-        if block.lines == block.rows + block.totals and block.usual:  # each row has one
+        if block.lines == block.rows + block.totals and block.usual:  # one line per row
             line = place + 1
         else:
             with part.rows.text.open(block.start) as file:
@@ -380,11 +356,9 @@ class TextTable(TableFile):
         return f"line {lines + line}{part.label}"
 
     def whole(self) -> TextTable:
-        """See `TableFile.whole`."""
         return replace(self, own=self.every)
 
     def sampled(self, rows: int) -> TextTable:
-        """See `TableFile.sampled`."""
         count = min(PLACES, max(1, rows // _EACH), len(self.every))
         chosen = [self.every[number * len(self.every) // count] for number in range(count)]
         each = max(1, rows // count)
@@ -405,14 +379,10 @@ class TextTable(TableFile):
 def open_text(
     paths: Sequence[Path], context: Context | None = None, said: TextHints = OPEN
 ) -> TextTable:
-    """The table in some text files of the same columns. Collective if a context is given.
-
-    Args:
-        context: The ranks, of which each gets its share of the rows; None: this one has all.
-        said: What is known of the files.
+    """Open text files with the same columns as one table. Collective if `context` is given.
 
     Raises:
-        DataError: One cannot be read, or has other columns; the message names file and line.
+        DataError: A file is unreadable or has different columns.
     """
     parts: list[TextFile] = []
     slots: list[PlacedBlock] = []
@@ -430,10 +400,10 @@ def open_text(
     first = parts[0].rows
     units = {name: unit for name, unit in first.header.units.items() if name in parts[0].columns}
     notes = dict.fromkeys(note for part in parts for note in (*part.rows.header.notes,))
-    own = slots if context is None else _share(slots, context.rank, context.size)
+    local = slots if context is None else _share(slots, context.rank, context.size)
     return TextTable(
         tuple(parts[0].columns),
-        own,
+        local,
         slots,
         first.header.named,
         (*notes, *_notes(slots)),
@@ -461,7 +431,7 @@ def _empty(rows: TextRows) -> DataError:
 
 
 def _share(slots: Sequence[PlacedBlock], rank: int, ranks: int) -> list[PlacedBlock]:
-    """The blocks whose middles lie in the rank's part of all bytes."""
+    """Return the blocks whose midpoints fall into this rank's share of all bytes."""
     stops = list(accumulate(slot.block.size for slot in slots))
     return [
         slot
@@ -471,14 +441,13 @@ def _share(slots: Sequence[PlacedBlock], rank: int, ranks: int) -> list[PlacedBl
 
 
 def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None) -> dict[str, int]:
-    """Name -> number of the cell in a row, without columns that have neither name nor values.
+    """Return the cell index of each column by name, omitting unnamed empty columns.
 
     Args:
-        rows: The rows of a file.
-        first: The first file of the table, whose names a file without a header has too.
+        first: The table's first file, whose names also apply to a file without a header.
 
     Raises:
-        DataError: It has other columns than the first one.
+        DataError: The columns differ from the first file's.
     """
     filled = {column for block in blocks for column in block.filled}
     names: dict[int, str] = {}
@@ -488,17 +457,17 @@ def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None)
                 "" if rows.header.named and not column else f"column{column + 1}"
             )
     several = {name for name, count in Counter(names.values()).items() if count > 1}
-    found = {
+    columns = {
         f"{name} (column {column + 1})" if name in several else name: column
         for column, name in names.items()
     }
-    if first is None or found.keys() == first.columns.keys():
-        return found
+    if first is None or columns.keys() == first.columns.keys():
+        return columns
     if not rows.header.named and rows.dialect.width == first.rows.dialect.width:
         return dict(first.columns)
-    every = (*first.columns, *found)
-    other = next(name for name in every if name not in found or name not in first.columns)
-    has, lacks = (rows, first.rows) if other in found else (first.rows, rows)
+    every = (*first.columns, *columns)
+    other = next(name for name in every if name not in columns or name not in first.columns)
+    has, lacks = (rows, first.rows) if other in columns else (first.rows, rows)
     raise DataError(
         f"lacks the column {other!r}, which {has.text.path.name} has",
         file=lacks.text.path,
@@ -508,8 +477,8 @@ def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None)
 
 
 def _notes(slots: Sequence[PlacedBlock]) -> Iterator[str]:
-    """What was left out within the table."""
+    """Yield notes on the skipped rows."""
     if sums := sum(slot.block.totals for slot in slots):
-        yield f"the last {sums} row(s) are left out: their first word says that they are totals"
+        yield f"the last {sums} row(s) are skipped: their first cell marks them as totals"
     if others := sum(len(slot.block.dropped) for slot in slots):
-        yield f"{others} row(s) are left out: empty, comments, or the header once more"
+        yield f"{others} row(s) are skipped: empty rows, comments or repeated headers"
