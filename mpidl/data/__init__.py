@@ -1,4 +1,4 @@
-"""Sharded data sets: writing, reading, and the order in which samples are seen."""
+"""Sharded datasets: reading, sampling and loading. The subpackages import and write them."""
 
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import LaneSampler

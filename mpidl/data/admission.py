@@ -164,4 +164,4 @@ def _read(folder: Path | str) -> tuple[Manifest, str, str]:
 
 
 def _not_covered(what: str, where: str) -> SecurityError:
-    return SecurityError(what, file=where, remedy="sign the data set again (mpidl sign)")
+    return SecurityError(what, file=where, remedy="sign the dataset again (mpidl sign)")

@@ -41,7 +41,7 @@ class FieldCollator:
         """
         decoded = {name: self.fields[name].decode(array) for name, array in arrays.items()}
         if self.collate is None:
-            batch = {}
+            batch: Arrays = {}
             for name, values in decoded.items():
                 if isinstance(values, Ragged):
                     decoded[name], extras = self._densify(values)

@@ -147,8 +147,8 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
         others = [name for name, reason in left_out.items() if reason == NO_NUMBERS]
         lists = [name for name in others if is_variable_length(file[name])]
     dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
-    texts = any(name in roles.features for name in others)
-    if texts or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
+    strings = any(name in roles.features for name in others)
+    if strings or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
         return "row"
     whole = [_is_sample(name, variable, roles, path) for name, variable in arrays.items()]
     undecided = None in whole and (not roles.known or roles.training.unplanned)
@@ -323,9 +323,9 @@ def _find_string_labels(path: Path, labels: Sequence[str]) -> dict[str, str]:
             known = [name] if name in {*usable, *left_out} else [
                 other for other in (*usable, *left_out) if other.rpartition("/")[2] == name
             ]  # fmt: skip
-            texts = [other for other in known if left_out.get(other) == NO_NUMBERS]
-            if len(known) == 1 and texts and kind_of(file[texts[0]].id) == "texts":
-                paths[label] = texts[0]
+            strings = [other for other in known if left_out.get(other) == NO_NUMBERS]
+            if len(known) == 1 and strings and kind_of(file[strings[0]].id) == "texts":
+                paths[label] = strings[0]
     return paths
 
 

@@ -326,7 +326,8 @@ def _element(dataset: Any) -> np.dtype[Any]:
     """Return the dtype of the numbers of a dataset, in native byte order; uint8 for strings."""
     if kind_of(dataset.id) == "texts":
         return np.dtype(np.uint8)
-    return np.dtype(h5py.check_vlen_dtype(dataset.dtype) or dataset.dtype).newbyteorder("=")
+    dtype: np.dtype[Any] = np.dtype(h5py.check_vlen_dtype(dataset.dtype) or dataset.dtype)
+    return dtype.newbyteorder("=")
 
 
 def _children(group: Any) -> Iterator[tuple[str, Any]]:

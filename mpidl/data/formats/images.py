@@ -129,7 +129,7 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
     """Reject subfolders whose names suggest splits or masks instead of classes."""
     lowercase = {name.lower() for name in names}
     if lowercase <= _PARTS:
-        what = "parts of a data set"
+        what = "parts of a dataset"
         remedy = f"shard each on its own, such as {folder / names[-1]}"
     elif len(lowercase) > 1 and lowercase <= _MASKED:
         what, remedy = "images and their masks", "name both: mpidl shard IMAGES --masks MASKS"

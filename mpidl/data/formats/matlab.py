@@ -107,9 +107,9 @@ def _probe_in_subprocess(path: Path) -> None:
 def _cell_strings(array: NDArray[Any]) -> NDArray[Any]:
     """Convert a cell array of strings to a string array; return other arrays unchanged."""
     cells = array.reshape(-1).tolist() if array.dtype.kind == "O" else []
-    texts = [cell for cell in cells if isinstance(cell, np.ndarray) and cell.dtype.kind == "U"]
-    if cells and len(texts) == len(cells):
-        return np.array(["".join(cell.reshape(-1).tolist()) for cell in texts])
+    strings = [cell for cell in cells if isinstance(cell, np.ndarray) and cell.dtype.kind == "U"]
+    if cells and len(strings) == len(cells):
+        return np.array(["".join(cell.reshape(-1).tolist()) for cell in strings])
     return array
 
 

@@ -199,7 +199,7 @@ READ_BYTES = 64 << 20  # of labels, in memory at a time
 def open_training(
     folders: Sequence[str], *, context: Context, driver: str, verify: bool
 ) -> Reader | Mixture:
-    """Open one or several data sets for training. Collective.
+    """Open one or several datasets for training. Collective.
 
     Raises:
         DataError: On every rank, if a dataset is unusable or the datasets do not match.
@@ -242,7 +242,7 @@ class Draw:
         """Return the strata that an epoch draws from. Collective if `context` is given.
 
         Raises:
-            DataError: A data set or a class has no sample, or `sort_by_class` raises it.
+            DataError: A dataset or a class has no sample, or `sort_by_class` raises it.
         """
         readers = reader.readers if isinstance(reader, Mixture) else (reader,)
         members = None
@@ -269,7 +269,7 @@ class Draw:
             shares = apportion(total, self.weights)
         for reader, size, share in zip(readers, sizes, shares, strict=False):
             if share and not size:
-                raise _no_samples_error("the data set has no sample", reader, "data.train")
+                raise _no_samples_error("the dataset has no sample", reader, "data.train")
         if members is None:
             return Strata(shares, sizes)
         draws = [

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.loading.sampler import sample_numbers
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.mixture import Mixture
@@ -85,11 +85,3 @@ def _all_finite(array: NDArray[Any]) -> bool:
     blocks = (flat[low : low + BLOCK] for low in range(0, flat.size, BLOCK))
     # min and max propagate NaN
     return all(block.min() > -np.inf and block.max() < np.inf for block in blocks)
-
-
-
-
-
-
-
-

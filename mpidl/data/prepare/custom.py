@@ -42,7 +42,7 @@ class PairStacker:
         Raises:
             DataError: A sample is not numeric, or has another shape than the first.
         """
-        rows = [sample if is_pair(sample) else (sample,) for sample in samples]
+        rows: list[Any] = [sample if is_pair(sample) else (sample,) for sample in samples]
         x = self._stack([row[0] for row in rows], indices, "x")
         is_first = (
             hasattr(rows[0][0], "dim") if self.channels_first is None else self.channels_first
@@ -69,7 +69,8 @@ class PairStacker:
             raise DataError(
                 f"{part} of sample {index} {problem}", where=self.name, remedy=STEP_REMEDY
             )
-        return to_storable(np.array(arrays))
+        stacked: NDArray[Any] = to_storable(np.array(arrays))
+        return stacked
 
 
 def is_pair(sample: Any) -> bool:

@@ -228,9 +228,7 @@ def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
         )
 
 
-def _with_statistics(
-    name: str, field: Field, tallies: Sequence[Tally], *, missing: bool
-) -> Field:
+def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
     """Return the field with its statistics and, if `missing`, its imputed values."""
     segments = {number: part for tally in tallies for number, part in tally.segments.items()}
     moments = [segments[number] for number in sorted(segments)]
@@ -324,9 +322,7 @@ def absent_classes(
     return tuple(number for number in range(field.classes) if number not in values)
 
 
-def _count_classes(
-    name: str, field: Field, tallies: list[Tally], samples: int
-) -> int | None:
+def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) -> int | None:
     """Return the number of classes of a label, or None for a continuous label.
 
     Raises:

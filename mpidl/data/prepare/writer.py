@@ -155,7 +155,9 @@ def write_parts(
         for writer in writers.values():
             writer.write()
         with route_notes(note):
-            described = {name: stored[name].complete(writers[name].describe(writers)) for name in parts}
+            described = {
+                name: stored[name].complete(writers[name].describe(writers)) for name in parts
+            }
         manifests = {name: options.amend(manifest) for name, manifest in described.items()}
         context.on_root(
             lambda: _publish(folder, unfinished, manifests, options, seal), f"publishing {folder}"
@@ -202,7 +204,7 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
     if size > free and not options.compression:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise DataError(
-            f"the data set needs {size / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free",
+            f"the dataset needs {size / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free",
             file=folder,
             remedy="choose a folder on another disk, fewer samples (--stride), or --compress",
         )
@@ -465,8 +467,6 @@ def _refuse_fill(name: str, array: NDArray[Any], low: int, source: Source) -> No
             column=name,
             remedy="replace it in the file, or remove that sample",
         )
-
-
 
 
 def _describe(path: Path, samples: int) -> Shard:

@@ -392,4 +392,4 @@ def _missing_manifest_remedy(folder: Path) -> str:
         return f"'mpidl shard {folder} --out FOLDER' creates a dataset from raw files"
     if parts := sorted(str(path.parent) for path in folder.glob(f"*/{NAME}")):
         return f"specify one of its splits: {', '.join(parts[:5])}"
-    return meant(folder) or "make a data set with 'mpidl shard', or fix the path"
+    return meant(folder) or "make a dataset with 'mpidl shard', or fix the path"

@@ -203,10 +203,10 @@ def write_option(option: str, name: str, word: str) -> str:
     return f"{option} {shlex.quote(text)}"
 
 
-def _split(texts: Iterable[str], option: str = "--read") -> list[str]:
+def _split(strings: Iterable[str], option: str = "--read") -> list[str]:
     """Split option values into entries. Names may contain spaces, quoted or not."""
     entries = []
-    for text in texts:
+    for text in strings:
         if "'" not in text and '"' not in text:
             text = re.sub(r"\s*=\s*", "=", text)  # soil = word
         try:

@@ -97,9 +97,9 @@ def choose_part(
     wanted = _WORDS.get(wanted or "", wanted)
     if wanted is None and not known:
         part = next(iter(splits))
-        return part, f"holds the data sets {names}: this is {part} (--part selects another)"
+        return part, f"holds the datasets {names}: this is {part} (--part selects another)"
     if wanted is None or wanted not in splits:
-        what = f"has no part {wanted!r}" if wanted else "holds several data sets"
+        what = f"has no part {wanted!r}" if wanted else "holds several datasets"
         raise DataError(
             f"{what}: {names or 'no array name contains a split'}",
             file=where,
@@ -195,10 +195,10 @@ def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
         len(array) for array in arrays.values() if array.ndim and array.dtype.kind in "biuf"
     )
     if len(lengths) != 1:  # no numeric arrays, or a mismatch that the caller reports
-        texts = {
+        strings = {
             name for name, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim
         }
-        return {name: array for name, array in arrays.items() if name not in texts}, sorted(texts)
+        return {name: array for name, array in arrays.items() if name not in strings}, sorted(strings)
     (length,) = lengths
     fitting = {name: array for name, array in arrays.items() if array.ndim and len(array) == length}
     return fitting, [name for name in arrays if name not in fitting]

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.manifest import Manifest
@@ -231,8 +230,6 @@ def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps)
         notes=(*source.notes, *steps.notes),
         plan=plan,
     )
-
-
 
 
 def _first_steps(stops: Numbers, span: int, stride: int, where: str) -> Numbers:

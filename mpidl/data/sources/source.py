@@ -273,7 +273,8 @@ class Source:
     def read_field(self, name: str, start: int, stop: int) -> NDArray[Any]:
         """Return one field of the samples [start, stop)."""
         if self.column is None:
-            return self.read(start, stop)[name]
+            array: NDArray[Any] = self.read(start, stop)[name]
+            return array
         return self.column(name, start, stop)
 
     def with_arrays(self, change: Callable[[str, NDArray[Any], int], NDArray[Any]]) -> Source:

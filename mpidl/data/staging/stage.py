@@ -39,7 +39,7 @@ class Staging:
     thread only sets the stop events, and joins the thread before it closes the `CopyTask`s.
 
     Args:
-        folders: Folders of the copies on this node, in the order of the data sets.
+        folders: Folders of the copies on this node, in the order of the datasets.
         holdings: The copy tasks on the node's first rank; empty on the other ranks.
         spread: The exchange that fills the copies; None on the other ranks.
     """

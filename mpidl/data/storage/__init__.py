@@ -1,1 +1,1 @@
-"""Reads and writes the files of data sets."""
+"""Reads and writes the HDF5 files of datasets."""

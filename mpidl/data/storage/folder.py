@@ -85,7 +85,7 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
     foreign = next(_foreign(folder), None) if folder.is_dir() else folder
     if foreign is not None:
         raise DataError(
-            f"is not a data set, or holds other files too: --overwrite would delete {foreign}",
+            f"is not a dataset, or holds other files too: --overwrite would delete {foreign}",
             file=folder,
             option="--overwrite",
             remedy="choose another --out, or move away what is to be kept",

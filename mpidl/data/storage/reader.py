@@ -51,10 +51,7 @@ class Reader:
         DataError: On every rank, if the dataset or the driver cannot be used.
 
     Example:
-        >>> import numpy as np
-        >>> from pathlib import Path
-        >>> from mpidl.cli.main import main
-        >>> np.savez("raw.npz", x=np.arange(20.0).reshape(10, 2), y=np.arange(10) % 2)
+        >>> SHARDS
         >>> with Reader("shards") as reader:
         ...     len(reader), reader.read([(0, 2), (7, 8)])["y"].tolist()
         (10, [0, 1, 1])
@@ -325,7 +322,6 @@ class Reader:
         finally:
             self._cache.release(entry)
 
-
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
         """Split sample ranges into row ranges by shard index."""
         ranges: dict[int, list[tuple[int, int]]] = {0: []} if self._is_collective else {}
@@ -404,7 +400,7 @@ def _allocate(memory: Arrays | None, name: str, shape: tuple[int, ...], dtype: s
 
     The page faults of fresh memory cost as much as the read.
     """
-    buffer = memory.get(name) if memory else None
+    buffer: NDArray[Any] | None = memory.get(name) if memory else None
     while buffer is not None and isinstance(buffer.base, np.ndarray):
         buffer = buffer.base
     if buffer is not None and len(buffer) >= shape[0]:

@@ -234,7 +234,7 @@ class _FieldAccess(NamedTuple):
 
 
 class ShardFile:
-    """One file of a data set, open for reading.
+    """One file of a dataset, open for reading.
 
     Several threads may call `read` at once: a lock protects the first access to each field, and
     reads share neither a file position nor a buffer. The owner (`ShardCache`) must not call `close`

@@ -43,9 +43,9 @@ def to_arrow(values: NDArray[Any]) -> Any:
     return arrow.Array.from_buffers(kind, len(values), [None, buffer])
 
 
-def to_texts(texts: Sequence[str]) -> Any:
+def to_texts(strings: Sequence[str]) -> Any:
     """Convert strings to an Arrow array."""
-    encoded = [text.encode() for text in texts]
+    encoded = [text.encode() for text in strings]
     stops = np.cumsum([0, *map(len, encoded)])
     large = stops[-1] >= 1 << 31
     buffers = [arrow.py_buffer(stops.astype(np.int64 if large else np.int32)), b"".join(encoded)]
@@ -55,9 +55,9 @@ def to_texts(texts: Sequence[str]) -> Any:
     )
 
 
-def places_in(texts: Any, known: Sequence[str]) -> NDArray[np.int64]:
+def places_in(strings: Any, known: Sequence[str]) -> NDArray[np.int64]:
     """Return the index in `known` of each string of an Arrow array, or -1."""
-    indices = compute.index_in(texts, to_texts(known))
+    indices = compute.index_in(strings, to_texts(known))
     missing = to_numpy(indices.is_null())
     return np.where(missing, -1, to_numpy(indices)).astype(np.int64)
 

@@ -231,10 +231,10 @@ def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:
         values = values[:, column.place]
     values = np.ascontiguousarray(values, values.dtype.newbyteorder("="))
     if values.dtype.kind in "SO":
-        texts = [
+        strings = [
             cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in values
         ]
-        return arrow.array(texts, arrow.string())
+        return arrow.array(strings, arrow.string())
     if column.is_date:
         return arrow.array(values.view("datetime64[ns]"))
     return arrow.array(values)

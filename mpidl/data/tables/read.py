@@ -199,8 +199,8 @@ def _settle_dates(
 class SampleKeys(Sequence[str]):
     """A sequence of sample names, backed by an Arrow string array."""
 
-    def __init__(self, texts: Any) -> None:
-        self._texts = texts
+    def __init__(self, strings: Any) -> None:
+        self._texts = strings
 
     def __len__(self) -> int:
         return len(self._texts)
@@ -219,8 +219,10 @@ def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> S
         pieces = kept.get(name) or [
             piece.batch.column(name) for piece in table.file.pieces([name], {})
         ]
-        texts = [text for cells in pieces for text in spell(cells).to_pylist()]
-    return SampleKeys(to_texts([text for part in table.gather(texts, list[str]) for text in part]))
+        strings = [text for cells in pieces for text in spell(cells).to_pylist()]
+    return SampleKeys(
+        to_texts([text for part in table.gather(strings, list[str]) for text in part])
+    )
 
 
 def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
@@ -263,7 +265,8 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
 
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
         part = fields.only(name)
-        return part.read(columns(part.names, start, stop))[name]
+        array: NDArray[Any] = part.read(columns(part.names, start, stop))[name]
+        return array
 
     def values(name: str) -> NDArray[Any]:
         if name == "file":
@@ -306,10 +309,10 @@ def read_aside(table: Table, layout: TableLayout, name: str) -> NDArray[Any]:
     if name in layout.asides:
         encoder = table.encoder(name, layout)
         return joined([encoder.encode(piece, partial(table.refuse, name)) for piece in pieces])
-    texts = arrow.chunked_array([spell(piece) for piece in pieces])
+    strings = arrow.chunked_array([spell(piece) for piece in pieces])
     with suppress(arrow.ArrowInvalid):
-        return to_numpy(texts.cast(arrow.float64()).combine_chunks())
-    coded = texts.combine_chunks().dictionary_encode()
+        return to_numpy(strings.cast(arrow.float64()).combine_chunks())
+    coded = strings.combine_chunks().dictionary_encode()
     return to_numpy(coded.indices).astype(np.int64)
 
 

@@ -82,7 +82,7 @@ def choose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str, A
         if column.said.kind in ("id", "date", "text", "drop") or column.said.form == COMMA:
             continue
         if profile.words == profile.cells > 0 or column.said.kind in ("word", "class"):
-            if 10 * len(profile.texts) < rows.num_rows:
+            if 10 * len(profile.strings) < rows.num_rows:
                 types[column.name] = WORDS
         elif profile.plain == profile.cells > 0 and not profile.stamps:
             exact = column.is_label or is_clock(column.name)
@@ -108,7 +108,7 @@ def scan_columns(
     names = [column.name for column in wanted]
     scan = Scan(0, {item.name: item.profile() for item in wanted})
     kept: dict[str, list[Any]] = {name: [] for name in names}
-    texts = batches = 0
+    strings = batches = 0
     for start, batch in file.pieces(names, types):
         scan.rows += batch.num_rows
         for column in wanted:
@@ -117,11 +117,11 @@ def scan_columns(
             if not keep or column.name not in kept:
                 continue
             if is_text(cells.type) and not arrow.types.is_dictionary(cells.type):
-                texts += cells.nbytes
+                strings += cells.nbytes
             kept[column.name].append(cells)
-            if texts > TEXT_BYTES and is_text(cells.type):
+            if strings > TEXT_BYTES and is_text(cells.type):
                 dropped = kept.pop(column.name)
-                texts -= sum(item.nbytes for item in dropped if item.type == cells.type)
+                strings -= sum(item.nbytes for item in dropped if item.type == cells.type)
         batches += 1
         if batches % JOINED == 0:
             _join_last(kept.values())

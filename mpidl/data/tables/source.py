@@ -60,7 +60,7 @@ class TableFile(ABC):
 
     @abstractmethod
     def place(self, row: int) -> str:
-        """Describe where this rank's row `row` is, such as "line 17" or "row 17 of part2.parquet"."""
+        """Return the location of this rank's row `row`, such as "line 17"."""
 
     @abstractmethod
     def whole(self) -> TableFile:

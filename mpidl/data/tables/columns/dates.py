@@ -242,16 +242,16 @@ def _number(parts: Any, name: str, default: int) -> NDArray[np.int64]:
     """Return a regex group as integers, with `default` if it is absent."""
     if name not in [field.name for field in parts.type]:
         return np.full(len(parts), default)
-    texts = compute.struct_field(parts, name)
-    filled = compute.if_else(compute.equal(texts, one("")), one(str(default)), texts)
+    strings = compute.struct_field(parts, name)
+    filled = compute.if_else(compute.equal(strings, one("")), one(str(default)), strings)
     return to_numpy(filled.cast(arrow.int64()))
 
 
 def _real(parts: Any, name: str) -> Any:
     if name not in [field.name for field in parts.type]:
         return 0.0
-    texts = compute.replace_substring(compute.struct_field(parts, name), ",", ".")
-    filled = compute.if_else(compute.equal(texts, one("")), one("0"), texts)
+    strings = compute.replace_substring(compute.struct_field(parts, name), ",", ".")
+    filled = compute.if_else(compute.equal(strings, one("")), one("0"), strings)
     return to_numpy(filled.cast(arrow.float64()))
 
 

@@ -58,14 +58,14 @@ class Encoder(NamedTuple):
             places = _places(column, self.plan.words, self.gaps)
             return np.where(places < 0, np.nan, places)
         if is_text(column.type):
-            texts = compute.fill_null(plain_texts(column), one(""))
-            missing = is_gap(texts, self.gaps)
-            filled = compute.if_else(to_arrow(missing), one(None), texts)
+            strings = compute.fill_null(plain_texts(column), one(""))
+            missing = is_gap(strings, self.gaps)
+            filled = compute.if_else(to_arrow(missing), one(None), strings)
             column = to_numbers(filled, self.plan.form)
             bad = to_numpy(column.is_null()) & ~missing
             if bad.any():
                 row = int(bad.argmax())
-                raise refuse(row, texts[row].as_py())
+                raise refuse(row, strings[row].as_py())
         elif not arrow.types.is_floating(column.type) or arrow.types.is_float16(column.type):
             column = column.cast(arrow.float64(), safe=False)
         numbers = to_numpy(column)
@@ -95,11 +95,11 @@ def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[A
     coded = column if arrow.types.is_dictionary(column.type) else column.dictionary_encode()
     known = {word: place for place, word in enumerate(words)}
     booleans = words == ("False", "True")  # matched case-insensitively
-    texts = spell(coded.dictionary)
-    missing = is_gap(texts, gaps)
+    strings = spell(coded.dictionary)
+    missing = is_gap(strings, gaps)
     places = [
         known.get(text.capitalize() if booleans else text, GAP if lacks else UNKNOWN)
-        for text, lacks in zip(texts.to_pylist(), missing.tolist(), strict=True)
+        for text, lacks in zip(strings.to_pylist(), missing.tolist(), strict=True)
     ]
     kind = np.int8 if len(words) < 128 else np.int32
     table = np.array([*places, GAP], kind)

@@ -86,7 +86,7 @@ def decide(column: Column) -> ColumnPlan:
         return _words(column)
     if profile.plain + profile.written == profile.cells and not _are_signs(profile):
         return _numbers(column)
-    if profile.texts and {text.lower() for text in profile.texts} <= _BOOLEANS:
+    if profile.strings and {text.lower() for text in profile.strings} <= _BOOLEANS:
         return column.plan("number", "its cells are true or false", words=("False", "True"))
     if said == "number":
         raise no_number(column)
@@ -116,13 +116,13 @@ def gaps_of(profile: Profile, plan: ColumnPlan) -> int:
 
 def _are_signs(profile: Profile) -> bool:
     """Return whether "-" is a category next to "+", as for DNA strands, and not missing."""
-    others = "".join(profile.texts)
+    others = "".join(profile.strings)
     return profile.gaps.get("-", 0) > 0 and "+" in others and not re.search(r"\w", others)
 
 
 def _are_codes(profile: Profile) -> bool:
     """Return whether a mix of numbers and strings is categorical, not numbers with typos."""
-    words = [text for text in profile.texts if not re.fullmatch(PLAIN, text)]
+    words = [text for text in profile.strings if not re.fullmatch(PLAIN, text)]
     return len(words) > 1 and 10 * (profile.words + profile.dates) >= profile.cells
 
 
@@ -262,7 +262,7 @@ def no_number(column: Column) -> DataError:
 def _words(column: Column) -> ColumnPlan:
     """Return the plan of a string column: one-hot encoded, an id, or ignored."""
     profile, said = column.profile, column.said
-    words = tuple(sorted(profile.texts))
+    words = tuple(sorted(profile.strings))
     if _are_signs(profile):
         words = tuple(sorted({*words, "-"}))
     elif said.kind == "class" and not profile.plain + profile.written:
@@ -331,13 +331,13 @@ def _label(column: Column) -> ColumnPlan:
 
 
 def _is_few(profile: Profile) -> bool:
-    return len(profile.texts) <= FEW
+    return len(profile.strings) <= FEW
 
 
 def _classes(column: Column) -> ColumnPlan:
     """Return the plan of class names, among which spellings like "NA" count as classes."""
     profile = column.profile
-    words = {*profile.texts, *(text for text in profile.gaps if text)}
+    words = {*profile.strings, *(text for text in profile.gaps if text)}
     if len(words) > MAX_CLASSES:
         raise column.error(
             f"the label column {column.name!r} has more than {MAX_CLASSES:,} different words",

@@ -247,7 +247,7 @@ class Planner(NamedTuple):
             if name in taken or not (plan.kind == "date" or name in named):
                 continue
             if plan.kind != "date" and profile.words:
-                plan = ColumnPlan("word", words=tuple(sorted(profile.texts)))
+                plan = ColumnPlan("word", words=tuple(sorted(profile.strings)))
             elif plan.kind != "date":
                 plan = ColumnPlan("number", form=plan.form)
             asides[name] = plan
@@ -273,7 +273,7 @@ class Planner(NamedTuple):
         """Return a note on a decision about a column that is not obvious, or ""."""
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
-            new = sorted(set(profile.texts) - set(plan.words))
+            new = sorted(set(profile.strings) - set(plan.words))
             if plan.kind != "word" or not new:
                 return ""
             return (
@@ -327,7 +327,7 @@ def _feature_word(profile: Profile) -> str:
         return ""
     if profile.plain + profile.written == profile.cells:
         return "number"
-    return "word" if len(profile.texts) <= MOST else ""
+    return "word" if len(profile.strings) <= MOST else ""
 
 
 def _format_note(names: Sequence[str], text: str) -> str:

@@ -97,6 +97,6 @@ def _units(parts: Any) -> Any:
     return compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, after, one("")))
 
 
-def _matches(texts: Any, pattern: str) -> Any:
+def _matches(strings: Any, pattern: str) -> Any:
     """Return a mask of the strings that match; false for nulls."""
-    return to_numpy(compute.match_substring_regex(texts, pattern))
+    return to_numpy(compute.match_substring_regex(strings, pattern))

@@ -41,7 +41,7 @@ class Profile(msgspec.Struct):
         pointed: Number of numeric strings whose point must be a decimal point.
         marks: Count of each common sentinel value, if one is at an end of the range.
         values: The distinct numbers, if `counted`.
-        texts: Count of each distinct string. Holds at most the `limit` + 1 that sort last, so that
+        strings: Count of each distinct string. Holds at most the `limit` + 1 that sort last, so that
             neither strings nor counts depend on how the rows were partitioned.
         written: Number of cells with formatted numbers, such as $1,200.
         points: Number of formatted numbers by decimal mark, see `NumberFormats.marks`.
@@ -67,7 +67,7 @@ class Profile(msgspec.Struct):
     pointed: int = 0
     marks: dict[float, int] = {}
     values: list[float] = []
-    texts: dict[str, int] = {}
+    strings: dict[str, int] = {}
     written: int = 0
     points: dict[str, int] = {}
     units: dict[str, int] = {}
@@ -97,7 +97,7 @@ class Profile(msgspec.Struct):
     @property
     def unique(self) -> bool:
         """Return whether every string occurred only once."""
-        return max(self.texts.values(), default=0) == 1
+        return max(self.strings.values(), default=0) == 1
 
     def add(self, column: Any, place: Place, gaps: Sequence[str] = ()) -> None:
         """Count the cells of an Arrow array.
@@ -164,76 +164,76 @@ class Profile(msgspec.Struct):
 
     def _add_texts(self, column: Any, place: Place, gaps: Sequence[str]) -> None:
         counted = compute.value_counts(column)
-        texts, counts = counted.field("values"), to_numpy(counted.field("counts"))
-        if arrow.types.is_dictionary(texts.type):
-            texts = texts.dictionary_decode()
-        texts = compute.fill_null(plain_texts(texts), one(""))
-        missing = is_gap(texts, gaps)
+        strings, counts = counted.field("values"), to_numpy(counted.field("counts"))
+        if arrow.types.is_dictionary(strings.type):
+            strings = strings.dictionary_decode()
+        strings = compute.fill_null(plain_texts(strings), one(""))
+        missing = is_gap(strings, gaps)
         for index in np.flatnonzero(missing).tolist():
-            self._miss(texts[index].as_py(), int(counts[index]))
-        self._see_text("gap", missing, texts, column, place)
-        texts, counts = texts.filter(to_arrow(~missing)), counts[~missing]
-        known = self.words == self.cells > 0 and len(texts) <= len(self.texts) <= self.limit
-        known = known and all(text in self.texts for text in texts.to_pylist())
-        self._count_texts(texts, counts)
-        rest = np.ones(len(texts), np.bool_) if known else self._count(texts, counts, column, place)
+            self._miss(strings[index].as_py(), int(counts[index]))
+        self._see_text("gap", missing, strings, column, place)
+        strings, counts = strings.filter(to_arrow(~missing)), counts[~missing]
+        known = self.words == self.cells > 0 and len(strings) <= len(self.strings) <= self.limit
+        known = known and all(text in self.strings for text in strings.to_pylist())
+        self._count_texts(strings, counts)
+        rest = np.ones(len(strings), np.bool_) if known else self._count(strings, counts, column, place)
         self.words += int(counts[rest].sum())
-        lengths = to_numpy(compute.utf8_length(texts))
+        lengths = to_numpy(compute.utf8_length(strings))
         self.length += int((lengths * counts)[rest].sum())
-        self._see_text("word", rest, texts, column, place)
+        self._see_text("word", rest, strings, column, place)
 
-    def _count_texts(self, texts: Any, counts: NDArray[np.int64]) -> None:
-        """Add strings and their counts to `texts`."""
-        if len(texts) > self.limit + 1:
-            distinct = compute.unique(texts)  # trimming may have made some strings equal
+    def _count_texts(self, strings: Any, counts: NDArray[np.int64]) -> None:
+        """Add strings and their counts to `strings`."""
+        if len(strings) > self.limit + 1:
+            distinct = compute.unique(strings)  # trimming may have made some strings equal
             last = distinct.take(compute.top_k_unstable(distinct, self.limit + 1))
-            selected = compute.is_in(texts, last)
-            texts, counts = texts.filter(selected), counts[to_numpy(selected)]
-        for text, count in zip(texts.to_pylist(), counts.tolist(), strict=True):
-            self.texts[text] = self.texts.get(text, 0) + count
-        self.texts = _keep_last(self.texts, self.limit + 1)
+            selected = compute.is_in(strings, last)
+            strings, counts = strings.filter(selected), counts[to_numpy(selected)]
+        for text, count in zip(strings.to_pylist(), counts.tolist(), strict=True):
+            self.strings[text] = self.strings.get(text, 0) + count
+        self.strings = _keep_last(self.strings, self.limit + 1)
 
     def _count(
-        self, texts: Any, counts: NDArray[np.int64], column: Any, place: Place
+        self, strings: Any, counts: NDArray[np.int64], column: Any, place: Place
     ) -> NDArray[np.bool_]:
         """Count the numbers and dates among distinct strings; return a mask of the rest."""
-        plain = matches(texts, PLAIN)
+        plain = matches(strings, PLAIN)
         if plain.any():
-            self._see_text("plain", plain, texts, column, place)
-            numbers = to_numpy(texts.filter(to_arrow(plain)).cast(arrow.float64()))
+            self._see_text("plain", plain, strings, column, place)
+            numbers = to_numpy(strings.filter(to_arrow(plain)).cast(arrow.float64()))
             before = self.plain
             infinite = spread(np.isinf(numbers), plain)
-            self._see_text("infinite", infinite, texts, column, place)
+            self._see_text("infinite", infinite, strings, column, place)
             self._add_numbers(numbers)
             self.plain = before + int(counts[plain].sum())
-            grouped = matches(texts, GROUPED)
+            grouped = matches(strings, GROUPED)
             self.grouped += int(counts[grouped].sum())
-            self.pointed += int(counts[plain & ~grouped & matches(texts, r"\.")].sum())
+            self.pointed += int(counts[plain & ~grouped & matches(strings, r"\.")].sum())
         rest = ~plain
         if rest.any():
-            dates = find_dates(texts.filter(to_arrow(rest)))
+            dates = find_dates(strings.filter(to_arrow(rest)))
             mask = spread(dates.is_date, rest)
             self.dates += int(counts[mask].sum())
             self.day_first += dates.day_first
             self.month_first += dates.month_first
-            self._see_text("date", mask, texts, column, place)
+            self._see_text("date", mask, strings, column, place)
             rest &= ~mask
         if rest.any():
-            written = describe_numbers(texts.filter(to_arrow(rest)))
+            written = describe_numbers(strings.filter(to_arrow(rest)))
             mask = spread(written.is_number, rest)
             self.written += int(counts[mask].sum())
             self.points = dict(Counter(self.points) + Counter(written.marks))
             self.units = dict(Counter(self.units) + Counter(written.units))
-            self._see_text("written", mask, texts, column, place)
+            self._see_text("written", mask, strings, column, place)
             rest &= ~mask
         return rest
 
     def _see_text(
-        self, what: str, which: NDArray[np.bool_], texts: Any, column: Any, place: Place
+        self, what: str, which: NDArray[np.bool_], strings: Any, column: Any, place: Place
     ) -> None:
         """Record the first cell that has one of the strings selected by `which`."""
         if what not in self.first and which.any():
-            text = texts[int(which.argmax())].as_py()
+            text = strings[int(which.argmax())].as_py()
             plain = plain_texts(column)
             row = compute.index(compute.fill_null(plain, one("")), one(text)).as_py()
             self.first[what] = place(row), text
@@ -266,12 +266,12 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
         name: getattr(earlier, name) + getattr(other, name)
         for name in (*sums, "grouped", "pointed")
     }
-    counts = ("gaps", "marks", "texts", "points", "units")
+    counts = ("gaps", "marks", "strings", "points", "units")
     merged |= {
         name: dict(Counter(getattr(earlier, name)) + Counter(getattr(other, name)))
         for name in counts
     }
-    merged["texts"] = _keep_last(merged["texts"], earlier.limit + 1)
+    merged["strings"] = _keep_last(merged["strings"], earlier.limit + 1)
     return Profile(
         limit=earlier.limit,
         counted=earlier.counted,
@@ -302,14 +302,14 @@ def plain_texts(column: Any) -> Any:
     return compute.utf8_normalize(compute.utf8_trim_whitespace(column), "NFC")
 
 
-def is_gap(texts: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
+def is_gap(strings: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
     """Return a mask of the strings that spell a missing value, including `gaps`."""
-    mask = to_numpy(compute.is_in(compute.utf8_lower(texts), to_texts(sorted(MISSING))))
+    mask = to_numpy(compute.is_in(compute.utf8_lower(strings), to_texts(sorted(MISSING))))
     for gap in gaps:
         pattern = rf"^{re.escape(gap)}$"
         if re.fullmatch(r"-?\d+", gap):  # -999 is also written as -999.0
             pattern = rf"^{gap}(\.0+)?$"
-        mask = mask | matches(texts, pattern)
+        mask = mask | matches(strings, pattern)
     return mask
 
 
@@ -321,9 +321,9 @@ def is_missing_number(numbers: NDArray[Any], gaps: Sequence[str] = ()) -> NDArra
     return mask
 
 
-def matches(texts: Any, pattern: str) -> NDArray[np.bool_]:
+def matches(strings: Any, pattern: str) -> NDArray[np.bool_]:
     """Return a mask of the strings that match; false for nulls."""
-    return to_numpy(compute.match_substring_regex(texts, pattern))
+    return to_numpy(compute.match_substring_regex(strings, pattern))
 
 
 def spread(mask: NDArray[np.bool_], among: NDArray[np.bool_]) -> NDArray[np.bool_]:

@@ -211,8 +211,6 @@ def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
     return ()
 
 
-
-
 def _units(
     names: Sequence[str], rows: Sequence[Row], below: int, dialect: Dialect
 ) -> tuple[int, dict[str, str]]:

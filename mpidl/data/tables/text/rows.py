@@ -25,7 +25,7 @@ Types = Mapping[int, Any]  # column -> type of Arrow
 
 
 def cut_rows(data: bytes, separator: str) -> tuple[int, bool]:
-    """Return the size of the whole rows at the start of `data`, and whether pyarrow can parse them."""
+    """Return the size of the leading whole rows of `data`, and whether pyarrow can parse them."""
     mark = b"\n" if b"\n" in data else b"\r"
     if b'"' not in data:
         return data.rfind(mark, 0, len(data) - (mark == b"\r")) + 1, True

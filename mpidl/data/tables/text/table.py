@@ -246,7 +246,7 @@ def _checked(
 
 
 def malformed(rows: TextRows, error: MalformedRow, lines: int) -> DataError:
-    """Convert a `MalformedRow` to a `DataError`; `lines` is the number of lines before its start."""
+    """Convert a `MalformedRow` to a `DataError`, given the number of `lines` before its start."""
     what = error.what.replace("{line}", str(lines + error.line))
     return DataError(what, file=rows.text.path, remedy=_QUOTES)
 
@@ -324,7 +324,7 @@ class TextTable(TableFile):
             start += block.rows
 
     def _data(self) -> Iterator[tuple[PlacedBlock, bytes]]:
-        """Yield this rank's blocks with their bytes, keeping a file open between adjacent blocks."""
+        """Yield this rank's blocks with their bytes, reusing the open file if possible."""
         with ExitStack() as stack:
             place: tuple[Any, int] = (None, 0)
             file: Any = None
