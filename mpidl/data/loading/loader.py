@@ -101,7 +101,13 @@ class Loader:
         keep: Cache the data in memory if they fit into one window.
 
     Example:
-        >>> SHARDS
+        >>> import numpy as np, pathlib, mpidl
+        >>> from mpidl.data.prepare.writer import WriteOptions, write_dataset
+        >>> from mpidl.data.sources.source import source_from_arrays
+        >>> arrays = {"x": np.arange(20.0).reshape(10, 2), "y": np.arange(10) % 2}
+        >>> source, folder = source_from_arrays(arrays, "demo"), pathlib.Path("shards")
+        >>> _ = write_dataset(source, folder, WriteOptions(shards=2), mpidl.init(), lambda n: None)
+        >>> from mpidl.data import LaneSampler, Reader
         >>> with Reader("shards") as reader:
         ...     loader = Loader(reader, LaneSampler(len(reader), global_batch=4))
         ...     shapes = [batch.arrays["x"].shape for batch in loader.epoch(0)]

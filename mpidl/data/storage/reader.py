@@ -51,7 +51,12 @@ class Reader:
         DataError: On every rank, if the dataset or the driver cannot be used.
 
     Example:
-        >>> SHARDS
+        >>> import numpy as np, pathlib, mpidl
+        >>> from mpidl.data.prepare.writer import WriteOptions, write_dataset
+        >>> from mpidl.data.sources.source import source_from_arrays
+        >>> arrays = {"x": np.arange(20.0).reshape(10, 2), "y": np.arange(10) % 2}
+        >>> source, folder = source_from_arrays(arrays, "demo"), pathlib.Path("shards")
+        >>> _ = write_dataset(source, folder, WriteOptions(shards=2), mpidl.init(), lambda n: None)
         >>> with Reader("shards") as reader:
         ...     len(reader), reader.read([(0, 2), (7, 8)])["y"].tolist()
         (10, [0, 1, 1])

@@ -96,7 +96,7 @@ def test_masks_of_photos_that_are_turned_need_to_be_turned(tmp_path: Path) -> No
     pillow.fromarray(IMAGE).save(tmp_path / "images" / "a.png", exif=exif)
     with raises(DataError, match="pixels", file=tmp_path / "masks" / "a.png") as caught:
         open_source([tmp_path / "images"], masks=str(tmp_path / "masks"))
-    assert "turn it" in caught.value.remedy
+    assert "rotate" in caught.value.remedy
     _save(tmp_path / "masks" / "a.png", np.rot90(IMAGE % 3, -1))
     found = open_source([tmp_path / "images"], masks=str(tmp_path / "masks")).read(0, 1)
     assert (found["image"] % 3 == found["mask"]).all()

@@ -118,7 +118,7 @@ def test_a_job_that_died_while_it_packed_holds_up_nobody(
     prefix: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(environment, "_STALL_TIMEOUT", 0.1)
-    monkeypatch.setattr(environment, "_LOOK", 0.01)
+    monkeypatch.setattr(environment, "_POLL", 0.01)
     dead = tmp_path / f"packs/{environment.fingerprint(prefix)[:16]}.partial"
     dead.mkdir(parents=True)
     (dead / PACK).write_bytes(b"half")

@@ -148,7 +148,7 @@ def test_a_failure_is_known_though_the_disk_is_full(
     held.try_to_fill()
     monkeypatch.setattr("mpidl.data.storage.staged_copy.write_file", refuse)
     held.copy.fail(DataError("broken", where="somewhere", remedy="try"))
-    with raises(DataError, match="copying.*failed", file=held.copy.folder) as caught:
+    with raises(DataError, match="staging failed", file=held.copy.folder) as caught:
         held.copy.wait_done(0)
     assert store.node in caught.value.where and "somewhere: broken" in capsys.readouterr().err
 
