@@ -33,6 +33,7 @@ WHOLE = ReadingPlan(
 def test_words_say_kinds_roles_and_series() -> None:
     found = read_words(["gdp=number price=drop", "station=series date=time", "'my day'=date,label"])
     assert read_words(["my day=date,label gdp=number"]).column("my day").role == "label"
+    assert read_words(["a=categorical b=category"]) == read_words(["a=word b=word"])
     assert found.column("gdp").kind == "number" and found.column("price").kind == "drop"
     assert found.column("my day") == ColumnPlan("date", "label")
     assert found.series == SeriesPlan(by=("station",), order=("date",))

@@ -27,7 +27,7 @@ def test_each_word_is_a_feature(table: Path) -> None:
     source = open_source([table], "kind")
     assert source.fields["features"].columns == COLUMNS
     assert source.read(0, 3)["features"].tolist() == [[1, 0, 1], [0, 1, 2], [1, 0, 3]]
-    assert any("2 words" in note for note in source.notes)
+    assert any("2 categories" in note for note in source.notes)
     named = open_source([table], "kind", features=["soil"])
     assert named.fields["features"].columns == COLUMNS[:2]
 
