@@ -17,10 +17,11 @@ from mpidl.api.inputs.labels import LABEL, Coding
 from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
 from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
-from mpidl.data.prepare.split import Numbers, by_class, divide
+from mpidl.data.prepare.split import by_class, divide
 from mpidl.data.prepare.writer import WriteOptions, write_parts
 from mpidl.data.schema.field import Arrays, FieldMetadata, to_storable
 from mpidl.data.schema.manifest import NAME, Manifest
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -191,7 +192,7 @@ class SampleFolders:
     notes: tuple[str, ...] = ()
     task: str = ""
     validation: Path | None = None
-    rows: Numbers | None = None
+    rows: Indices | None = None
     coding: Coding | None = None
     source: DatasetObject | None = None
 
@@ -288,7 +289,7 @@ def _compare(source: Source, mode: Partitioned, context: Context) -> tuple[str, 
 
 def _hold_out(
     source: Source, coding: Coding, shares: dict[str, float], context: Context, *, apart: bool
-) -> tuple[dict[str, Source], Numbers | None]:
+) -> tuple[dict[str, Source], Indices | None]:
     """Split the samples, stratified by class, and omit held-out splits that would be empty.
 
     If the ranks have different samples (`apart`), each rank splits its local samples.
@@ -315,7 +316,7 @@ def _hold_out(
 
 def _divide(
     source: Source, coding: Coding, shares: dict[str, float], seed: int
-) -> dict[str, Numbers]:
+) -> dict[str, Indices]:
     """Return the sample indices of each split; those of a held-out split may be empty."""
     everything = np.arange(source.samples)
     unsplit = {TRAIN: everything} | dict.fromkeys(shares, everything[:0])

@@ -13,7 +13,7 @@ from mpidl.data.custom.dataset import Collate, collate_samples, collate_seed
 from mpidl.data.custom.seeding import private_generators
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.ragged import Ragged
-from mpidl.data.storage.native import Indices
+from mpidl.data.schema.ranges import Indices
 
 RaggedLayout = Literal["pad", "concatenate"]
 

@@ -22,7 +22,7 @@ from mpidl.data.custom.seeding import (
     seeded_imports,
     stream_seed,
 )
-from mpidl.data.storage.native import Indices
+from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.nn.torch.tracking.failures import describe_failure

@@ -16,7 +16,7 @@ from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.workers import WorkerPool
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import new_manifest
-from mpidl.data.storage.native import Indices
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
 

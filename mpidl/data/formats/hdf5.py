@@ -147,8 +147,8 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
         others = [name for name, reason in left_out.items() if reason == NO_NUMBERS]
         lists = [name for name in others if is_variable_length(file[name])]
     dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
-    strings = any(name in roles.features for name in others)
-    if strings or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
+    text = any(name in roles.features for name in others)
+    if text or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
         return "row"
     whole = [_is_sample(name, variable, roles, path) for name, variable in arrays.items()]
     undecided = None in whole and (not roles.known or roles.training.unplanned)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, pairwise
@@ -20,6 +19,7 @@ from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES, Arrays
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.source import Importer, Roles, Source, together
 from mpidl.errors import DataError
@@ -48,17 +48,13 @@ class ByteStream:
 
     def read(self, low: int, high: int) -> NDArray[np.uint8]:
         """Return the bytes [low, high); raise a `DataError` if a file has vanished or shrunk."""
-        data = np.empty(high - low, np.uint8)
-        at = low
-        while at < high:
-            number = bisect_right(self._edges, at) - 1
-            path, first = self._paths[number], self._edges[number]
-            stop = min(high, self._edges[number + 1])
-            with reading(path), path.open("rb") as file:
-                file.seek(at - first)
-                if file.readinto(data[at - low : stop - low].data) < stop - at:
+        data, at = np.empty(high - low, np.uint8), 0
+        for number, start, stop in overlaps(self._edges, low, high):
+            with reading(path := self._paths[number]), path.open("rb") as file:
+                file.seek(start)
+                if file.readinto(data[at : at + stop - start].data) < stop - start:
                     raise _shorter(path)
-            at = stop
+            at += stop - start
         return data
 
 
@@ -252,24 +248,17 @@ class TextImporter(Importer):
         options: Options,
         context: Context | None = None,
     ) -> Source:
-        known = roles.known.get("tokens", {})
+        known, where = roles.known.get("tokens", {}), str(paths[0])
         window = options.window or int(known.get("window", WINDOW))
         with together(context, "opening text files"):
             tokenizer, vocabulary = cls._prepare(paths, options)
             if tokenizer is None:
                 stream = ByteStream(paths)
         if tokenizer is None:
-            return _windows(len(stream), stream.read, None, window, vocabulary, str(paths[0]))
+            return _windows(len(stream), stream.read, None, window, vocabulary, where)
         dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32
         tokens, borders = encode_texts(paths, tokenizer, dtype, window, context)
-        source = _windows(
-            len(tokens),
-            lambda low, high: tokens[low:high],
-            borders,
-            window,
-            vocabulary,
-            str(paths[0]),
-        )
+        source = _windows(len(tokens), lambda a, b: tokens[a:b], borders, window, vocabulary, where)
         reference: Reference = {"tokenizer": name_vocabulary(tokenizer), "window": window}
         return source.with_metadata({"tokens": {"reference": reference}})
 

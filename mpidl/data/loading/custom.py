@@ -13,9 +13,10 @@ import numpy as np
 from mpidl.comm.journal import Span
 from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.loading.loader import Batch, Loader
-from mpidl.data.loading.sampler import Indices, LaneSampler, sample_numbers
+from mpidl.data.loading.sampler import LaneSampler, sample_numbers
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError
 
 

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage import native
 
 if TYPE_CHECKING:
     from mpidl.data.loading.sampler import LaneSampler
 
-Indices = NDArray[np.int64]
 _GRID = 1 << 30  # positions in an epoch are integers on this grid, so all machines agree
 
 

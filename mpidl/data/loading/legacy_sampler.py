@@ -9,7 +9,8 @@ from dataclasses import dataclass, fields
 
 import numpy as np
 
-from mpidl.data.loading.sampler import Indices, LaneSampler
+from mpidl.data.loading.sampler import LaneSampler
+from mpidl.data.schema.ranges import Indices
 
 
 @dataclass(frozen=True)

@@ -19,9 +19,9 @@ from mpidl.data.loading.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, s
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ragged import Ragged, values_of
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
 from mpidl.errors import DataError

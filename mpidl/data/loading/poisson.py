@@ -13,7 +13,8 @@ from typing import Self
 import numpy as np
 
 from mpidl.data.loading.drawing import ascending
-from mpidl.data.loading.sampler import EpochWindow, Indices, LaneSampler
+from mpidl.data.loading.sampler import EpochWindow, LaneSampler
+from mpidl.data.schema.ranges import Indices
 
 
 @dataclass(frozen=True)

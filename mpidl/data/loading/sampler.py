@@ -19,14 +19,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.data.loading.drawing import Drawing, DrawnLanes, Strata, ascending
+from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError
 from mpidl.former import with_former_names
 from mpidl.messages import MessageText, SettingName
 
-Indices = NDArray[np.int64]
 EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks
 SMALLEST_BATCH = 16  # lower limit for that split
 WINDOWS_HELD = 3  # the window in use plus the prefetched windows

@@ -18,13 +18,14 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.drawing import Strata, apportion
 from mpidl.data.loading.sampler import LaneSampler, window_steps
+from mpidl.data.loading.validate import CORRECT_SOURCE
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
+from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, Phrase, SettingName
+from mpidl.messages import MessageText, SettingName
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -160,33 +161,22 @@ def _read_labels(
     readers: Sequence[Reader], label: str, classes: int, share: Range
 ) -> Iterator[tuple[int, NDArray[Any]]]:
     """Yield (first sample index, validated labels) for each block of the range `share`."""
-    start = 0
-    for reader in readers:
-        low, high = max(share[0] - start, 0), min(share[1] - start, len(reader))
-        if low < high:
-            with Reader(reader.folder, driver="posix", verify=False, fields=[label]) as labels:
-                for piece in _blocks(low, high):
-                    values = labels.read([piece])[label]
-                    _check_labels(labels, label, values, piece[0], classes)
-                    yield start + piece[0], values
-        start += len(reader)
-
-
-def _check_labels(
-    reader: Reader, label: str, values: NDArray[Any], first: int, classes: int
-) -> None:
-    bad = (values < 0) | (values >= classes)
-    if bad.any():
-        row = int(np.argmax(bad))
-        file, number = reader.locate(first + row)
-        raise DataError(
-            f"sample {number} has {label!r} = {values[row]}, but labels must lie in [0, {classes})",
-            file=file,
-            column=label,
-            remedy=MessageText(
-                "correct the source data and ", Phrase("shard_again", "shard it again")
-            ),
-        )
+    starts = [0, *accumulate(map(len, readers))]
+    for index, low, high in overlaps(starts, *share):
+        with Reader(readers[index].folder, driver="posix", verify=False, fields=[label]) as reader:
+            for first, last in _blocks(low, high):
+                values = reader.read([(first, last)])[label]
+                if (bad := (values < 0) | (values >= classes)).any():
+                    row = int(np.argmax(bad))
+                    file, number = reader.locate(first + row)
+                    raise DataError(
+                        f"sample {number} has {label!r} = {values[row]}, but labels must lie in "
+                        f"[0, {classes})",
+                        file=file,
+                        column=label,
+                        remedy=CORRECT_SOURCE,
+                    )
+                yield starts[index] + first, values
 
 
 Balance = Literal["none", "classes", "sqrt"]
@@ -353,17 +343,11 @@ def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
 
 
 def _label_statistics(reader: Reader, names: list[str]) -> list[Statistics]:
-    labels = Reader(reader.folder, driver="posix", verify=False, fields=names)
-    fields = labels.fields.values()
-    moments = {
-        name: Moments.empty(channels_of(field.shape) or 1) for name, field in labels.fields.items()
-    }
-    step = max(1, READ_BYTES // sum(field.sample_bytes for field in fields))
-    try:
+    fields = {name: reader.manifest.fields[name] for name in names}
+    moments = {name: Moments.empty(channels_of(field.shape) or 1) for name, field in fields.items()}
+    step = max(1, READ_BYTES // sum(field.sample_bytes for field in fields.values()))
+    with Reader(reader.folder, driver="posix", verify=False, fields=names) as labels:
         for start in range(0, len(labels), step):
-            arrays = labels.read([(start, min(start + step, len(labels)))])
-            for name, array in arrays.items():
+            for name, array in labels.read([(start, min(start + step, len(labels)))]).items():
                 moments[name].add(array)
-    finally:
-        labels.close()
-    return [statistics_of([moments[name]], labels.fields[name].shape) for name in names]
+    return [statistics_of([moments[name]], fields[name].shape) for name in names]

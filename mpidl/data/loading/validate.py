@@ -12,20 +12,22 @@ from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Phrase
 
-Pieces = Sequence[tuple[int, int]]
+CORRECT_SOURCE = MessageText(
+    "correct the source data and ", Phrase("shard_again", "shard it again")
+)
 BLOCK = 1 << 16  # elements per block of the finiteness check
 
 
 def check_values(
     reader: Reader | Mixture,
     arrays: Arrays,
-    pieces: Pieces,
+    pieces: Ranges,
     place: Indices | None = None,
     missing: Mapping[str, Sequence[float]] | None = None,
 ) -> None:
@@ -71,9 +73,7 @@ def check_values(
             f"({int(bad.sum())} bad value(s) in this part of the data), but {rule}",
             file=file,
             column=name,
-            remedy=MessageText(
-                "correct the source data and ", Phrase("shard_again", "shard it again")
-            ),
+            remedy=CORRECT_SOURCE,
         )
 
 

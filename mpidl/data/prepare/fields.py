@@ -347,7 +347,18 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
     scalar = math.prod(field.shape) == 1  # one label a sample, not one for each step or pixel
     counted = scalar and len(values) <= MANY
     if classes > MAX_CLASSES or (counted and classes > max(SPARSE_CLASSES, 10 * len(values))):
-        raise _too_sparse(name, values, highest, classes, counted)
+        some = f"{len(values):,} different values" if counted else "values"
+        rest = f", of which {classes - len(values):,} have no sample" if counted else ""
+        raise DataError(
+            f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered "
+            f"from 0 they would be {classes:,}{rest}",
+            column=name,
+            remedy=MessageText(
+                "number the classes from 0 without gaps: numpy.unique(y, "
+                "return_inverse=True)[1]; for a continuous target, add ",
+                Option("--real-labels"),
+            ),
+        )
     if counted and len(values) < classes:
         empty = [str(value) for value in range(classes) if value not in values]
         shown = ", ".join(empty[:10]) + (", ..." if len(empty) > 10 else "")
@@ -366,20 +377,3 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
             )
         )
     return classes
-
-
-def _too_sparse(
-    name: str, values: set[int], highest: int, classes: int, counted: bool
-) -> DataError:
-    some = f"{len(values):,} different values" if counted else "values"
-    rest = f", of which {classes - len(values):,} have no sample" if counted else ""
-    return DataError(
-        f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered from "
-        f"0 they would be {classes:,}{rest}",
-        column=name,
-        remedy=MessageText(
-            "number the classes from 0 without gaps: numpy.unique(y, "
-            "return_inverse=True)[1]; for a continuous target, add ",
-            Option("--real-labels"),
-        ),
-    )

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.schema.plan import OPEN, ReadingPlan, Role
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.axes import of_samples, seems_first
 from mpidl.data.sources.hdf5_discovery import (
     ExaminedFile,
@@ -49,7 +51,6 @@ from mpidl.storage import choose_protection, content_sha256, current_operation
 
 READ_BYTES = 32 << 20  # bytes of samples per read
 Progress = Callable[[int, int], None]
-Pieces = list[tuple[int, int]]
 
 
 @dataclass(frozen=True)
@@ -283,16 +284,11 @@ def _channels_first(variable: Hdf5Variable) -> bool:
 
 def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tuple[int, int, int]]:
     """Return (file number, start, stop) for each file with samples in a range of all samples."""
-    selected, before = [], 0
     start, stop, _ = slice(*rows).indices(sum(counts))
-    for number, count in enumerate(counts):
-        low, high = max(start - before, 0), min(stop - before, count)
-        if low < high:
-            selected.append((number, low, high))
-        before += count
+    selected = list(overlaps([0, *accumulate(counts)], start, stop))
     if not selected:
         raise DataError(
-            f"the files hold {before:,} samples, none of them in the rows {rows}",
+            f"the files hold {sum(counts):,} samples, none of them in the rows {rows}",
             where="",
             option="--rows",
             remedy="choose other --rows",
@@ -314,7 +310,7 @@ def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
     return slow
 
 
-def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> Pieces:
+def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> list[tuple[int, int]]:
     """Return the ranges of rows [start, stop) of `rows` evenly spaced among all samples."""
     if rows == samples:
         return [(start, stop)]
@@ -322,23 +318,16 @@ def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> Pieces:
     return [(sample, sample + 1) for sample in chosen]
 
 
+@dataclass
 class _Pass:
     """One distributed pass over an unfinished dataset, for statistics and checksums."""
 
-    def __init__(
-        self,
-        folder: Path,
-        plan: _Plan,
-        options: IndexOptions,
-        context: Context,
-        progress: Progress,
-    ) -> None:
-        self.folder = folder
-        self.plan = plan
-        self.options = options
-        self.context = context
-        self.progress = progress
-        self.total = 0
+    folder: Path
+    plan: _Plan
+    options: IndexOptions
+    context: Context
+    progress: Progress
+    total: int = 0
 
     def run(self) -> IndexResult:
         """Return the result with the complete manifest. Collective."""

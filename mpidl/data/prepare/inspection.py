@@ -21,6 +21,7 @@ from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Moments
 from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
+from mpidl.data.schema.ranges import Ranges
 from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.chunks import ChunkLayout
@@ -37,7 +38,6 @@ READ_BYTES = 32 << 20  # bytes per read
 LARGEST_SAMPLE = 1 << 30  # bytes; larger samples are skipped, since a file may claim any size
 MOST_CLASSES = 20_000  # limit on the distinct labels counted
 MOST_COLUMNS = 500  # limit on the table columns summarized individually
-Pieces = Sequence[tuple[int, int]]
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class FieldGroup:
 
     samples: int
     fields: dict[str, Field]
-    read: Callable[[Pieces], Arrays]
+    read: Callable[[Ranges], Arrays]
     layouts: Mapping[str, str] = field(default_factory=dict)
     slow: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, int] = field(default_factory=dict)
@@ -170,7 +170,7 @@ def scan(part: FieldGroup, wanted: int) -> tuple[dict[str, Any], int]:
         logger.info(f"reading stopped after {scanned:,} samples: {wrap(error, 'reading samples')}")
     summaries = {
         name: _describe(known, values[name], part, name)
-        | {"columns": _describe_columns(known.columns, columns[name])}
+        | {"columns": {c: v.summary() for c, v in zip(known.columns, columns[name], strict=False)}}
         for name, known in part.fields.items()
     }
     return summaries, scanned
@@ -191,10 +191,6 @@ def _read_batches(part: FieldGroup, pieces: list[tuple[int, int]]) -> list[list[
             room -= end - start
             start = end
     return groups
-
-
-def _describe_columns(names: Sequence[str], values: Sequence[FieldValues]) -> dict[str, Any]:
-    return {name: column.summary() for name, column in zip(names, values, strict=False)}
 
 
 def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) -> dict[str, Any]:
@@ -239,7 +235,7 @@ def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
     for text in source.notes:
         logger.info(text)
 
-    def read(pieces: Pieces) -> Arrays:
+    def read(pieces: Ranges) -> Arrays:
         parts = [source.read(start, stop) for start, stop in pieces]
         return {name: to_storable(join_samples([part[name] for part in parts])) for name in fields}
 
@@ -270,7 +266,7 @@ def _data_set(folder: Path) -> FieldGroup:
                 slow[name] = layout.describe_cost()
     files = {shard.file: shard.samples for shard in manifest.shards}
 
-    def read(pieces: Pieces) -> Arrays:
+    def read(pieces: Ranges) -> Arrays:
         arrays = reader.read(pieces)
         dense = {name: field for name, field in manifest.fields.items() if not field.ragged}
         return arrays | {name: with_nan(arrays[name], field.fill) for name, field in dense.items()}
@@ -324,7 +320,7 @@ def _hdf5_part(
         for name, variable in variables.items()
     }
 
-    def read(pieces: Pieces) -> Arrays:
+    def read(pieces: Ranges) -> Arrays:
         total = sum(stop - start for start, stop in pieces)
         arrays = {}
         with reading(path), open_file(path) as file:

@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
 READ_BYTES = 32 << 20  # bytes of samples per read of their labels
-Numbers = NDArray[np.int64]
 
 
 def parse_split(text: str, names: str) -> dict[str, float]:
@@ -69,7 +69,7 @@ def counts(samples: int, fractions: Sequence[float], owed: list[float] | None = 
     return sizes
 
 
-def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) -> dict[str, Numbers]:
+def divide(groups: Sequence[Indices], fractions: dict[str, float], seed: int) -> dict[str, Indices]:
     """Split each group of sample indices at random, and return each split's sorted indices.
 
     Args:
@@ -81,7 +81,7 @@ def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) ->
     """
     rng = np.random.default_rng(seed)
     owed = [0.0] * len(fractions)
-    chunks: dict[str, list[Numbers]] = {name: [] for name in fractions}
+    chunks: dict[str, list[Indices]] = {name: [] for name in fractions}
     for group in groups:
         stops = np.cumsum(counts(len(group), list(fractions.values()), owed))
         for name, part in zip(chunks, np.split(rng.permutation(group), stops[:-1]), strict=True):
@@ -98,7 +98,7 @@ def divide(groups: Sequence[Numbers], fractions: dict[str, float], seed: int) ->
     return parts
 
 
-def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) -> dict[str, Numbers]:
+def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) -> dict[str, Indices]:
     """Split windows of time series chronologically, and return each split's indices.
 
     Args:
@@ -125,7 +125,7 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
     return splits
 
 
-def read_groups(source: Source, name: str) -> Numbers:
+def read_groups(source: Source, name: str) -> Indices:
     """Return each sample's group index by a column or field, or by its file for "file"."""
     try:
         return np.unique(read_values(source, name), return_inverse=True)[1]
@@ -139,7 +139,7 @@ def read_groups(source: Source, name: str) -> Numbers:
         ) from None
 
 
-def divide_groups(groups: Numbers, fractions: Mapping[str, float], seed: int) -> dict[str, Numbers]:
+def divide_groups(groups: Indices, fractions: Mapping[str, float], seed: int) -> dict[str, Indices]:
     """Split the samples so that each group stays in one split; the fractions are approximate.
 
     Raises:
@@ -166,7 +166,7 @@ def divide_groups(groups: Numbers, fractions: Mapping[str, float], seed: int) ->
     return {name: np.flatnonzero(part_of[numbers] == part) for part, name in enumerate(fractions)}
 
 
-def read_classes(source: Source, start: int, stop: int) -> Numbers:
+def read_classes(source: Source, start: int, stop: int) -> Indices:
     """Return the class index of each sample in [start, stop).
 
     Raises:
@@ -198,7 +198,7 @@ def read_classes(source: Source, start: int, stop: int) -> Numbers:
     return np.concatenate([np.empty(0, np.int64), *pieces], dtype=np.int64, casting="unsafe")
 
 
-def by_class(classes: Numbers) -> list[Numbers]:
+def by_class(classes: Indices) -> list[Indices]:
     """Return the sample indices of each class, in class order."""
     inverse = np.unique(classes, return_inverse=True)[1]
     order = np.argsort(inverse, kind="stable")

@@ -159,9 +159,13 @@ def write_parts(
                 name: stored[name].complete(writers[name].describe(writers)) for name in parts
             }
         manifests = {name: options.amend(manifest) for name, manifest in described.items()}
-        context.on_root(
-            lambda: _publish(folder, unfinished, manifests, options, seal), f"publishing {folder}"
-        )
+
+        def publish() -> None:
+            for name, manifest in manifests.items():
+                save_manifest(unfinished / name, manifest, seal)
+            finish_folder(unfinished, folder, overwrite=options.overwrite)
+
+        context.on_root(publish, f"publishing {folder}")
     except MpidlError:
         if context.is_root:
             shutil.rmtree(unfinished, ignore_errors=True)
@@ -213,42 +217,24 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
     return unfinished
 
 
-def _publish(
-    folder: Path,
-    unfinished: Path,
-    manifests: Mapping[str, Manifest],
-    options: WriteOptions,
-    seal: SealingKey | None,
-) -> None:
-    for name, manifest in manifests.items():
-        save_manifest(unfinished / name, manifest, seal)
-    finish_folder(unfinished, folder, overwrite=options.overwrite)
-
-
+@dataclass
 class _Writer:
     """Writes this rank's share of one split; for the arguments see `write_dataset`."""
 
-    def __init__(
-        self,
-        source: Source,
-        folder: Path,
-        fields: dict[str, Field],
-        options: WriteOptions,
-        context: Context,
-        progress: Progress,
-        seal: SealingKey | None,
-    ) -> None:
-        self.seal = seal
-        self.source = source
-        self.folder = folder
-        self.fields = fields
-        self.options = options
-        self.context = context
-        self.progress = progress
+    source: Source
+    folder: Path
+    fields: dict[str, Field]
+    options: WriteOptions
+    context: Context
+    progress: Progress
+    seal: SealingKey | None
+
+    def __post_init__(self) -> None:
         self.shards: tuple[Shard, ...] = ()
         self.everywhere: list[dict[str, Tally]] = []
-        self.tallies = {name: Tally.of(field) for name, field in fields.items()}
-        self.offsets = {n: offsets_of(source.sizes[n]) for n in fields if fields[n].ragged}
+        self.tallies = {name: Tally.of(field) for name, field in self.fields.items()}
+        ragged = (name for name, field in self.fields.items() if field.ragged)
+        self.offsets = {name: offsets_of(self.source.sizes[name]) for name in ragged}
 
     def write(self) -> None:
         """Write all files. Collective."""
@@ -424,49 +410,33 @@ class _Writer:
 
     def _checked(self, name: str, array: NDArray[Any], low: int) -> NDArray[Any]:
         """Validate a field of the samples from `low`, and return it with NaN for missing values."""
-        field, source = self.fields[name], self.source
+        field = self.fields[name]
         described = has_statistics(field)
-        missing = source.missing and described
-        _refuse_nonfinite(name, array, low, source, missing=missing)
+        missing = self.source.missing and described
+
+        def error(bad: NDArray[np.bool_], what: str, remedy: str) -> DataError:
+            number = self.source.number(low + int(bad.reshape(len(bad), -1).any(axis=1).argmax()))
+            what = f"field {name!r} of sample {number} of the source holds {what}"
+            return DataError(what, column=name, remedy=remedy)
+
+        if array.dtype.kind == "f" and not np.isfinite(array.sum(dtype=np.float64)):
+            bad = np.isinf(array) if missing else ~np.isfinite(array)
+            if bad.any():
+                option = Option("--missing", "mean")
+                remedy: str = MessageText(
+                    "repair or remove that sample; with ",
+                    option,
+                    " features may have missing values",
+                )
+                raise error(bad, "an infinity" if missing else "a NaN or an infinity", remedy)
         if missing:
             return with_nan(array, field.fill)
-        if field.fill is not None and described:
-            _refuse_fill(name, array, low, source)
+        # In class labels, such as segmentation masks, a fill value may be a class
+        if field.fill is not None and described and (bad := find_fill(array, field.fill)).any():
+            what = "which stands for a missing value (_FillValue, missing_value, valid_range)"
+            remedy = "replace it in the file, or remove that sample"
+            raise error(bad, f"{array[bad][0]:g}, {what}", remedy)
         return array
-
-
-def _refuse_nonfinite(
-    name: str, array: NDArray[Any], low: int, source: Source, *, missing: bool
-) -> None:
-    """Reject infinities, and also NaN unless `missing` is true."""
-    if array.dtype.kind == "f" and not np.isfinite(array.sum(dtype=np.float64)):
-        rows = array.reshape(len(array), -1)
-        bad = (np.isinf(rows) if missing else ~np.isfinite(rows)).any(axis=1)
-        if bad.any():
-            number = source.number(low + int(bad.argmax()))
-            raise DataError(
-                f"field {name!r} of sample {number} of the source holds "
-                f"{'an infinity' if missing else 'a NaN or an infinity'}",
-                column=name,
-                remedy=MessageText(
-                    "repair or remove that sample; with ",
-                    Option("--missing", "mean"),
-                    " features may have missing values",
-                ),
-            )
-
-
-def _refuse_fill(name: str, array: NDArray[Any], low: int, source: Source) -> None:
-    """Reject declared fill values. Not used for class labels, in which they may be a class."""
-    filled = find_fill(array, source.fields[name].fill)
-    if filled.any():
-        number = source.number(low + int(filled.reshape(len(array), -1).any(axis=1).argmax()))
-        raise DataError(
-            f"field {name!r} of sample {number} of the source holds {array[filled][0]:g}, which "
-            "stands for a missing value (_FillValue, missing_value, valid_range)",
-            column=name,
-            remedy="replace it in the file, or remove that sample",
-        )
 
 
 def _describe(path: Path, samples: int) -> Shard:

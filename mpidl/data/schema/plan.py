@@ -152,7 +152,6 @@ def _override(base: _Part, overrides: _Part) -> _Part:
     )
 
 
-Shape = tuple[int, ...]
 LabelKind = Literal["number", "class"]
 
 
@@ -160,7 +159,7 @@ class StoredField(Protocol):
     """A field as a manifest or a checkpoint describes it."""
 
     @property
-    def shape(self) -> Shape:
+    def shape(self) -> tuple[int, ...]:
         """Return the shape of one sample."""
 
     @property
@@ -194,13 +193,13 @@ class TrainingData:
         raw_numbers: Whether they were read without any attribute (mpidl 0.1.0).
     """
 
-    features: Mapping[str, Shape] = field(default_factory=dict)
-    labels: Mapping[str, Shape] = field(default_factory=dict)
+    features: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    labels: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     label_kind: LabelKind | None = None
     unplanned: bool = False
     raw_numbers: bool = False
 
-    def has_shape(self, name: str, shape: Shape) -> bool:
+    def has_shape(self, name: str, shape: tuple[int, ...]) -> bool:
         """Return whether the field `name` had this sample shape; for a new name, any field."""
         shapes = {**self.features, **self.labels}
         return shapes[name] == shape if name in shapes else shape in shapes.values()

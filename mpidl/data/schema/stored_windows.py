@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -12,10 +11,10 @@ from msgspec import Meta
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-Numbers = NDArray[np.int64]
-Count = Annotated[int, Meta(ge=0, le=1 << 62)]
+from mpidl.data.schema.field import Count
+from mpidl.data.schema.ranges import Indices, Ranges
+
 Some = Annotated[int, Meta(ge=1, le=1 << 40)]
-Pieces = Sequence[tuple[int, int]]
 
 
 class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -50,7 +49,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         last = (first + (samples - 1) * stride for first, samples, stride in self.runs)
         return max(last, default=0) + self.span
 
-    def first_steps(self) -> Numbers:
+    def first_steps(self) -> Indices:
         """Return the first step of each sample."""
         return np.concatenate(
             [
@@ -60,7 +59,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-def runs_of(firsts: Numbers) -> tuple[tuple[int, int, int], ...]:
+def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
     """Run-length encode ascending first steps as `StoredWindows.runs`."""
     steps = np.diff(firsts)
     changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
@@ -75,7 +74,7 @@ def runs_of(firsts: Numbers) -> tuple[tuple[int, int, int], ...]:
 
 
 def cut_windows(
-    array: NDArray[Any], firsts: Numbers, frames: int, ahead: int | None = None
+    array: NDArray[Any], firsts: Indices, frames: int, ahead: int | None = None
 ) -> NDArray[Any]:
     """Return the feature windows (n, frames, ...) or the labels (n, ...) of samples.
 
@@ -100,7 +99,7 @@ class WindowCutter:
         self.windows = windows
         self.firsts = windows.first_steps()
 
-    def cover(self, pieces: Pieces) -> tuple[list[tuple[int, int]], Numbers]:
+    def cover(self, pieces: Ranges) -> tuple[list[tuple[int, int]], Indices]:
         """Return the step ranges to read for (start, stop) ranges of samples.
 
         Returns:
@@ -124,7 +123,7 @@ class WindowCutter:
         self,
         name: str,
         steps: NDArray[Any],
-        places: Numbers,
+        places: Indices,
         part: tuple[tuple[int, ...], tuple[int, ...]] | None = None,
     ) -> NDArray[Any]:
         """Return the samples of a field.

@@ -198,7 +198,9 @@ def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
         strings = {
             name for name, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim
         }
-        return {name: array for name, array in arrays.items() if name not in strings}, sorted(strings)
+        return {name: array for name, array in arrays.items() if name not in strings}, sorted(
+            strings
+        )
     (length,) = lengths
     fitting = {name: array for name, array in arrays.items() if array.ndim and len(array) == length}
     return fitting, [name for name in arrays if name not in fitting]

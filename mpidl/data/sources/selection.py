@@ -6,18 +6,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.ragged import join_samples
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.source import Source
 
 READ_BYTES = 32 << 20  # bytes per read while reordering
 HELD_BYTES = 2 << 30  # largest source that is reordered in memory
-Numbers = NDArray[np.int64]
 
 
-def subset(source: Source, numbers: Numbers) -> Source:
+def subset(source: Source, numbers: Indices) -> Source:
     """Return the samples with the ascending indices `numbers`, read in long ranges."""
 
     def read(start: int, stop: int) -> Arrays:
@@ -37,7 +36,7 @@ def subset(source: Source, numbers: Numbers) -> Source:
     )
 
 
-def reordered(source: Source, rows: Numbers) -> Source:
+def reordered(source: Source, rows: Indices) -> Source:
     """Return the samples permuted by `rows`; cached in memory if they fit `HELD_BYTES`."""
     first = source.read(0, min(1, source.samples))
     size = sum(array.nbytes for array in first.values())
@@ -56,7 +55,7 @@ def reordered(source: Source, rows: Numbers) -> Source:
 class _ReorderedCache:
     """The permuted samples of a source, loaded at the first read."""
 
-    def __init__(self, source: Source, rows: Numbers, size: int) -> None:
+    def __init__(self, source: Source, rows: Indices, size: int) -> None:
         self._source, self._rows, self._size = source, rows, max(1, size)
         self._arrays: Arrays = {}
 
@@ -77,7 +76,7 @@ class _ReorderedCache:
                 self._arrays[name][places[low : low + len(array)]] = array
 
 
-def _gather(source: Source, wanted: Numbers) -> Arrays:
+def _gather(source: Source, wanted: Indices) -> Arrays:
     """Read the samples with the ascending indices `wanted`."""
     if not len(wanted):
         return source.read(0, 0)

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, nearest
 
@@ -134,12 +135,8 @@ def _find_parts(source: Source, names: Iterable[str], wanted: Sequence[str]) -> 
     columns: dict[str, str] = {}
     for name in names:
         part = _part_of(name)
-        if (
-            part
-            and part in wanted
-            and part not in columns
-            and _is_part(read_column(source, name), part)
-        ):
+        is_new = part in wanted and part not in columns
+        if part and is_new and _is_part(read_column(source, name), part):
             columns[part] = name
     return tuple(columns[part] for part in wanted if part in columns)
 
@@ -186,7 +183,6 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
     return times
 
 
-Numbers = NDArray[np.int64]
 FILE = "file"
 USUAL = 0.95  # a gap is an interval longer than `GAP` times this quantile of the intervals
 GAP = 3.0
@@ -202,8 +198,8 @@ class Steps:
         times: Absolute time of each step; None if there are no comparable times.
     """
 
-    rows: Numbers | None
-    stops: Numbers
+    rows: Indices | None
+    stops: Indices
     times: NDArray[np.float64] | None
     plan: SeriesPlan
     notes: tuple[str, ...] = ()
@@ -249,7 +245,7 @@ def order_steps(source: Source, where: str) -> Steps:
     return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes))
 
 
-def _in_file_order(source: Source, said: SeriesPlan, marks: Numbers | None) -> Steps:
+def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
     """Return the steps of series without a time column, in file order."""
     total = np.array([source.samples])
     if marks is None:
@@ -259,7 +255,7 @@ def _in_file_order(source: Source, said: SeriesPlan, marks: Numbers | None) -> S
     return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said)
 
 
-def _series_ids(source: Source, by: Sequence[str], where: str) -> Numbers:
+def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
     """Return each row's series index, with series numbered by first appearance."""
     codes = np.zeros(source.samples, np.int64)
     for name in by:
@@ -278,7 +274,7 @@ def _series_ids(source: Source, by: Sequence[str], where: str) -> Numbers:
 
 def _infer_series(
     source: Source, clock: Sequence[str], times: NDArray[np.float64], where: str
-) -> tuple[tuple[str, ...], Numbers | None]:
+) -> tuple[tuple[str, ...], Indices | None]:
     """Return the fewest columns within which each time is unique, and the series indices."""
     if _restarts(source, times):
         return (FILE,), _series_ids(source, (FILE,), where)
@@ -287,7 +283,7 @@ def _infer_series(
     marks = list(_candidate_columns(source, clock))
     instants = np.unique(times, return_inverse=True)[1]
     for count in (1, 2):
-        options: list[tuple[int, tuple[str, ...], Numbers]] = []  # ranked by series count
+        options: list[tuple[int, tuple[str, ...], Indices]] = []  # ranked by series count
         for names in combinations(marks, count):
             codes = _series_ids(source, names, where)
             sure = names == (FILE,) or (count == 1 and not _is_number(source, names[0]))
@@ -298,7 +294,7 @@ def _infer_series(
     return (), None  # the caller rejects the duplicate times
 
 
-def _separates(codes: Numbers, instants: Numbers, *, sure: bool) -> bool:
+def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:
     """Return whether each time occurs once within each series.
 
     Args:
@@ -325,7 +321,7 @@ def _restarts(source: Source, times: NDArray[np.float64]) -> bool:
     return bool((times[first] < times[first - 1]).any() and _ascends_within(times, first))
 
 
-def _ascends_within(times: NDArray[np.float64], starts: Numbers) -> bool:
+def _ascends_within(times: NDArray[np.float64], starts: Indices) -> bool:
     steps = np.diff(times)
     steps[starts - 1] = 1
     return bool((steps > 0).all())
@@ -349,8 +345,8 @@ def _is_number(source: Source, name: str) -> bool:
 def _check_unique_times(
     clock: Sequence[str],
     times: NDArray[np.float64],
-    groups: Numbers,
-    rows: Numbers,
+    groups: Indices,
+    rows: Indices,
     by: Sequence[str],
     where: str,
 ) -> None:
@@ -370,7 +366,7 @@ def _check_unique_times(
         )
 
 
-def _gaps(times: NDArray[np.float64], groups: Numbers) -> tuple[float | None, Numbers]:
+def _gaps(times: NDArray[np.float64], groups: Indices) -> tuple[float | None, Indices]:
     """Return the median interval, and the positions of the steps that follow a gap."""
     steps, inside = np.diff(times), np.diff(groups) == 0
     if not inside.any():

@@ -13,14 +13,9 @@ import numpy as np
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import Role
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.reference import Reference
-from mpidl.data.schema.stored_windows import (
-    Numbers,
-    StoredWindows,
-    WindowCutter,
-    cut_windows,
-    runs_of,
-)
+from mpidl.data.schema.stored_windows import StoredWindows, WindowCutter, cut_windows, runs_of
 from mpidl.data.sources.selection import reordered, subset
 from mpidl.data.sources.series_order import Steps, order_steps
 from mpidl.data.sources.source import Source
@@ -43,7 +38,7 @@ class WindowedSeries:
     """
 
     steps: Source
-    firsts: Numbers
+    firsts: Indices
     frames: int
     ahead: int
     roles: dict[str, Role]
@@ -66,7 +61,7 @@ class WindowedSeries:
     def _ahead(self, role: Role) -> int | None:
         return None if role == "feature" else self.ahead if role == "label" else 0
 
-    def of(self, numbers: Numbers) -> WindowedSeries:
+    def of(self, numbers: Indices) -> WindowedSeries:
         """Return the windows of the samples `numbers`."""
         return replace(self, firsts=self.firsts[numbers])
 
@@ -77,7 +72,7 @@ class WindowedSeries:
         numbers = np.concatenate([np.arange(low, high) for low, high in ranges])
         return subset(self.steps, numbers), self._windows(places)
 
-    def _windows(self, firsts: Numbers) -> StoredWindows:
+    def _windows(self, firsts: Indices) -> StoredWindows:
         features = tuple(name for name, role in self.roles.items() if role == "feature")
         labels = tuple(name for name, role in self.roles.items() if role == "label")
         return StoredWindows(self.frames, self.ahead, runs_of(firsts), features, labels)
@@ -204,7 +199,7 @@ def cut_series(
     return _described(source, cut, rows, steps)
 
 
-def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps) -> Source:
+def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:
     """Return the source of the windows `cut`; `rows` has the source row of each last step."""
     clock = np.arange(float(source.samples)) if steps.times is None else steps.times
     # how features were cut, for `Windows.known`
@@ -232,7 +227,7 @@ def _described(source: Source, cut: WindowedSeries, rows: Numbers, steps: Steps)
     )
 
 
-def _first_steps(stops: Numbers, span: int, stride: int, where: str) -> Numbers:
+def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
     """Return the first step of each window of `span` steps that fits into one run."""
     starts = np.concatenate([[0], stops[:-1]])
     longest = int((stops - starts).max())

@@ -7,8 +7,8 @@ import tokenize
 import zipfile
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, wraps
 from itertools import accumulate
@@ -22,6 +22,7 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, describe_field
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan, Role, TrainingData
 from mpidl.data.schema.ragged import Integers
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.schema.reference import Reference
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.former.names import warn
@@ -352,33 +353,24 @@ def source_from_arrays(arrays: Arrays, where: str) -> Source:
 
 def concatenated(parts: Sequence[Source]) -> Source:
     """Concatenate one or more sources that have the same fields."""
-    stops = list(accumulate(part.samples for part in parts))
+    starts = [0, *accumulate(part.samples for part in parts)]
 
-    def pieces(start: int, stop: int) -> list[tuple[Source, int, int]]:
-        """Return (part, start, stop) for each part that the range overlaps; at least one."""
-        overlaps = []
-        for part, end in zip(parts, stops, strict=True):
-            first = end - part.samples
-            low, high = max(start, first), min(stop, end)
-            if low < high:
-                overlaps.append((part, low - first, high - first))
-        return overlaps or [(parts[0], 0, 0)]
+    def pieces(start: int, stop: int) -> list[tuple[int, int, int]]:
+        return list(overlaps(starts, start, stop)) or [(0, 0, 0)]  # an empty read keeps the dtypes
 
     def read(start: int, stop: int) -> Arrays:
-        blocks = [part.read(low, high) for part, low, high in pieces(start, stop)]
-        return {name: np.concatenate([piece[name] for piece in blocks]) for name in blocks[0]}
+        blocks = [parts[index].read(low, high) for index, low, high in pieces(start, stop)]
+        return {name: np.concatenate([block[name] for block in blocks]) for name in blocks[0]}
 
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
-        return np.concatenate(
-            [p.read_field(name, low, high) for p, low, high in pieces(start, stop)]
-        )
+        return np.concatenate([parts[i].read_field(name, a, b) for i, a, b in pieces(start, stop)])
 
     def values(name: str) -> NDArray[Any]:
         if name == "file":
-            return np.repeat(np.arange(len(parts)), [part.samples for part in parts])
+            return np.repeat(np.arange(len(parts)), np.diff(starts))
         return np.concatenate([read_values(part, name) for part in parts])
 
-    return Source(stops[-1], read, column=column, values=values)
+    return Source(starts[-1], read, column=column, values=values)
 
 
 def read_values(part: Source, name: str) -> NDArray[Any]:
@@ -491,11 +483,6 @@ def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
     return [value] if context is None else context.allgather_object(value, kind)
 
 
-@contextmanager
-def together(context: Context | None, activity: str) -> Iterator[None]:
+def together(context: Context | None, activity: str) -> AbstractContextManager[None]:
     """Return `context.fail_together(activity)`, or a no-op block without a context. Collective."""
-    if context is None:
-        yield
-    else:
-        with context.fail_together(activity):
-            yield
+    return nullcontext() if context is None else context.fail_together(activity)

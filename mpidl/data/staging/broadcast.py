@@ -23,12 +23,11 @@ from mpidl.collectives.group import Group
 from mpidl.collectives.ring import ring_all_gather
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
+from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.staging.receiver import CopyTask, WorkerThread
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.staged_copy import PIECE
 from mpidl.errors import MpidlError, wrap
-
-Indices = NDArray[np.int64]
 
 
 def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32]:
@@ -268,12 +267,9 @@ class PieceExchange:
         borders = np.flatnonzero(np.diff(pieces, prepend=-2, append=-2) != 1).tolist()
         for place, stop in pairwise(borders):
             first, last = int(pieces[place]), int(pieces[stop - 1]) + 1
-            for task, start, end in zip(
-                self.holdings, self._starts[:-1], self._starts[1:], strict=True
-            ):
-                low, high = max(first, start), min(last, end)
-                if low < high:
-                    yield PieceRun(task, low - start, high - start, place + low - first)
+            for index, low, high in overlaps(self._starts, first, last):
+                offset = place + self._starts[index] + low - first
+                yield PieceRun(self.holdings[index], low, high, offset)
 
     def _read(self, pieces: Indices) -> Bytes:
         data = np.empty(len(pieces) * PIECE, np.uint8)

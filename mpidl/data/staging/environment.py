@@ -19,7 +19,7 @@ from mpidl.comm.context import Context
 from mpidl.data.staging.original import Original
 from mpidl.data.staging.receiver import Verify
 from mpidl.data.staging.stage import distribute
-from mpidl.data.staging.store import UNPACKED, Lock
+from mpidl.data.staging.store import UNPACKED, hold_lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError, PlatformError, os_remedy
@@ -171,13 +171,9 @@ def unpack(folder: Path, prefix: Path) -> None:
 
     Other jobs on the node that need the same environment wait for the lock.
     """
-    lock = Lock(folder / f"{UNPACKED}.lock")
-    lock.take(wait=True)
-    try:
+    with hold_lock(folder / f"{UNPACKED}.lock"):
         if not (folder / UNPACKED).is_dir():
             _unpack(folder, prefix)
-    finally:
-        lock.release()
 
 
 def _unpack(folder: Path, prefix: Path) -> None:

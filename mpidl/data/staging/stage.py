@@ -85,16 +85,10 @@ class Staging:
     def _run(self) -> None:
         assert self._spread is not None
         try:
-            self._copy(self._spread)
-        finally:
-            COLLECTOR.resume()
-
-    def _copy(self, spread: PieceExchange) -> None:
-        try:
             for task in self._holdings:
                 if task.held.fills:
                     task.start()
-            spread.run()
+            self._spread.run()
             self._take_over()
         except Exception as error:
             if losses.is_loss(error):
@@ -102,6 +96,8 @@ class Staging:
             for task in self._holdings:
                 if task.held.fills and not task.copy.is_complete:
                     task.fail(wrap(error, "copying data sets to the nodes"))
+        finally:
+            COLLECTOR.resume()
 
     def _take_over(self) -> None:
         """Take over the copies that another job is filling, if that job ends or stalls."""

@@ -50,6 +50,17 @@ class Lock:
             self._file = None
 
 
+@contextmanager
+def hold_lock(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a file, waiting for it if necessary."""
+    lock = Lock(path)
+    lock.take(wait=True)
+    try:
+        yield
+    finally:
+        lock.release()
+
+
 class HeldCopy:
     """A copy that this job uses, which protects it from eviction.
 
@@ -128,23 +139,13 @@ class Store:
                 remedy=f"{os_remedy(error.errno or 0)}; or remove the section [stage]",
             ) from error
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Hold the node-wide lock of the cache."""
-        lock = Lock(self.folder / "lock")
-        lock.take(wait=True)
-        try:
-            yield
-        finally:
-            lock.release()
-
     def hold(self, original: Original) -> HeldCopy:
         """Return the existing copy of a dataset, or create an empty one.
 
         Raises:
             DataError: There is not enough space.
         """
-        with self._errors(), self._locked():
+        with self._errors(), hold_lock(self.folder / "lock"):
             names = (f"{original.key}-{number}" for number in count(1))
             return next(held for name in names if (held := self._hold(original, name)))
 

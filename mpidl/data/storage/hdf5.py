@@ -7,7 +7,6 @@ import errno
 import io
 import os
 import re
-from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 from mpidl.comm import losses, mpi
 from mpidl.comm.protected import is_protected, unencrypted_comm
 from mpidl.data.schema.field import WHOLE, Part
+from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from mpidl.storage import SealedFile, SealingKey
 
-Ranges = Sequence[tuple[int, int]]
 PAGE = 4096  # bytes
 SIGNATURE = b"\x89HDF\r\n\x1a\n"
 LOCKING = hasattr(h5py.h5p.PropFAID, "set_file_locking")  # HDF5 1.10.7, or 1.12.1 and later

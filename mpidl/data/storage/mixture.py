@@ -7,7 +7,6 @@ from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, combinations
 from pathlib import Path
-from types import TracebackType
 
 import msgspec
 import numpy as np
@@ -17,8 +16,8 @@ from mpidl.data.schema.field import Arrays, Field, Gaps, Part, Statistics
 from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.reference import refuse_other
-from mpidl.data.storage.native import Indices
 from mpidl.data.storage.reader import Reader, with_ragged
 from mpidl.errors import DataError
 
@@ -110,12 +109,7 @@ class Mixture:
     def __enter__(self) -> Mixture:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         for reader in self.readers:
             reader.__exit__(kind, error, trace)
 

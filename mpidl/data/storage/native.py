@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend.kernels import load_library
 from mpidl.backend.signature import Binder, C, Kernel
+from mpidl.data.schema.ranges import Indices
 
-Indices = NDArray[np.int64]
 Keys = NDArray[np.uint64]
 
 CALLS: dict[str, Kernel] = {

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import msgspec
@@ -19,9 +18,9 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.ragged import Ragged, join_samples
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
-from mpidl.data.storage.native import Indices
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.data.storage.staged_copy import copied_name, find_copy
@@ -366,13 +365,8 @@ class Reader:
     def __enter__(self) -> Reader:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        if error is None or self.driver == "posix":
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None or self.driver == "posix":  # closing an mpio file is collective
             self.close()
 
 

@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend.signature import Binder, C, Kernel
 from mpidl.data.schema.field import WHOLE, Part
-from mpidl.data.storage.native import Indices, bind, fitting_rows, raise_failed, runs
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage.native import bind, fitting_rows, raise_failed, runs
 from mpidl.storage import ROOM, NotAuthentic
 
 if TYPE_CHECKING:
@@ -83,12 +84,8 @@ class DirectRows:
         chunks, and unallocated storage.
         """
         row_bytes = dataset.dtype.itemsize * int(np.prod(dataset.shape[1:], dtype=np.int64))
-        if (
-            dataset.dtype != wanted
-            or dataset.id.get_create_plist().get_nfilters()
-            or not dataset.size
-            or not row_bytes
-        ):
+        is_filtered = dataset.id.get_create_plist().get_nfilters()
+        if dataset.dtype != wanted or is_filtered or not dataset.size:
             return None
         if dataset.chunks is None:
             base = dataset.id.get_offset()
@@ -209,7 +206,18 @@ class SealedRows:
     ) -> None:
         """See `mpidl.data.storage.native.read_rows`."""
         rows = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
-        if self._call(ranges, offsets, place, out, rows, chunk_rows, threads):
+        if self._bound is not None:
+            binder, function = self._bound
+            secrets = (self._evp, self._keys, self._numbers, self._prefixes)
+            place = None if place is None else np.ascontiguousarray(place)
+            arrays = (np.ascontiguousarray(ranges).reshape(-1), offsets, place, out)
+            sizes = (len(self._numbers), self._file.size, ROOM, len(ranges), len(offsets))
+            counts = (chunk_rows, out.shape[1], rows, threads)
+            arguments: tuple[Any, ...] = (self._file.descriptor, *secrets, *arrays, *sizes, *counts)
+            status = int(function(*binder.pointers(arguments)))
+            if status <= -NOT_AUTHENTIC:
+                raise NotAuthentic(-status - NOT_AUTHENTIC)
+            raise_failed(status)
             return
         row_bytes, row = out.shape[1], 0
         most = max(1, PIECE // row_bytes)
@@ -218,39 +226,6 @@ class SealedRows:
             for start in range(0, size // row_bytes, most):
                 count = min(most, size // row_bytes - start)
                 self._file.read_into(buffer[:count].reshape(-1).data, offset + start * row_bytes)
-                out[slice(row, row + count) if place is None else place[row : row + count]] = (
-                    buffer[:count]
-                )
+                target = slice(row, row + count) if place is None else place[row : row + count]
+                out[target] = buffer[:count]
                 row += count
-
-    def _call(
-        self,
-        ranges: Indices,
-        offsets: Indices,
-        place: Indices | None,
-        out: NDArray[np.uint8],
-        rows: int,
-        chunk_rows: int,
-        threads: int,
-    ) -> bool:
-        """Read with the C kernel; return False if it is unavailable."""
-        if self._bound is None:
-            return False
-        binder, function = self._bound
-        arrays: tuple[Any, ...] = (
-            self._evp,
-            self._keys,
-            self._numbers,
-            self._prefixes,
-            np.ascontiguousarray(ranges).reshape(-1),
-            offsets,
-            None if place is None else np.ascontiguousarray(place),
-            out,
-        )
-        about = (len(self._numbers), self._file.size, ROOM, len(ranges), len(offsets))
-        counts = (*about, chunk_rows, out.shape[1], rows, threads)
-        status = int(function(*binder.pointers((self._file.descriptor, *arrays, *counts))))
-        if status <= -NOT_AUTHENTIC:
-            raise NotAuthentic(-status - NOT_AUTHENTIC)
-        raise_failed(status)
-        return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.hdf5 import (
     open_file,
     read_ranges,
@@ -29,7 +30,7 @@ from mpidl.data.storage.hdf5 import (
     trusted_dataset,
     uncounted_bytes,
 )
-from mpidl.data.storage.native import Indices, read_rows
+from mpidl.data.storage.native import read_rows
 from mpidl.data.storage.row_readers import DirectRows, RowReader, SealedRows
 from mpidl.data.storage.staged_copy import PartialRows, arriving
 from mpidl.errors import DataError
@@ -40,7 +41,6 @@ from mpidl.storage import content_sha256, content_size
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Ranges = Sequence[tuple[int, int]]
 OFFSETS_AT_ONCE = 1 << 20
 _COPY_REMEDY = MessageText(
     "copy the file again from where it was made, or ", Phrase("shard_again", "shard the data again")
@@ -117,19 +117,12 @@ def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
             file=path,
             remedy=remedy,
         )
-    if shard.mtime_ns is not None and not checksum:
-        _check_time(path, shard, now)
-
-
-def _check_time(path: Path, shard: Shard, now: Stamp) -> None:
-    assert shard.mtime_ns is not None
-    change = Stamp(shard.bytes, shard.mtime_ns).difference(now)
-    if change:
-        remedy = remedy_for(shard)
+    if shard.mtime_ns is None or checksum:
+        return
+    if change := Stamp(shard.bytes, shard.mtime_ns).difference(now):
         if shard.sha256 is not None:
             remedy += "; or set data.verify = true to compare its SHA-256 instead"
-        what = f"has changed since it was indexed: {change}"
-        raise DataError(what, file=path, remedy=remedy)
+        raise DataError(f"has changed since it was indexed: {change}", file=path, remedy=remedy)
 
 
 def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:

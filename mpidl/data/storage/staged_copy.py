@@ -11,23 +11,23 @@ import os
 import socket
 import threading
 import time
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
-from msgspec import Meta
 from numpy.typing import NDArray
 
 from mpidl.comm import losses
 from mpidl.comm.objects import ErrorRecord
-from mpidl.data.storage.native import Indices, read_rows, runs
+from mpidl.data.schema.field import Count
+from mpidl.data.schema.ranges import Indices, overlaps
+from mpidl.data.storage.native import read_rows, runs
 from mpidl.errors import DataError
 from mpidl.files import reading, write_file
 from mpidl.log import logger
@@ -66,12 +66,8 @@ class PieceStream:
 
     def extents(self, first: int, last: int) -> Iterator[Extent]:
         """Yield the file ranges that make up the pieces [first, last)."""
-        at, stop = first * PIECE, min(last * PIECE, self.starts[-1])
-        while at < stop:
-            file = bisect_right(self.starts, at) - 1
-            end = min(stop, self.starts[file + 1])
-            yield Extent(file, at - self.starts[file], end - at)
-            at = end
+        for file, start, stop in overlaps(self.starts, first * PIECE, last * PIECE):
+            yield Extent(file, start, stop - start)
 
     def covering(self, file: int, low: int, high: int) -> tuple[int, int]:
         """Return the range of pieces that contains the bytes [low, high) of a file."""
@@ -88,7 +84,6 @@ WISHES = 512  # slots in the table of pieces that readers request
 _HEAD = 8  # int64
 _FAILED = 0
 _NAP, _LONGEST_NAP = 0.0005, 0.02  # seconds
-Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 _cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default=None)
 
 
@@ -350,17 +345,16 @@ class PartialRows:
         threads: int = 1,
     ) -> None:
         """See `mpidl.data.storage.native.read_rows`."""
-        self._wait(ranges, offsets, chunk_rows, out.shape[1])
+        if not self._part.is_done:
+            self._wait(runs(ranges, offsets, chunk_rows, out.shape[1]))
         read_rows(self._file, ranges, offsets, out, place, chunk_rows=chunk_rows, threads=threads)
 
-    def _wait(self, ranges: Indices, offsets: Indices, chunk_rows: int, row_bytes: int) -> None:
-        if self._part.is_done:
-            return
+    def _wait(self, extents: Iterator[tuple[int, int]]) -> None:
         copy = self._part.copy
         start = copy.stream.starts[self._part.number]
         wanted = np.zeros(len(copy.stream) + 1, np.int64)
         # A difference array: its cumulative sum is positive for each piece that a run touches
-        for offset, size in runs(ranges, offsets, chunk_rows, row_bytes):
+        for offset, size in extents:
             wanted[(start + offset) // PIECE] += 1
             wanted[-(-(start + offset + size) // PIECE)] -= 1
         copy.wait_pieces(np.flatnonzero(np.cumsum(wanted)))

@@ -67,3 +67,8 @@ def one(value: str | float | None) -> Any:
     if value is None:
         return arrow.nulls(1, arrow.string())[0]
     return (to_texts([value]) if isinstance(value, str) else to_arrow(np.array([float(value)])))[0]
+
+
+def matches(strings: Any, pattern: str) -> NDArray[np.bool_]:
+    """Return a mask of the strings of an Arrow array that match a regex; false for nulls."""
+    return to_numpy(compute.match_substring_regex(strings, pattern))

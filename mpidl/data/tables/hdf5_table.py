@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
 from mpidl.data.tables.stored import Share, StoredTable
@@ -77,12 +78,8 @@ class Hdf5Table(StoredTable):
         return trusted_dataset(self._open(path), column.dataset, path, records=bool(column.record))
 
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        batches = []
-        for path, low, high in zip(self._paths, self._edges, self._edges[1:], strict=False):
-            first, last = max(start, low), min(stop, high)
-            if first < last:
-                batches.append(self._batch(path, names, first - low, last - low))
-        return batches or [self._batch(self._paths[0], names, 0, 0)]
+        spans = list(overlaps(self._edges, start, stop)) or [(0, 0, 0)]
+        return [self._batch(self._paths[file], names, low, high) for file, low, high in spans]
 
     def _batch(self, path: Path, names: Sequence[str], start: int, stop: int) -> Any:
         cache: dict[str, NDArray[Any]] = {}  # columns of one block share a single read

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.schema.plan_options import FORMS, write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
-from mpidl.data.sources.source import Roles, Source, together
+from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
 from mpidl.data.tables.columns.dates import is_text, prefer_swapped
@@ -62,13 +62,6 @@ class Table(NamedTuple):
     where: str
     context: Context | None = None
 
-    def together(self, activity: str) -> AbstractContextManager[None]:
-        return together(self.context, activity)
-
-    def gather(self, value: Any, kind: Any) -> list[Any]:
-        """Return the values of all ranks. Collective."""
-        return [value] if self.context is None else self.context.allgather_object(value, kind)
-
     def encoder(self, name: str, layout: TableLayout) -> Encoder:
         """Return the encoder of a column."""
         plan = layout.asides.get(name, layout.columns[name])
@@ -95,7 +88,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
     """
     table = Table(file, roles, where, context)
     stored = isinstance(file, StoredTable)
-    with table.together("reading the table"):
+    with together(table.context, "reading the table"):
         if not file.named:
             file = RenamedTable(file, rename_columns(file.names, roles, where))
         elif roles.known or roles.plan.names:
@@ -106,8 +99,8 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         wanted = _wanted(file.names, choice, roles, arrays)
         types = {} if stored else choose_types(file, wanted)
         local, kept = scan_columns(file, wanted, types, keep=not stored)
-    scans = table.gather(local, Scan)
-    with table.together("planning the columns"):
+    scans = gather_ranks(table.context, local, Scan)
+    with together(table.context, "planning the columns"):
         whole = merge_scans(scans)
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
@@ -129,13 +122,13 @@ def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
         if not has_any_length(file.schema.field(name).type):
             continue
         sizes, shapes = [np.empty(0, np.int64)], set()
-        with table.together(f"reading the lengths of {name!r}"):
+        with together(table.context, f"reading the lengths of {name!r}"):
             for piece in file.pieces([name]):
                 lists = lists_to_ragged(piece.batch.column(0), name, table.where)
                 sizes.append(lists.lengths)
                 shapes |= {lists.values.shape[1:]} if len(lists.values) else set()
-        lengths = np.concatenate(table.gather(np.concatenate(sizes), np.ndarray))
-        shapes = set().union(*table.gather(sorted(shapes), list[tuple[int, ...]]))
+        lengths = np.concatenate(gather_ranks(table.context, np.concatenate(sizes), np.ndarray))
+        shapes = set().union(*gather_ranks(table.context, sorted(shapes), list[tuple[int, ...]]))
         if lengths.min() < lengths.max() and len(shapes) == 1:
             ragged[name] = Ragged(np.empty((0, *shapes.pop())), lengths[:, None])
     return ragged
@@ -215,13 +208,15 @@ def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> S
     name = layout.key
     if name is None or not table.roles.known:
         return ()
-    with table.together("reading the names of samples"):
+    with together(table.context, "reading the names of samples"):
         pieces = kept.get(name) or [
             piece.batch.column(name) for piece in table.file.pieces([name], {})
         ]
         strings = [text for cells in pieces for text in spell(cells).to_pylist()]
     return SampleKeys(
-        to_texts([text for part in table.gather(strings, list[str]) for text in part])
+        to_texts(
+            [text for part in gather_ranks(table.context, strings, list[str]) for text in part]
+        )
     )
 
 
@@ -323,7 +318,7 @@ def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]])
     names = layout.fields.names
     if table.roles.plan.series is not None:  # also load the time and series columns
         names += tuple(layout.asides)
-    with table.together("reading columns once more"):
+    with together(table.context, "reading columns once more"):
         again = {
             name: table.encoder(name, layout)
             for name in names

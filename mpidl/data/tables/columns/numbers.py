@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as arrow
 import pyarrow.compute as compute
 
-from mpidl.data.tables.arrays import one, places_in, to_arrow, to_numpy
+from mpidl.data.tables.arrays import matches, one, places_in, to_arrow
 
 # Values of `ColumnPlan.form` for a decimal point and a decimal comma
 POINT, COMMA = "1,234.5", "1.234,5"
@@ -51,8 +51,8 @@ def describe_numbers(cells: Any) -> NumberFormats:
     """Find the numbers and their formats in an Arrow array of distinct strings."""
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
-    point, comma = (_matches(digits, _VALID[form]) for form in (POINT, COMMA))
-    with_comma, with_point = (_matches(digits, mark) for mark in (",", r"\."))
+    point, comma = (matches(digits, _VALID[form]) for form in (POINT, COMMA))
+    with_comma, with_point = (matches(digits, mark) for mark in (",", r"\."))
     is_number = point | comma
     both = point & comma
     marks: dict[Mark, Any] = {
@@ -79,7 +79,7 @@ def to_numbers(cells: Any, form: str | None = None) -> Any:
     form = form or POINT
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
-    valid = to_arrow(_matches(digits, _VALID[form]))
+    valid = to_arrow(matches(digits, _VALID[form]))
     plain = compute.replace_substring_regex(digits, _GROUPS[form], "")
     text = compute.binary_join_element_wise(
         compute.replace_substring(plain, ",", "."), compute.struct_field(parts, "exponent"), one("")
@@ -88,15 +88,10 @@ def to_numbers(cells: Any, form: str | None = None) -> Any:
     times = np.array([*_TIMES.values(), 1.0])
     place = places_in(compute.struct_field(parts, "times"), list(_TIMES))
     signs = [compute.struct_field(parts, name) for name in ("open", "minus", "inner", "after")]
-    below = np.logical_or.reduce([_matches(sign, r"^[-−–(]$") for sign in signs])
+    below = np.logical_or.reduce([matches(sign, r"^[-−–(]$") for sign in signs])
     return compute.multiply(numbers, to_arrow(np.where(below, -1.0, 1.0) * times[place]))
 
 
 def _units(parts: Any) -> Any:
     before, after = (compute.struct_field(parts, name) for name in ("before", "unit"))
     return compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, after, one("")))
-
-
-def _matches(strings: Any, pattern: str) -> Any:
-    """Return a mask of the strings that match; false for nulls."""
-    return to_numpy(compute.match_substring_regex(strings, pattern))

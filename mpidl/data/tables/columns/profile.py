@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.missing import are_marks
 from mpidl.data.sources.source import MISSING
-from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
+from mpidl.data.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import find_dates, is_text
 from mpidl.data.tables.columns.numbers import describe_numbers
 
@@ -41,7 +41,7 @@ class Profile(msgspec.Struct):
         pointed: Number of numeric strings whose point must be a decimal point.
         marks: Count of each common sentinel value, if one is at an end of the range.
         values: The distinct numbers, if `counted`.
-        strings: Count of each distinct string. Holds at most the `limit` + 1 that sort last, so that
+        strings: Count of each string. Holds at most the `limit` + 1 that sort last, so that
             neither strings nor counts depend on how the rows were partitioned.
         written: Number of cells with formatted numbers, such as $1,200.
         points: Number of formatted numbers by decimal mark, see `NumberFormats.marks`.
@@ -176,7 +176,11 @@ class Profile(msgspec.Struct):
         known = self.words == self.cells > 0 and len(strings) <= len(self.strings) <= self.limit
         known = known and all(text in self.strings for text in strings.to_pylist())
         self._count_texts(strings, counts)
-        rest = np.ones(len(strings), np.bool_) if known else self._count(strings, counts, column, place)
+        rest = (
+            np.ones(len(strings), np.bool_)
+            if known
+            else self._count(strings, counts, column, place)
+        )
         self.words += int(counts[rest].sum())
         lengths = to_numpy(compute.utf8_length(strings))
         self.length += int((lengths * counts)[rest].sum())
@@ -319,11 +323,6 @@ def is_missing_number(numbers: NDArray[Any], gaps: Sequence[str] = ()) -> NDArra
     if marks := [float(gap) for gap in gaps if re.fullmatch(PLAIN, gap)]:
         mask = mask | np.isin(numbers.astype(np.float32), np.array(marks, np.float32))
     return mask
-
-
-def matches(strings: Any, pattern: str) -> NDArray[np.bool_]:
-    """Return a mask of the strings that match; false for nulls."""
-    return to_numpy(compute.match_substring_regex(strings, pattern))
 
 
 def spread(mask: NDArray[np.bool_], among: NDArray[np.bool_]) -> NDArray[np.bool_]:

@@ -1,0 +1,25 @@
+"""Types and arithmetic for indices and ranges of samples."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+Indices = NDArray[np.int64]
+Ranges = Sequence[tuple[int, int]]  # (start, stop) pairs
+
+
+def overlaps(starts: Sequence[int], low: int, high: int) -> Iterator[tuple[int, int, int]]:
+    """Yield (part, start, stop) for each part of a concatenation that [low, high) overlaps.
+
+    `starts` has the offset of each part, then the total length. Results are relative to the part.
+    """
+    for part in range(max(bisect_right(starts, low) - 1, 0), len(starts) - 1):
+        if starts[part] >= high:
+            return
+        start, stop = max(low, starts[part]), min(high, starts[part + 1])
+        if start < stop:
+            yield part, start - starts[part], stop - starts[part]
