@@ -11,10 +11,10 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.former import provide_former_names
 from mpidl.nn import Layer
 from mpidl.nn.model import DescribedLayers, Description
+from mpidl.nn.specs import Shape
 from mpidl.options import Place
 from mpidl.own.registry import OpenRegistry
 
-Shape = tuple[int, ...]
 # How samples (a, b) are read: as gray images (h, w), or as series (t, c); "any": unchanged
 Samples = Literal["image", "series", "any"]
 # Tensor-parallel sharding of a layer (see mpidl.parallel.tensor). "columns" shards the outputs and

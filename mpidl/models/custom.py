@@ -13,16 +13,18 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
 
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.extras import load_extra
-from mpidl.models import Samples, Shape, Split
+from mpidl.models import Samples, Split
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Layer
 from mpidl.nn.frozen import TORCH
+from mpidl.nn.specs import Shape
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.own.code import Code, explain
 from mpidl.own.signature import OwnOptions, make_options, parameters_of
@@ -139,28 +141,21 @@ class OwnModel:
         """
         fields = input_shape if isinstance(input_shape, Mapping) else {}
         if self.arguments is not None and not fields:
-            raise ConfigError(
-                "the model takes several fields, so a dataset is needed to determine their shapes",
-                where=self.code.name,
-                setting="model.name",
-                remedy="pass the TOML file of a run, as for 'mpidl plan'",
-            )
-        given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
-        settings = {
-            key: given.pop(key) for key in MODULE if key in given and key not in self._names
-        }
+            what = "the model takes several fields, so a dataset is needed for their shapes"
+            raise self._error(what, "model.name", "pass a run's TOML file, as for 'mpidl plan'")
+        given, settings = self._split_options(options)
         shape = dict(fields) if fields else tuple(input_shape)
         data = {"input_shape": shape, "outputs": outputs}
         first = data.values() if self._positional() else ()
         named = {} if first else {k: v for k, v in data.items() if k in self._names}
-
-        def make() -> Any:
-            return self._run(lambda: self.function(*first, **(named | given)))
-
+        make = partial(self._run, *first, **(named | given))
         if not inspect.isclass(self.function):
             layers = _call_for_layers(make)
             if layers is not None:
-                self._reject_module_options(settings)
+                for name in settings:
+                    what = f"model.{name} applies only to PyTorch modules, not to mpidl layers"
+                    remedy = "remove it, or make it an argument of the function"
+                    raise self._error(what, f"model.{name}", remedy)
                 return layers
         return self._as_layers(make, shape, fields, settings)
 
@@ -171,9 +166,9 @@ class OwnModel:
         """
         if inspect.isclass(self.function):
             return defines(self.function, method)
-        make, _ = self._without_data(options)
         if self._positional() or self._missing(options):
             return False
+        make = partial(self._run, **self._split_options(options)[0])
         return defines(_make_disposable(make), method)
 
     def step_layer(self, options: Mapping[str, Any]) -> Layer:
@@ -185,7 +180,7 @@ class OwnModel:
         torch = load_extra("torch", f"the model {self.code.name!r}")
         from mpidl.nn.torch.step.layer import StepModule
 
-        make, settings = self._without_data(options)
+        given, settings = self._split_options(options)
         for name in self._missing(options):
             what = f"the argument {name!r} must be set: a custom step takes no sizes from the data"
             raise self._error(what, f"model.{name}", f"set model.{name}, or give it a default")
@@ -194,7 +189,7 @@ class OwnModel:
             raise self._error(what, "model.kernels", "remove model.kernels")
 
         def make_module() -> Any:
-            module = make()
+            module = self._run(**given)
             if not (isinstance(module, torch.nn.Module) and defines(module, "training_step")):
                 what = f"must be a module with training_step, but is a {type(module).__name__}"
                 raise self._error(what, "task.name", "define the method, or remove task.name")
@@ -204,11 +199,10 @@ class OwnModel:
         layer.has_batch_statistics |= settings.get("synchronized", False)  # for F.batch_norm
         return layer
 
-    def _without_data(self, options: Mapping[str, Any]) -> tuple[Callable[[], Any], dict[str, Any]]:
-        """Return a constructor bound to its options, and the `ModuleOptions` that are set."""
+    def _split_options(self, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the options that are set: the function's arguments, and the `ModuleOptions`."""
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
-        settings = {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
-        return lambda: self._run(lambda: self.function(**given)), settings
+        return given, {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
 
     def _missing(self, options: Mapping[str, Any]) -> list[str]:
         """Return the required arguments that only a stored dataset would give."""
@@ -219,19 +213,10 @@ class OwnModel:
     def _error(self, what: str, setting: str, remedy: str) -> ConfigError:
         return ConfigError(what, where=self.code.name, setting=setting, remedy=remedy)
 
-    def _reject_module_options(self, settings: Mapping[str, Any]) -> None:
-        for name in settings:
-            raise ConfigError(
-                f"model.{name} applies only to PyTorch modules, but the model consists of mpidl "
-                "layers",
-                where=self.code.name,
-                setting=f"model.{name}",
-                remedy="remove it, or make it an argument of the function",
-            )
-
-    def _run(self, make: Callable[[], Any]) -> Any:
+    def _run(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the user's function or class, and report its errors as `ConfigError`."""
         try:
-            return make()
+            return self.function(*args, **kwargs)
         except MpidlError:
             raise
         except Exception as error:
@@ -240,12 +225,9 @@ class OwnModel:
                 from mpidl.nn.torch.tracking.failures import describe_failure
 
                 cause += "".join(describe_failure(error).partition("\nTraceback")[1:])
-            raise ConfigError(
-                f"the model cannot be constructed: {cause}",
-                where=self.code.name,
-                setting="model.name",
-                remedy="check its options in [model], and its code",
-            ) from error
+            remedy = "check its options in [model], and its code"
+            what = f"the model cannot be constructed: {cause}"
+            raise self._error(what, "model.name", remedy) from error
 
     def _as_layers(
         self,
@@ -281,13 +263,8 @@ class OwnModel:
         from mpidl.nn.torch.convert.factory import OwnCounterpart
 
         if settings.get("compile"):
-            remedy = 'set model.kernels = "pytorch"'
-            raise ConfigError(
-                "model.compile cannot be used with mpidl's kernels",
-                where=self.code.name,
-                setting="model.compile",
-                remedy=remedy,
-            )
+            what = "model.compile cannot be used with mpidl's kernels"
+            raise self._error(what, "model.compile", 'set model.kernels = "pytorch"')
         if fields:
             shape = (sum(map(math.prod, fields.values())),)
         keywords = {
@@ -314,14 +291,9 @@ class OwnModel:
         def make_module() -> Any:
             module = make()
             if not isinstance(module, torch.nn.Module):
-                kind = type(module).__name__
-                raise ConfigError(
-                    f"expected a module or a list of layers, but the code returns {kind}",
-                    where=self.code.name,
-                    setting="model.name",
-                    remedy="name a torch.nn.Module, or a function that returns one or a list of "
-                    "layers",
-                )
+                what = f"expected a model, but the code returns {type(module).__name__}"
+                remedy = "name a torch.nn.Module, or a function that returns one or layers"
+                raise self._error(what, "model.name", remedy)
             return module
 
         from mpidl.nn.torch.module import TorchModule

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from mpidl.log import logger
-from mpidl.nn import Layer, Model
+from mpidl.nn import Model
 
 
 @dataclass(frozen=True)
@@ -29,22 +29,17 @@ class Row:
 
 def summarize(model: Model) -> Iterator[Row]:
     """Yield one row per top-level layer; nested layers count toward their container."""
-    shape = model.input_shape
+    shape, slots = model.input_shape, model.parameters.slots.items()
     for layer in model.layers:
         output = layer.output_shape(shape)
         yield Row(
             layer.name,
             output,
-            _count_parameters(model, layer),
+            sum(slot.spec.size for name, slot in slots if name.startswith(f"{layer.name}.")),
             layer.flops(shape),
             layer.activation_elements(shape) * model.parameters.dtype.itemsize,
         )
         shape = output
-
-
-def _count_parameters(model: Model, layer: Layer) -> int:
-    slots = model.parameters.slots.items()
-    return sum(slot.spec.size for name, slot in slots if name.startswith(f"{layer.name}."))
 
 
 @dataclass(frozen=True)

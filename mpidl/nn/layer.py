@@ -22,6 +22,7 @@ from mpidl.errors import BackendError, ConfigError, ShapeError
 from mpidl.former import with_former_names
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.specs import Shape as Shape
 
 MaskKey = tuple[int, int, int]  # seed, step and micro-batch, see Runtime
 
@@ -142,7 +143,6 @@ class ActivationPool:
         return Pass(self, self.free.pop() if self.free else Activations(self.ops), key, until)
 
 
-Shape = tuple[int, ...]
 # Takes the gradient of the output, which it may overwrite; writes parameter gradients into the flat
 # buffer; returns the gradient of the input, or None if it is not needed.
 Backward = Callable[[Array], "Array | None"]
@@ -372,6 +372,10 @@ class Layer(ABC):
         """Return a view of the gradient of the parameter `name`, for the backward to fill."""
         return self.parameters.gradient(f"{self.name}.{name}")
 
+    def _dx_buffer(self, shape: Shape, dtype: Any) -> Array | None:
+        """Return memory for the input gradient, or None if that gradient is not needed."""
+        return self.workspace.passing("dx", shape, dtype) if self.needs_input_gradient else None
+
     def compute_gradients(self, work: Callable[[], None]) -> None:
         """Compute parameter gradients now, or queue the work if a pipeline schedule defers it.
 
@@ -399,6 +403,13 @@ class Layer(ABC):
             where=f"layer {self.name}",
             remedy="change the model's layers or its input shape",
         )
+
+
+class ShapePreserving(Layer, base=True):
+    """Base class of layers whose output has the shape of their input."""
+
+    def output_shape(self, shape: Shape) -> Shape:
+        return shape
 
 
 def number_layers(layers: Sequence[Layer]) -> list[str]:

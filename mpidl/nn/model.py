@@ -162,7 +162,12 @@ class Model:
         self.description = None if part else describe_layers(layers, tuple(input_shape))
         parts = [range(len(all_layers))] if part is None else list(part)
         fuse(all_layers)
-        declared, shapes = _declare(all_layers, input_shape, frozen, input_gradient, part is None)
+        declared, shapes = declare_layers(
+            all_layers, tuple(input_shape), input_gradient=input_gradient, frozen=frozen
+        )
+        if frozen and part is not None:  # earlier pipeline stages wait for their gradients
+            need_gradients(all_layers, declared)
+        check_patterns(chain.from_iterable(declared), frozen)
         local_specs = [declared[index] for indices in parts for index in indices]
         for number, layer in enumerate(chain.from_iterable(top.walk() for top in all_layers)):
             layer.number = number
@@ -376,25 +381,6 @@ class Model:
         return converted
 
 
-def _declare(
-    layers: Sequence[Layer],
-    shape: Shape,
-    frozen: Sequence[str],
-    input_gradient: bool,
-    ends_early: bool,
-) -> tuple[list[list[ParameterSpec]], list[Shape]]:
-    """Call `declare_layers` and validate the patterns in `frozen`.
-
-    In a pipeline (`ends_early` is False) the backward pass cannot stop at frozen layers, because
-    earlier stages wait for their gradients.
-    """
-    result = declare_layers(layers, tuple(shape), input_gradient=input_gradient, frozen=frozen)
-    if frozen and not ends_early:
-        need_gradients(layers, result[0])
-    check_patterns(chain.from_iterable(result[0]), frozen)
-    return result
-
-
 def declare_layers(
     layers: Sequence[Layer],
     shape: Shape,
@@ -458,11 +444,7 @@ def _choose_types(
 ) -> tuple[Ops, DTypeLike]:
     """Return the backend configured for the compute dtype, and the dtype of activations."""
     compute = np.dtype(dtype if compute_dtype is None else compute_dtype)
-    _check_dtypes(ops, np.dtype(dtype), compute)
-    return (ops.rounding(compute), dtype) if compute in ops.factor_types else (ops, compute)
-
-
-def _check_dtypes(ops: Ops, dtype: np.dtype[Any], compute: np.dtype[Any]) -> None:
+    dtype = np.dtype(dtype)
     if dtype not in (np.float32, np.float64):
         raise BackendError(f"unsupported parameter dtype {dtype}", remedy="use float32 or float64")
     known = (*ops.half_types, *ops.factor_types)
@@ -479,3 +461,4 @@ def _check_dtypes(ops: Ops, dtype: np.dtype[Any], compute: np.dtype[Any]) -> Non
         raise BackendError(
             f"the {ops.name} backend cannot compute a {dtype} model in {compute}", remedy=remedy
         )
+    return (ops.rounding(compute), dtype) if compute in ops.factor_types else (ops, compute)

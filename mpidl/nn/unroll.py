@@ -12,8 +12,7 @@ from mpidl.backend import Array
 from mpidl.errors import ShapeError
 from mpidl.nn.losses import Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
-
-Shape = tuple[int, ...]
+from mpidl.nn.specs import Shape
 
 
 class Forward(Protocol):

@@ -201,13 +201,15 @@ class Task(ABC):
         Args:
             output_shape: Output shape of one sample, for the last candidate that was built.
         """
+        expected, remedy = self._expected_outputs()
+        what = f"{name!r} has outputs of shape {output_shape} for a sample, but {expected}"
+        return ConfigError(what, setting="model", remedy=remedy)
+
+    def _expected_outputs(self) -> tuple[str, str]:
+        """Return the requirement and the remedy for `refuse_model`."""
         wanted = " or ".join(str((size,)) for size in self.output_sizes)
-        return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but the task "
-            f"{self.spec.task!r} expects {wanted}",
-            setting="model",
-            remedy="change the model or its options, or choose another task.name",
-        )
+        remedy = "change the model or its options, or choose another task.name"
+        return f"the task {self.spec.task!r} expects {wanted}", remedy
 
     @property
     def needs_input_gradient(self) -> bool:

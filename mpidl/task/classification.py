@@ -359,14 +359,10 @@ class Segmentation(ClassTask):
         mask = squeeze(self.spec.target.fields[0].shape)
         return output_shape[-1:] == (self.classes,) and squeeze(output_shape[:-1]) == mask
 
-    def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
+    def _expected_outputs(self) -> tuple[str, str]:
         (masks,) = self.spec.target.fields
-        return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but the masks "
-            f"{masks.name!r} have the shape {masks.shape} with {self.classes} classes",
-            setting="model",
-            remedy="choose a model with an output for each pixel (unet or fno)",
-        )
+        what = f"the masks {masks.name!r} have the shape {masks.shape} with {self.classes} classes"
+        return what, "choose a model with an output for each pixel (unet or fno)"
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         mask = np.array(arrays[self.spec.target.fields[0].name], np.int64)

@@ -16,9 +16,8 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.nn import Loss, LossResult
+from mpidl.nn.specs import Shape
 from mpidl.options import SET, Rate, Section
-
-Shape = tuple[int, ...]
 
 
 class DistillConfig(Section, frozen=True):

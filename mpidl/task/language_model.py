@@ -146,14 +146,9 @@ class LanguageModel(Task):
     def fits(self, output_shape: Shape) -> bool:
         return output_shape == (*self.input_shape, self.vocabulary)
 
-    def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
-        return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but a language model "
-            f"must return logits of {self.vocabulary} tokens at each of {self.input_shape[0]} "
-            "positions",
-            setting="model",
-            remedy="choose gpt or lstm",
-        )
+    def _expected_outputs(self) -> tuple[str, str]:
+        logits = f"logits of {self.vocabulary} tokens at each of {self.input_shape[0]} positions"
+        return f"a language model must return {logits}", "choose gpt or lstm"
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
         tokens = arrays[self.spec.features[0].name]

@@ -120,13 +120,10 @@ class Regression(Task):
         same = squeeze(output_shape) == squeeze(self.shape)
         return same or output_shape == (math.prod(self.shape),)
 
-    def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
-        return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but the label "
-            f"{self.spec.target.names!r} has the shape {self.shape}",
-            setting="model",
-            remedy="choose a model whose outputs have that shape (unet or fno for fields, mlp for "
-            "vectors), other options, or another label (data.label)",
+    def _expected_outputs(self) -> tuple[str, str]:
+        return f"the label {self.spec.target.names!r} has the shape {self.shape}", (
+            "choose a model whose outputs have that shape (unet or fno for fields, mlp for "
+            "vectors), other options, or another label (data.label)"
         )
 
     def loss_of_sample(self, loss: Loss) -> Loss:

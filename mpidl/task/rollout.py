@@ -323,13 +323,9 @@ class Rollout(Task):
     def fits(self, output_shape: Shape) -> bool:
         return output_shape == self.frame
 
-    def refuse_model(self, name: str, output_shape: Shape) -> ConfigError:
-        return ConfigError(
-            f"{name!r} has outputs of shape {output_shape} for a sample, but a rollout expects the "
-            f"next frame, of shape {self.frame}",
-            setting="model",
-            remedy="choose a model whose outputs are fields (fno or unet); mlp for vectors",
-        )
+    def _expected_outputs(self) -> tuple[str, str]:
+        remedy = "choose a model whose outputs are fields (fno or unet); mlp for vectors"
+        return f"a rollout expects the next frame, of shape {self.frame}", remedy
 
     def through_steps(self, model: Model) -> Forward:
         return Unrolled(

@@ -15,8 +15,8 @@ from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
+from mpidl.nn.specs import Shape as Shape
 
-Shape = tuple[int, ...]
 Numbers = tuple[float, ...]
 OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mpidl.backend import Array
 from mpidl.backend.contract.basic import ACTIVATIONS
 from mpidl.errors import ConfigError, nearest
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.nn.layer import Backward, ShapePreserving
 
 WHOLES = "", "channels", "samples"
 STREAMS = 1 << 16  # random streams per layer: one for each micro-batch of a step
@@ -21,7 +21,7 @@ def check_activation(name: str) -> None:
         raise ConfigError(f"unknown activation {name!r}", remedy=nearest(name, ACTIVATIONS))
 
 
-class Activation(Layer):
+class Activation(ShapePreserving):
     """An elementwise activation function, y = act(x).
 
     Args:
@@ -40,9 +40,6 @@ class Activation(Layer):
         super().__init__()
         self.function = name
         self.feeds_dense = False
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         activations = self.runtime.activations
@@ -77,7 +74,7 @@ class ReLU(Activation):
         super().__init__("relu")
 
 
-class Softmax(Layer):
+class Softmax(ShapePreserving):
     """Softmax over the last axis.
 
     Args:
@@ -92,9 +89,6 @@ class Softmax(Layer):
         super().__init__()
         self.log = log
 
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
-
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         rows = x.reshape(-1, x.shape[-1])
         y = self.workspace.get("y", rows.shape, x.dtype)
@@ -108,7 +102,7 @@ class Softmax(Layer):
         return y.reshape(x.shape), backward
 
 
-class Dropout(Layer):
+class Dropout(ShapePreserving):
     """Dropout (Srivastava et al., 2014).
 
     In training, y = x / (1 - rate) with probability 1 - rate, else 0; otherwise y = x. Masks are a
@@ -141,9 +135,6 @@ class Dropout(Layer):
         self.rate = rate
         self.whole = whole
 
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
-
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         if not train or self.rate == 0:
             return x, lambda dy: dy
@@ -168,7 +159,7 @@ class Dropout(Layer):
         self.ops.xp.multiply(x, mask, out=out)
 
 
-class Clip(Layer):
+class Clip(ShapePreserving):
     """Elementwise clamping, y = min(max(x, low), high). The defaults give ReLU6.
 
     Args:
@@ -183,9 +174,6 @@ class Clip(Layer):
         super().__init__()
         self.low = low
         self.high = high
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         xp = self.ops.xp

@@ -171,11 +171,7 @@ class SelfAttention(Layer):
                 *(self.ops, dmixed.reshape(mixed.shape), arrays, mixed, lse, gradients),
                 causal=self.causal,
             )
-            dx = (
-                self.workspace.passing("dx", rows.shape, x.dtype)
-                if self.needs_input_gradient
-                else None
-            )
+            dx = self._dx_buffer(rows.shape, x.dtype)
             self._project_back("qkv", rows, dqkv, dx)
             return None if dx is None else dx.reshape(x.shape)
 

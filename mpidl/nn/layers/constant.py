@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving
 from mpidl.nn.specs import ParameterSpec
 
 
@@ -106,7 +106,7 @@ class Constant(Layer):
         return y, backward
 
 
-class Affine(Layer):
+class Affine(ShapePreserving):
     """An elementwise affine map with fixed scalars, y = factor * x + shift.
 
     Args:
@@ -121,9 +121,6 @@ class Affine(Layer):
         super().__init__()
         self.factor = factor
         self.shift = shift
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         xp = self.ops.xp

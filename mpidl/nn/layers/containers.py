@@ -13,7 +13,7 @@ import numpy as np
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import DataError, ShapeError
-from mpidl.nn.layer import Backward, Layer, Runtime, Shape, number_layers
+from mpidl.nn.layer import Backward, Layer, Runtime, Shape, ShapePreserving, number_layers
 from mpidl.nn.layers.activation import Activation
 from mpidl.nn.layers.conv import Conv2D, MaxPool2D
 from mpidl.nn.layers.dense import Dense
@@ -203,51 +203,37 @@ class Residual(Composite):
             last = last.parts[-1][1]
         return last if isinstance(last, BatchNorm) and not last.has_relu else None
 
-    def _forward_joined(self, norm: BatchNorm, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        """Run the block with the add and the ReLU fused into the final batch norm."""
-        other, other_back = (
-            self.parts[1][1].forward(x, train=train) if len(self.parts) > 1 else (x, None)
-        )
-        norm.adds = other, self.has_relu
-        try:
-            y, body_back = self.parts[0][1].forward(x, train=train)
-        finally:
-            norm.adds = None
-
-        def backward(dy: Array) -> Array | None:
-            dy = self.ops.xp.ascontiguousarray(dy)  # overwritten with the gradient of the sum
-            dx = body_back(dy)
-            shortcut_dx = other_back(dy) if other_back else dy
-            return self._sum_gradients(dx, shortcut_dx)
-
-        return y, backward
-
-    def _sum_gradients(self, dx: Array | None, shortcut_dx: Array | None) -> Array | None:
-        """Add the shortcut gradient to `dx` in place, or return None if not needed."""
-        if dx is None or shortcut_dx is None or not self.needs_input_gradient:
-            return None
-        self.ops.add(dx, shortcut_dx.reshape(dx.shape), dx, relu=False)
-        return dx
-
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        norm = self._last_norm() if self.ops.adds_in_norms else None
-        if norm is not None:
-            return self._forward_joined(norm, x, train=train)
-        body, body_back = self.parts[0][1].forward(x, train=train)
+        body, norm = self.parts[0][1], self._last_norm() if self.ops.adds_in_norms else None
+        if norm is None:
+            output, body_back = body.forward(x, train=train)
         other, other_back = (
             self.parts[1][1].forward(x, train=train) if len(self.parts) > 1 else (x, None)
         )
-        y = self.workspace.get("y", body.shape, body.dtype)
-        self.ops.add(body, other, y, relu=self.has_relu)
+        if norm is None:
+            y = self.workspace.get("y", output.shape, output.dtype)
+            self.ops.add(output, other, y, relu=self.has_relu)
+        else:  # the body's final batch norm adds the shortcut and applies the ReLU
+            norm.adds = other, self.has_relu
+            try:
+                y, body_back = body.forward(x, train=train)
+            finally:
+                norm.adds = None
 
         def backward(dy: Array) -> Array | None:
-            if self.has_relu:
-                self.ops.relu_backward(dy, y, dy)
-            kept = self.workspace.passing("dy", dy.shape, dy.dtype)  # the body may overwrite dy
-            kept[...] = dy
+            if norm is not None:  # the batch norm overwrites dy with the gradient of the sum
+                kept = dy = self.ops.xp.ascontiguousarray(dy)
+            else:
+                if self.has_relu:
+                    self.ops.relu_backward(dy, y, dy)
+                kept = self.workspace.passing("dy", dy.shape, dy.dtype)  # the body may overwrite dy
+                kept[...] = dy
             dx = body_back(dy)
             shortcut_dx = other_back(kept) if other_back else kept
-            return self._sum_gradients(dx, shortcut_dx)
+            if dx is None or shortcut_dx is None or not self.needs_input_gradient:
+                return None
+            self.ops.add(dx, shortcut_dx.reshape(dx.shape), dx, relu=False)
+            return dx
 
         return y, backward
 
@@ -315,14 +301,11 @@ class Concat(Composite):
         return total
 
 
-class Identity(Layer):
+class Identity(ShapePreserving):
     """A layer that returns its input unchanged."""
 
     kind = "identity"
     capturable = True
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def activation_elements(self, shape: Shape) -> int:
         return 0

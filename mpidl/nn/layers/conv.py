@@ -251,11 +251,7 @@ class _Conv(Layer, base=True):
             dy = dy.reshape(y.shape)
             if self.has_relu and not self.relu_gradient_is_fused:
                 self.ops.relu_backward(dy, y, dy)
-            dx = (
-                self.workspace.passing("dx", x.shape, x.dtype)
-                if self.needs_input_gradient
-                else None
-            )
+            dx = self._dx_buffer(x.shape, x.dtype)
             self._backward(x, dy, self.gradient("bias") if self.bias else None, dx)
             return dx
 

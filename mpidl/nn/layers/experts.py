@@ -9,7 +9,7 @@ from typing import Any
 
 from mpidl.backend import Array
 from mpidl.errors import ConfigError
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.nn.layer import Backward, Shape, ShapePreserving
 from mpidl.nn.specs import ParameterSpec
 
 ACTIVATION = "gelu_tanh"
@@ -35,7 +35,7 @@ class Routes:
     room: int
 
 
-class MixtureOfExperts(Layer):
+class MixtureOfExperts(ShapePreserving):
     """A sparse mixture of experts: y (n, t, width) = sum of p * expert(x) over the top k experts.
 
     A linear router computes the probability p of each expert for each token. In training, an expert
@@ -80,9 +80,6 @@ class MixtureOfExperts(Layer):
         self.k = k
         self.capacity = capacity
         self.balance = balance
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         count, width, hidden = self.experts, shape[-1], self.hidden

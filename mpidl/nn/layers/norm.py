@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from mpidl.backend import Array, accumulator
 from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving
 from mpidl.nn.specs import ParameterSpec
 
 
-class BatchNorm(Layer):
+class BatchNorm(ShapePreserving):
     """Batch normalization of the channels (last axis), with scale and bias.
 
     Ioffe and Szegedy, 2015. Statistics are taken over batch and positions; outside training the
@@ -50,9 +50,6 @@ class BatchNorm(Layer):
         self.needs_collective = synchronized
         self.state_differs = not synchronized
         self.adds: tuple[Array, bool] | None = None
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         c = (shape[-1],)
@@ -97,7 +94,7 @@ class BatchNorm(Layer):
         return self.runtime.reduce if self.needs_collective else None
 
 
-class LayerNorm(Layer):
+class LayerNorm(ShapePreserving):
     """Layer normalization over the last axis, with scale and bias (Ba et al., 2016).
 
     Args:
@@ -113,9 +110,6 @@ class LayerNorm(Layer):
     def __init__(self, eps: float = 1e-5) -> None:
         super().__init__()
         self.eps = eps
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         scale = ParameterSpec("weight", (shape[-1],), "ones")

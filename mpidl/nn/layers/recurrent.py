@@ -83,11 +83,7 @@ class _Recurrent(Layer, base=True):
         """Write the gradients of the input weights, and return the input gradient."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
-        dx = (
-            self.workspace.passing("dx", (t * n, width), x.dtype)
-            if self.needs_input_gradient
-            else None
-        )
+        dx = self._dx_buffer((t * n, width), x.dtype)
         self.ops.dense_backward(
             time_major.reshape(t * n, width),
             self.value("x.weight"),

@@ -15,9 +15,8 @@ from mpidl.backend import Array, Ops, accumulator
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.former import with_former_names
 from mpidl.nn.layer import Runtime
+from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
-
-Shape = tuple[int, ...]
 
 
 @with_former_names

@@ -15,11 +15,11 @@ from mpidl.nn.losses.base import (
     Loss,
     LossResult,
     RegressionLoss,
-    Shape,
     WeightedLoss,
     WeightedOptions,
     squeeze,
 )
+from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Rate, Share
 
 Weight = Annotated[float, Meta(ge=0)]

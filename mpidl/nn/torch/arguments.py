@@ -11,10 +11,10 @@ import torch
 
 from mpidl.backend import Array
 from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
 from mpidl.nn.torch.tensors import channels_second, to_tensor
 
-Shape = tuple[int, ...]
 FLOAT = "float"  # of the module's precision
 # The dtypes to try for each kind of field, in this order
 DTYPES = {

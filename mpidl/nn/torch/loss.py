@@ -15,10 +15,10 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.frozen import LOSS
-from mpidl.nn.layer import Backward, Layer, Runtime
-from mpidl.nn.losses.base import Loss, LossResult, Shape, squeeze
+from mpidl.nn.layer import Backward, Layer, Runtime, ShapePreserving
+from mpidl.nn.losses.base import Loss, LossResult, squeeze
 from mpidl.nn.parameters import FlatParameters
-from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.state import stored
@@ -279,7 +279,7 @@ class TorchLoss(Loss, PythonState):
         return ConfigError(what, where=self.title, setting="loss.name", remedy=remedy)
 
 
-class LossParameters(Layer):
+class LossParameters(ShapePreserving):
     """Keeps the parameters of a loss in the flat buffers, as a last layer that changes nothing.
 
     Attributes:
@@ -295,9 +295,6 @@ class LossParameters(Layer):
         self.gradients: list[tuple[Any, Any]] = []
         self._initial = {name: np.array(stored(p)) for name, p in loss.trained.items()}
         self._train = False
-
-    def output_shape(self, shape: Shape) -> Shape:
-        return shape
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         return [

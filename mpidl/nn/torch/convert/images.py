@@ -19,7 +19,7 @@ from mpidl.nn.layers.conv import (
 )
 from mpidl.nn.layers.norm import BatchNorm, GroupNorm
 from mpidl.nn.layers.reshape import AlongAxis, Reshape
-from mpidl.nn.torch.convert import axes as parts
+from mpidl.nn.torch.convert.axes import average
 from mpidl.nn.torch.convert.context import (
     Axes,
     Counterpart,
@@ -146,7 +146,7 @@ def average_pool(x: TracedOperation) -> Counterpart:
     sizes = [{*_sizes(x[name] or x["kernel_size"], 1)} for name in ("kernel_size", "stride")]
     usual = len(x.call.shape) == 3 and all(len(values) == 1 for values in sizes)
     if not usual or any(_sizes(x["padding"], 1)) or x["ceil_mode"]:
-        return parts.average(x)
+        return average(x)
     size, stride = (int(values.pop()) for values in sizes)
     return Counterpart(
         [*x.arranged("self", last), AvgPool2D(size, stride=stride)], last(x.call.shape)
@@ -166,7 +166,7 @@ def adaptive_pool(x: TracedOperation) -> Counterpart:
     factors = {n / m for n, m in zip(before[1:], after[1:], strict=True)}
     even = len(after) == 3 and len(factors) == 1 and max(factors).is_integer()
     if not even:
-        return parts.average(x)
+        return average(x)
     return Counterpart([*layers, AvgPool2D(int(factors.pop()))], last(after))
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.convert.trace import Tensor, TracedCall, elements, moved, replay
+from mpidl.nn.torch.convert.trace import Tensor, TracedCall, elements, full_shape, moved, replay
 
 PRODUCTS = "matmul", "mm", "bmm"
 ATTENTION = "scaled_dot_product_attention"
@@ -42,21 +42,18 @@ def spell_sums(calls: Sequence[TracedCall]) -> None:
                 arguments = {"self": other, "factor": -1.0, "shift": 0.0}
                 inverse = TracedCall("affine", arguments, other.size, call.where)
             else:
-                inverse = TracedCall("neg", {"input": other}, _size(other), call.where, torch.neg)
+                inverse = TracedCall(
+                    "neg", {"input": other}, full_shape(other), call.where, torch.neg
+                )
             call.op, call.arguments = "add", call.arguments | {"other": inverse}
         elif call.op == "div" and not _varies(call["other"]):
             if call.arguments.get("rounding_mode") is not None:
                 call.refuse("rounding_mode has no counterpart")
             other = call["other"]
-            arguments = {"input": other}
             inverse = TracedCall(
-                "reciprocal", arguments, _size(other), call.where, torch.reciprocal
+                "reciprocal", {"input": other}, full_shape(other), call.where, torch.reciprocal
             )
             call.op, call.arguments = "mul", {"self": call["self"], "other": inverse}
-
-
-def _size(value: Any) -> tuple[int, ...]:
-    return value.size if isinstance(value, TracedCall) else tuple(getattr(value, "shape", ()))
 
 
 def _as_linear(call: TracedCall, x: Any, matrix: Any, bias: Any) -> None:

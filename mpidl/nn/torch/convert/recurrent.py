@@ -10,7 +10,7 @@ import numpy as np
 from mpidl.nn.layer import Layer
 from mpidl.nn.layers.recurrent import GRU, LSTM
 from mpidl.nn.layers.reshape import AlongAxis, Pick
-from mpidl.nn.torch.convert import axes as parts
+from mpidl.nn.torch.convert import axes
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, plain
 from mpidl.nn.torch.convert.trace import TracedCall
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin, source
@@ -119,9 +119,9 @@ def _sources(tensors: Any) -> dict[str, WeightOrigin]:
 def choose_result(x: TracedOperation) -> Counterpart:
     """Convert getitem on the results of chunk, split or unbind."""
     x.refuse_unless(
-        x["0"].op in parts.SEVERAL, "only the results of chunk, split and unbind can be indexed"
+        x["0"].op in axes.SEVERAL, "only the results of chunk, split and unbind can be indexed"
     )
-    return parts.one_of(x, x["0"], x["1"])
+    return axes.one_of(x, x["0"], x["1"])
 
 
 def select(x: TracedOperation) -> Counterpart:
@@ -138,4 +138,4 @@ def select(x: TracedOperation) -> Counterpart:
             return Counterpart([], plain(x.call.shape))
     if axis == 1 and x.layout("self") == plain(before.rows):
         return Counterpart([Pick(index)], plain(x.call.shape))
-    return parts.select(x)
+    return axes.select(x)

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from mpidl.nn.torch.convert.trace import BATCH, Shape, Tensor, TracedCall
+from mpidl.nn.specs import Shape
+from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, full_shape
 
 ORDER = torch.ops.aten.permute.default
 SHAPE = torch.ops.aten.reshape.default
@@ -26,7 +27,7 @@ def spell_einsums(calls: Iterable[TracedCall]) -> None:
 
 def _spell(call: TracedCall, a_labels: str, b_labels: str, result: str) -> None:
     a, b = call["tensors"]
-    sizes = dict(zip(a_labels + b_labels, (*_size(a), *_size(b)), strict=True))
+    sizes = dict(zip(a_labels + b_labels, (*full_shape(a), *full_shape(b)), strict=True))
     if len(result) != len(call.size) or "." in a_labels + b_labels:
         return
     stack = [label for label in result if label in a_labels and label in b_labels]
@@ -37,17 +38,12 @@ def _spell(call: TracedCall, a_labels: str, b_labels: str, result: str) -> None:
         return  # it sums over an axis of one tensor alone
     first = _arranged(call, a, a_labels, (*([label] for label in stack), left, inner), sizes)
     second = _arranged(call, b, b_labels, (*([label] for label in stack), inner, right), sizes)
-    size = (*_size(first)[:-1], _size(second)[-1])
+    size = (*full_shape(first)[:-1], full_shape(second)[-1])
     product = TracedCall("matmul", {"self": first, "other": second}, size, call.where)
     given = [*stack, *left, *right]
     whole = _shaped(call, product, tuple(sizes[label] for label in given))
     dims = [given.index(label) for label in result]
     call.op, call.arguments, call.target = "permute", {"self": whole, "dims": dims}, ORDER
-
-
-def _size(value: Any) -> Shape:
-    size: Shape = value.size if isinstance(value, TracedCall) else value.shape
-    return size
 
 
 def _arranged(
@@ -60,7 +56,7 @@ def _arranged(
     """Permute and reshape an operand so that each axis is one group of labels."""
     order = [labels.index(label) for group in groups for label in group]
     if order != sorted(order):
-        size = tuple(_size(operand)[axis] for axis in order)
+        size = tuple(full_shape(operand)[axis] for axis in order)
         operand = TracedCall("permute", {"self": operand, "dims": order}, size, call.where, ORDER)
     return _shaped(
         call, operand, tuple(math.prod(sizes[label] for label in group) for group in groups)
@@ -68,7 +64,7 @@ def _arranged(
 
 
 def _shaped(call: TracedCall, operand: TracedCall | Tensor, size: Shape) -> Any:
-    if _size(operand) == size:
+    if full_shape(operand) == size:
         return operand
     return TracedCall("reshape", {"self": operand, "shape": list(size)}, size, call.where, SHAPE)
 

@@ -20,11 +20,11 @@ from typing import Any, NoReturn
 import torch
 
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.nn.specs import Shape
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.static import check_static, check_views
 from mpidl.nn.verify.sandbox import sandbox
 
-Shape = tuple[int, ...]
 BATCH = 13  # batch size of the trace; an unusual number, so the batch axis can be recognized
 FRAME = re.compile(r'File "(.+?)", line (\d+)')
 LIKE = re.compile(r"^new_|_like$")  # operations that make another tensor of the same kind
@@ -123,6 +123,11 @@ class TracedCall:
     def refuse(self, reason: str) -> NoReturn:
         """Raise a `ConfigError` that explains why this operation cannot be converted."""
         raise ConfigError(f"{self.op}: {reason}", where=self.where, remedy=REMEDY)
+
+
+def full_shape(value: Any) -> Shape:
+    """Return the shape of a call's result or a tensor, including any batch axis."""
+    return value.size if isinstance(value, TracedCall) else tuple(getattr(value, "shape", ()))
 
 
 def flat(values: Any) -> Iterator[Any]:
@@ -248,13 +253,7 @@ def _passed_on(name: str, node: Any, arguments: dict[str, Any]) -> Any:
     if name == "to" and node.meta["val"].dtype == node.args[0].meta["val"].dtype:
         return arguments["self"]
     if name == "cat":  # for example with a KV cache that is still empty
-        sizes = [
-            part.size if isinstance(part, TracedCall) else part.shape
-            for part in arguments["tensors"]
-        ]
-        nonempty = [
-            part for part, size in zip(arguments["tensors"], sizes, strict=True) if 0 not in size
-        ]
+        nonempty = [part for part in arguments["tensors"] if 0 not in full_shape(part)]
         return nonempty[0] if len(nonempty) == 1 else None
     return None
 

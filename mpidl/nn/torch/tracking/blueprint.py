@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from mpidl.errors import ConfigError
+from mpidl.nn.specs import Shape
 from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.tracking.attributes import Attributes, differing
@@ -20,7 +21,7 @@ from mpidl.nn.torch.tracking.factory import (
     shared_paths,
 )
 from mpidl.nn.torch.tracking.walk import Path, display_name, is_buffer, is_mutable
-from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, Shape, try_module
+from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, try_module
 from mpidl.own.python_state import list_names
 
 
