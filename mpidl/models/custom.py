@@ -276,7 +276,7 @@ class OwnModel:
 
     def _arguments_for(self, fields: Mapping[str, Shape]) -> Any:
         """Return the mapping of fields to module arguments, or None for one tensor."""
-        from mpidl.nn.torch.arguments import Arguments
+        from mpidl.nn.torch.tensors import Arguments
 
         if self.arguments is None:
             return None

@@ -79,7 +79,7 @@ def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int
 
 def _inputs(shape: Sequence[int] | Mapping[str, Sequence[int]]) -> tuple[tuple[int, ...], Any]:
     """Return the shape of a packed sample, and its mapping to the module's arguments."""
-    from mpidl.nn.torch.arguments import Arguments
+    from mpidl.nn.torch.tensors import Arguments
 
     if not isinstance(shape, Mapping):
         return tuple(shape), Arguments()

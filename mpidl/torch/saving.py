@@ -32,8 +32,8 @@ from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
+from mpidl.nn.verify.attributes import sandbox
 from mpidl.nn.verify.compare import Batch, real_probes
-from mpidl.nn.verify.sandbox import sandbox
 from mpidl.optim import RunState
 from mpidl.own.allowed import agreed, find_code
 from mpidl.own.code import is_code, read_code

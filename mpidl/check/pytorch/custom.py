@@ -23,8 +23,7 @@ from mpidl.check.pytorch.training import Objective, PlainTraining
 from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
 from mpidl.nn.torch.step.layer import TRAINING, call_step
-from mpidl.nn.torch.step.reductions import count_targets
-from mpidl.nn.torch.step.terms import map_leaves, move_batch
+from mpidl.nn.torch.step.terms import count_targets, map_leaves, move_batch
 from mpidl.train.assemble import Parts
 
 MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, its samples

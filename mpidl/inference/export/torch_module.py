@@ -15,8 +15,7 @@ from mpidl.log import logger
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.nn.verify import watch
-from mpidl.nn.verify.attributes import list_causes
-from mpidl.nn.verify.sandbox import sandbox
+from mpidl.nn.verify.attributes import list_causes, sandbox
 from mpidl.own.code import explain
 
 SAMPLES = 2

@@ -21,9 +21,8 @@ from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.lightning.adapter import attach_trainer
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy, to_channels_last
-from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
+from mpidl.nn.verify.attributes import find_differences, list_causes, sandbox, take_snapshot
 from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
-from mpidl.nn.verify.sandbox import sandbox
 
 Call = Callable[[Any, Batch], Any]  # runs a module on a batch
 CONSTRUCT = (

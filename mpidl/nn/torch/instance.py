@@ -25,9 +25,9 @@ from mpidl.nn.verify.attributes import (
     freeze_value,
     is_from,
     list_causes,
+    sandbox,
     user_attributes,
 )
-from mpidl.nn.verify.sandbox import sandbox
 from mpidl.own.signature import parameters_of
 from mpidl.own.source import Definitions, Unwritable, is_plain
 

@@ -22,13 +22,11 @@ from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.state import stored
-from mpidl.nn.torch.step.reductions import SUM, TorchReductions, depends_on_split
-from mpidl.nn.torch.step.terms import to_number
+from mpidl.nn.torch.step.terms import SUM, TorchReductions, depends_on_split, to_number
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
-from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
+from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, display_name, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
-from mpidl.nn.torch.tracking.walk import display_name
 from mpidl.own.python_state import Export, PythonState, list_names
 
 STREAM = -1  # the last part of the key of random numbers; layers have their number there

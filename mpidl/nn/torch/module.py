@@ -26,7 +26,6 @@ from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
-from mpidl.nn.torch.arguments import FLOAT, Arguments
 from mpidl.nn.torch.batch_norm import NormReduction, batch_norms, synchronize_batch_norm
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
@@ -36,7 +35,7 @@ from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded.binding import ShardedBinding
 from mpidl.nn.torch.sharded.construction import construction_pager
 from mpidl.nn.torch.state import BufferState, stored, stored_shape
-from mpidl.nn.torch.tensors import from_numpy, to_array, to_tensor
+from mpidl.nn.torch.tensors import FLOAT, Arguments, from_numpy, to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint

@@ -17,10 +17,9 @@ from torch.utils.flop_counter import FlopCounterMode
 from mpidl.errors import ConfigError
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.device import PROCESSORS
-from mpidl.nn.torch.tensors import SPATIAL
+from mpidl.nn.torch.tensors import SPATIAL, Arguments
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize

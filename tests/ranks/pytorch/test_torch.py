@@ -62,8 +62,8 @@ def train_alone(module: Any) -> tuple[list[float], dict[str, Any]]:
 
 
 def make_model(**options: Any) -> tuple[Any, Model]:
-    from mpidl.nn.torch.arguments import Arguments
     from mpidl.nn.torch.module import TorchModule
+    from mpidl.nn.torch.tensors import Arguments
 
     layer = TorchModule(lambda: Net(**options), "Net", Arguments(FIELDS, ("picture", "facts")))
     model = Model([layer], (SIZE,), NumpyOps())

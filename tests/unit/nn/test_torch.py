@@ -19,9 +19,9 @@ from tests.raising import raises
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
-from mpidl.nn.torch.arguments import Arguments  # noqa: E402  (needs PyTorch)
 from mpidl.nn.torch.module import TorchModule  # noqa: E402
 from mpidl.nn.torch.state import joined, parts_of, stored  # noqa: E402
+from mpidl.nn.torch.tensors import Arguments  # noqa: E402  (needs PyTorch)
 
 
 @pytest.fixture(params=["numpy", "cupy"])

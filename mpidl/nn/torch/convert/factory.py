@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Layer, Shape
-from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.check import check_agreement
 from mpidl.nn.torch.convert.conversion import Conversion
 from mpidl.nn.torch.convert.static import check_construction
@@ -18,6 +17,7 @@ from mpidl.nn.torch.convert.weights import ConvertedWeights, WeightOrigin
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.sharded.requests import sharding_modules
+from mpidl.nn.torch.tensors import Arguments
 
 
 class OwnCounterpart:

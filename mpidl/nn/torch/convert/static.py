@@ -12,16 +12,15 @@ from typing import Any
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.arguments import Arguments
-from mpidl.nn.torch.tensors import channels_second
+from mpidl.nn.torch.tensors import Arguments, channels_second
 from mpidl.nn.verify.attributes import (
     find_differences,
     find_gradient_hooks,
     freeze_value,
     list_causes,
+    sandbox,
     take_snapshot,
 )
-from mpidl.nn.verify.sandbox import sandbox
 from mpidl.nn.verify.watch import BATCH, Findings, watch_pass
 
 IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'

@@ -21,9 +21,9 @@ import torch
 
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.static import check_static, check_views
-from mpidl.nn.verify.sandbox import sandbox
+from mpidl.nn.torch.tensors import Arguments
+from mpidl.nn.verify.attributes import sandbox
 
 BATCH = 13  # batch size of the trace; an unusual number, so the batch axis can be recognized
 FRAME = re.compile(r'File "(.+?)", line (\d+)')

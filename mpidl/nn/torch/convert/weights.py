@@ -18,9 +18,8 @@ from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.model import Model
 from mpidl.nn.specs import ParameterSpec
-from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.convert.trace import Tensor
-from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy
+from mpidl.nn.torch.tensors import Arguments, find_aliases, tensor_to_numpy
 
 Values = NDArray[Any]
 Draw = Callable[["WeightOrigin", int], Values]

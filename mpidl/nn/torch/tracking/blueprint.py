@@ -9,9 +9,16 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.arguments import Arguments
 from mpidl.nn.torch.device import PROCESSORS
-from mpidl.nn.torch.tracking.attributes import Attributes, differing
+from mpidl.nn.torch.tensors import Arguments
+from mpidl.nn.torch.tracking.attributes import (
+    Attributes,
+    Path,
+    differing,
+    display_name,
+    is_buffer,
+    is_mutable,
+)
 from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
 from mpidl.nn.torch.tracking.factory import (
     ModuleFactory,
@@ -20,7 +27,6 @@ from mpidl.nn.torch.tracking.factory import (
     share_parts,
     shared_paths,
 )
-from mpidl.nn.torch.tracking.walk import Path, display_name, is_buffer, is_mutable
 from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, try_module
 from mpidl.own.python_state import list_names
 

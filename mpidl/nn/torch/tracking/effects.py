@@ -10,8 +10,16 @@ import torch
 from torch.nn import Module
 
 from mpidl.nn.torch.snapshot import generators
-from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
-from mpidl.nn.torch.tracking.walk import EXTRA_STATE, Path, Walk, display_name, is_buffer
+from mpidl.nn.torch.tracking.attributes import (
+    EXTRA_STATE,
+    Attributes,
+    Path,
+    Records,
+    Walk,
+    differing,
+    display_name,
+    is_buffer,
+)
 
 
 @dataclass(frozen=True)

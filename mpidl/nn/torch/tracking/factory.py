@@ -14,8 +14,7 @@ from torch.nn.parameter import is_lazy
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.sharded.construction import construction_pager
-from mpidl.nn.torch.tracking.attributes import Attributes
-from mpidl.nn.torch.tracking.walk import Path, Walk, is_buffer, is_mutable
+from mpidl.nn.torch.tracking.attributes import Attributes, Path, Walk, is_buffer, is_mutable
 
 HALF = (torch.float16, torch.bfloat16)
 WIDE = (torch.float64, torch.complex128)
