@@ -264,11 +264,7 @@ def _check_lengths(
 
 
 def _writable_in_json(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
+    return text.encode(errors="replace").decode() == text
 
 
 def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:

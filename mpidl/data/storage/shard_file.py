@@ -32,7 +32,7 @@ from mpidl.data.storage.hdf5 import (
 )
 from mpidl.data.storage.native import read_rows
 from mpidl.data.storage.row_readers import DirectRows, RowReader, SealedRows
-from mpidl.data.storage.staged_copy import PartialRows, arriving
+from mpidl.data.storage.staged_copy import arriving, read_arriving_rows
 from mpidl.errors import DataError
 from mpidl.files import read_error, reading
 from mpidl.messages import MessageText, Phrase
@@ -408,7 +408,7 @@ class ShardFile:
         finalizer.atexit = False  # a daemon thread may still be reading at exit
         self._close_descriptor = finalizer
         if self._arriving is not None:
-            return PartialRows(descriptor, self._arriving).read_rows
+            return partial(read_arriving_rows, descriptor, self._arriving)
         return partial(read_rows, descriptor)
 
     def check_unchanged(self) -> None:

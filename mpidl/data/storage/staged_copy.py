@@ -327,34 +327,22 @@ class PartialFile(io.RawIOBase):
         super().close()
 
 
-class PartialRows:
-    """A `RowReader` for the open descriptor `file` that waits for rows that have not arrived."""
-
-    def __init__(self, file: int, part: ArrivingFile) -> None:
-        self._file = file
-        self._part = part
-
-    def read_rows(
-        self,
-        ranges: Indices,
-        offsets: Indices,
-        out: NDArray[np.uint8],
-        place: Indices | None = None,
-        *,
-        chunk_rows: int,
-        threads: int = 1,
-    ) -> None:
-        """See `mpidl.data.storage.native.read_rows`."""
-        if not self._part.is_done:
-            self._wait(runs(ranges, offsets, chunk_rows, out.shape[1]))
-        read_rows(self._file, ranges, offsets, out, place, chunk_rows=chunk_rows, threads=threads)
-
-    def _wait(self, extents: Iterator[tuple[int, int]]) -> None:
-        copy = self._part.copy
-        start = copy.stream.starts[self._part.number]
-        wanted = np.zeros(len(copy.stream) + 1, np.int64)
+def read_arriving_rows(
+    file: int,
+    part: ArrivingFile,
+    ranges: Indices,
+    offsets: Indices,
+    out: NDArray[np.uint8],
+    place: Indices | None = None,
+    **options: Any,
+) -> None:
+    """Wait until the rows have arrived, then call `read_rows` with the descriptor `file`."""
+    if not part.is_done:
+        start = part.copy.stream.starts[part.number]
         # A difference array: its cumulative sum is positive for each piece that a run touches
-        for offset, size in extents:
+        wanted = np.zeros(len(part.copy.stream) + 1, np.int64)
+        for offset, size in runs(ranges, offsets, options["chunk_rows"], out.shape[1]):
             wanted[(start + offset) // PIECE] += 1
             wanted[-(-(start + offset + size) // PIECE)] -= 1
-        copy.wait_pieces(np.flatnonzero(np.cumsum(wanted)))
+        part.copy.wait_pieces(np.flatnonzero(np.cumsum(wanted)))
+    read_rows(file, ranges, offsets, out, place, **options)

@@ -7,30 +7,14 @@ import io
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from mpidl.storage import SealingKey
-
-
-class _Target(Protocol):
-    """A file that supports positioned reads and writes."""
-
-    file: int
-
-    def start(self) -> None: ...
-    def read_into(self, memory: Any, offset: int) -> int: ...
-    def write(self, data: Any, offset: int) -> None: ...
-    def truncate(self, size: int) -> None: ...
-    def finish(self) -> None: ...
-    def close(self) -> None: ...
-
-    @property
-    def size(self) -> int: ...
+    from mpidl.storage import SealedWriter, SealingKey
 
 
 class _PlainFile:
-    """An unencrypted `_Target`."""
+    """An unencrypted file with the interface of `SealedWriter`."""
 
     def __init__(self, path: Path | str, mode: str) -> None:
         self.file = os.open(path, os.O_RDWR | (os.O_CREAT if mode == "w" else 0), 0o666)
@@ -124,7 +108,7 @@ class WrittenFile(io.RawIOBase):
             self._target.close()
 
 
-def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _Target:
+def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _PlainFile | SealedWriter:
     if seal is None:
         return _PlainFile(path, mode)
     if mode != "w":
@@ -134,7 +118,7 @@ def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _Target:
     return SealedWriter(path, seal)
 
 
-def _lock(target: _Target) -> None:
+def _lock(target: _PlainFile | SealedWriter) -> None:
     """Lock an open file against other writers, if the file system supports locks.
 
     HDF5_USE_FILE_LOCKING=FALSE disables the lock, as it does in HDF5.

@@ -399,7 +399,7 @@ def open_text(
         said = msgspec.structs.replace(said, expected=tuple(parts[0].columns))
     first = parts[0].rows
     units = {name: unit for name, unit in first.header.units.items() if name in parts[0].columns}
-    notes = dict.fromkeys(note for part in parts for note in (*part.rows.header.notes,))
+    notes = dict.fromkeys(note for part in parts for note in part.rows.header.notes)
     local = slots if context is None else _share(slots, context.rank, context.size)
     return TextTable(
         tuple(parts[0].columns),
