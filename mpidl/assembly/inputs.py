@@ -12,10 +12,9 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import Arrays, Field, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
-from mpidl.data.schema.reference import is_cut
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
 from mpidl.models.arguments import FieldArguments

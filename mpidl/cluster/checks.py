@@ -19,7 +19,7 @@ from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
 from mpidl.data.schema.manifest import Manifest, load_manifest
-from mpidl.data.staging.original import describe_original, parse_small
+from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
 from mpidl.errors import ConfigError, DataError

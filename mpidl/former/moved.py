@@ -127,6 +127,7 @@ mpidl.data.conventions.marks mpidl.data.schema.missing
 mpidl.data.conventions.packing mpidl.data.schema.packing
 mpidl.data.formats.csv mpidl.data.formats.tabular
 mpidl.data.formats.hdf5_table mpidl.data.formats.tabular
+mpidl.data.formats.idx mpidl.data.formats.numpy_arrays
 mpidl.data.formats.parquet mpidl.data.formats.tabular
 mpidl.data.order mpidl.data.loading
 mpidl.data.order.dealing mpidl.data.loading.drawing
@@ -147,7 +148,8 @@ mpidl.data.reading mpidl.data.schema
 mpidl.data.reading.plan mpidl.data.schema.plan
 mpidl.data.reading.plan_file mpidl.data.schema.plan_options
 mpidl.data.reading.words mpidl.data.schema.plan_options
-mpidl.data.schema.meaning mpidl.data.schema.reference
+mpidl.data.schema.meaning mpidl.data.schema.field
+mpidl.data.schema.stored_windows mpidl.data.schema.manifest
 mpidl.data.series mpidl.data.sources
 mpidl.data.series.clock mpidl.data.sources.series_order
 mpidl.data.series.cut mpidl.data.sources.series_windows
@@ -162,6 +164,7 @@ mpidl.data.sources.parts mpidl.data.sources.array_files
 mpidl.data.sources.text_tokens mpidl.data.formats.text
 mpidl.data.staging.garbage mpidl.data.storage.gc_control
 mpidl.data.staging.holding mpidl.data.staging.receiver
+mpidl.data.staging.original mpidl.data.staging.store
 mpidl.data.staging.queue mpidl.data.staging.broadcast
 mpidl.data.staging.section mpidl.data.storage.locations
 mpidl.data.staging.sources mpidl.data.storage.locations
@@ -174,6 +177,8 @@ mpidl.data.storage.sealed_rows mpidl.data.storage.row_readers
 mpidl.data.tables.columns.day_or_month mpidl.data.tables.columns.dates
 mpidl.data.tables.columns.encode mpidl.data.tables.columns.encoding
 mpidl.data.tables.columns.fields mpidl.data.tables.columns.encoding
+mpidl.data.tables.columns.numbers mpidl.data.tables.columns.profile
+mpidl.data.tables.frame mpidl.data.tables.stored
 mpidl.data.tables.text.scan mpidl.data.tables.text.table
 mpidl.data.tables.text.workbook mpidl.data.tables.text.content
 mpidl.data.tables.united mpidl.data.tables.union

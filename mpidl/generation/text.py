@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.data.formats.text import BYTES as AS_BYTES
 from mpidl.data.formats.text import load_tokenizer, name_vocabulary
-from mpidl.data.schema.reference import Reference
+from mpidl.data.schema.field import Reference
 from mpidl.errors import ConfigError
 from mpidl.hub import find_file
 from mpidl.log import logger

@@ -17,10 +17,9 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
-from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import ConfigError
 from mpidl.former import provide_former_names
 from mpidl.log import route_messages

@@ -9,10 +9,9 @@ from typing import Literal
 
 import msgspec
 
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, refuse_other
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.schema.reference import refuse_other
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.specs import Shape as Shape
@@ -35,7 +34,7 @@ class FieldSpec(msgspec.Struct, frozen=True):
         std: One standard deviation, or one per channel; 1 for constant values.
         units: Physical unit of the values, if the training data records it.
         reference: Further metadata that defines the meaning of the values, or None if unknown; see
-            `mpidl.data.schema.reference`.
+            `mpidl.data.schema.field`.
         center: Mean of the training data, for fields that are not normalized.
         columns: Column names, if the field comes from a table.
         missing: Fill values for missing data, shaped like `mean`. If empty, missing values are

@@ -33,8 +33,7 @@ from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
 from mpidl.data.loading.training import Draw, build_sampler
-from mpidl.data.schema.field import Field
-from mpidl.data.schema.reference import is_cut
+from mpidl.data.schema.field import Field, is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.models.summary import say_remarks

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays
-from mpidl.data.schema.reference import Reference
+from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 
@@ -46,8 +45,8 @@ def read_frame(
     Raises:
         DataError: A column cannot become numbers, or lacks a name of its own.
     """
-    from mpidl.data.tables.frame import FrameTable
     from mpidl.data.tables.read import read_table
+    from mpidl.data.tables.stored import FrameTable
 
     roles = replace(stored, missing=True, known=known or {}, apart=True)
     source = read_table(FrameTable(frame), roles, "x")

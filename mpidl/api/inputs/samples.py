@@ -26,8 +26,7 @@ from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.custom import is_pair
-from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.schema.reference import Reference
+from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.storage import temporary_file

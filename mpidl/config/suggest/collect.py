@@ -13,9 +13,8 @@ from numpy.typing import NDArray
 from mpidl.config.sections import Split
 from mpidl.config.suggest.facts import Facts
 from mpidl.data.loading.training import count_class_samples
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, is_cut
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
-from mpidl.data.schema.reference import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError

@@ -9,9 +9,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, is_cut
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.reference import is_cut
 from mpidl.errors import DataError
 from mpidl.task.spec import Shape, join_shapes
 

@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
-from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.labels import (
@@ -47,7 +46,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
         "webdataset": "mpidl.data.formats.webdataset:WebDatasetImporter",
         "images": "mpidl.data.formats.images:ImagesImporter",
         "text": "mpidl.data.formats.text:TextImporter",
-        "idx": "mpidl.data.formats.idx:IdxImporter",
+        "idx": "mpidl.data.formats.numpy_arrays:IdxImporter",
     },
 )
 

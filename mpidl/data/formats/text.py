@@ -18,9 +18,8 @@ from numpy.typing import NDArray
 from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
-from mpidl.data.schema.field import MAX_CLASSES, Arrays
+from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.ranges import overlaps
-from mpidl.data.schema.reference import Reference
 from mpidl.data.sources.source import Importer, Roles, Source, together
 from mpidl.errors import DataError
 from mpidl.extras import load_extra

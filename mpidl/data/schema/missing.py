@@ -9,10 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Field, Gaps, Statistics
+from mpidl.data.schema.field import Field, Gaps, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.packing import Fill, Marks, find_fill
-from mpidl.data.schema.reference import is_cut
 from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option

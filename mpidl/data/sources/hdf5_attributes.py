@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.field import ASIDE
 from mpidl.data.schema.packing import ATTRIBUTES as PACKING
-from mpidl.data.schema.reference import ASIDE
 from mpidl.data.sources.axes import Described
 from mpidl.data.storage.hdf5 import h5py, kind_of
 

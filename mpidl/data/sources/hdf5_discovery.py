@@ -13,11 +13,10 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from mpidl.data.schema.field import FieldMetadata, plain_name
+from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
 from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
-from mpidl.data.schema.reference import UNPACKED
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
 from mpidl.data.sources.hdf5_attributes import (
     DAMAGED,

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.reference import Reference
+from mpidl.data.schema.field import Reference
 from mpidl.errors import ConfigError, DataError, errno_of, unreadable
 from mpidl.extras import load_extra
 from mpidl.options import Section

@@ -10,12 +10,10 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
+from mpidl.data.schema.manifest import Manifest, StoredWindows, WindowCutter, cut_windows, runs_of
 from mpidl.data.schema.plan import Role
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.reference import Reference
-from mpidl.data.schema.stored_windows import StoredWindows, WindowCutter, cut_windows, runs_of
 from mpidl.data.sources.selection import reordered, subset
 from mpidl.data.sources.series_order import Steps, order_steps
 from mpidl.data.sources.source import Source

@@ -15,9 +15,9 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
-from mpidl.data.schema.reference import ASIDE, UNPACKED, Reference
 from mpidl.data.sources.axes import (
     SAID,
     auxiliary,

@@ -16,10 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from mpidl.comm.context import Context
-from mpidl.data.staging.original import Original
 from mpidl.data.staging.receiver import Verify
 from mpidl.data.staging.stage import distribute
-from mpidl.data.staging.store import UNPACKED, hold_lock
+from mpidl.data.staging.store import UNPACKED, Original, hold_lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError, PlatformError, os_remedy

@@ -13,8 +13,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from mpidl.data.staging.original import Original
-from mpidl.data.staging.store import HeldCopy
+from mpidl.data.staging.store import HeldCopy, Original
 from mpidl.data.storage.locations import Bytes, FileSource, open_file_source
 from mpidl.data.storage.staged_copy import PIECE
 from mpidl.errors import DataError, MpidlError, wrap

@@ -14,9 +14,8 @@ from mpidl.comm import losses, mpi
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.broadcast import PieceExchange
-from mpidl.data.staging.original import Original, describe_original
 from mpidl.data.staging.receiver import CopyTask, Verify
-from mpidl.data.staging.store import Store
+from mpidl.data.staging.store import Original, Store, describe_original
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.shard_file import verify_shard

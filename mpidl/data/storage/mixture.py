@@ -12,12 +12,11 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.data.schema.field import Arrays, Field, Gaps, Part, Statistics
+from mpidl.data.schema.field import Arrays, Field, Gaps, Part, Statistics, refuse_other
 from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.reference import refuse_other
 from mpidl.data.storage.reader import Reader, with_ragged
 from mpidl.errors import DataError
 

@@ -16,10 +16,9 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
-from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.schema.manifest import NAME, Manifest, WindowCutter, load_manifest
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.stored_windows import WindowCutter
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard

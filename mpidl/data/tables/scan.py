@@ -16,8 +16,7 @@ from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.tables.columns.dates import is_text
 from mpidl.data.tables.columns.encoding import Encoder
 from mpidl.data.tables.columns.kinds import is_clock, is_id
-from mpidl.data.tables.columns.numbers import COMMA
-from mpidl.data.tables.columns.profile import Profile, merge
+from mpidl.data.tables.columns.profile import COMMA, Profile, merge
 from mpidl.data.tables.source import TableFile
 
 SAMPLE = 1000  # rows from which the parse type of each column is chosen

@@ -1,4 +1,4 @@
-"""Tables with random access to rows, as in Parquet, Arrow and HDF5, and their list columns."""
+"""Tables with random access to rows (Parquet, Arrow, HDF5, DataFrames), and their list columns."""
 
 from __future__ import annotations
 
@@ -197,3 +197,48 @@ def _length(column: Any, name: str, where: str) -> int:
             remedy="pad them to one length; only the outermost lists of a feature may differ",
         )
     return int(lengths[0]) if len(lengths) else 1
+
+
+class FrameTable(HeldTable):
+    """A DataFrame in memory.
+
+    Args:
+        frame: An object with a `columns` attribute that is indexed by column name.
+
+    Raises:
+        DataError: Two columns have the same name.
+    """
+
+    def __init__(self, frame: Any) -> None:
+        self.names = tuple(str(name) for name in frame.columns)
+        if twice := [name for name in self.names if self.names.count(name) > 1]:
+            raise DataError(
+                f"has two columns {twice[0]!r}",
+                where="x",
+                column=twice[0],
+                remedy="give each column its own name",
+            )
+        columns = [_to_arrow(frame[name]) for name in frame.columns]
+        self._table = arrow.table(columns, list(self.names))
+        self.schema = self._table.schema
+        self.total = len(frame)
+
+    def place(self, row: int) -> str:
+        return f"row {row}"
+
+
+def _to_arrow(column: Any) -> Any:
+    """Convert a column to Arrow, falling back to strings for mixed object types."""
+    if hasattr(column, "to_arrow"):  # of polars
+        return column.to_arrow()
+    try:
+        return arrow.array(column, from_pandas=True)
+    except (arrow.ArrowException, TypeError, ValueError):
+        return arrow.array(
+            [None if is_missing(cell) else str(cell) for cell in column], arrow.string()
+        )
+
+
+def is_missing(value: Any) -> bool:
+    """Return whether a value is None, NaN, or pandas' NA or NaT."""
+    return value is None or type(value).__name__ in ("NAType", "NaTType") or bool(value != value)

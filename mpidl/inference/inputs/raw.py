@@ -8,12 +8,11 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import new_manifest
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role
-from mpidl.data.schema.reference import refuse_other
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError

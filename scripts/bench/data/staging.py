@@ -21,8 +21,8 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.comm.context import Context, init
-from mpidl.data.staging.original import describe_original
 from mpidl.data.staging.stage import stage
+from mpidl.data.staging.store import describe_original
 from mpidl.data.storage.locations import StageConfig, open_file_source
 from mpidl.observe.table import markdown_table
 

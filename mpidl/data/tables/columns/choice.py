@@ -12,7 +12,7 @@ from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.columns.names import match_names
-from mpidl.data.tables.columns.numbers import describe_numbers
+from mpidl.data.tables.columns.profile import describe_numbers
 from mpidl.errors import DataError, nearest
 from mpidl.messages import MessageText, Option
 

@@ -14,8 +14,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
-from mpidl.data.tables.columns.numbers import to_numbers
-from mpidl.data.tables.columns.profile import is_gap, is_missing_number, plain_texts
+from mpidl.data.tables.columns.profile import is_gap, is_missing_number, plain_texts, to_numbers
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 

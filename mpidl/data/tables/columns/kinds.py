@@ -10,8 +10,7 @@ from mpidl.data.schema.missing import find_mark
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.tables.columns.dates import SERIAL, form_of
-from mpidl.data.tables.columns.numbers import COMMA, POINT
-from mpidl.data.tables.columns.profile import PLAIN, Profile
+from mpidl.data.tables.columns.profile import COMMA, PLAIN, POINT, Profile
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 

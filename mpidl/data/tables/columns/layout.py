@@ -24,8 +24,7 @@ from mpidl.data.tables.columns.kinds import (
     is_doubtful_date,
     may_be_days,
 )
-from mpidl.data.tables.columns.numbers import COMMA, POINT
-from mpidl.data.tables.columns.profile import Profile
+from mpidl.data.tables.columns.profile import COMMA, POINT, Profile
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 

@@ -13,7 +13,7 @@ import pytest
 
 from mpidl.cli.main import make_parser
 from mpidl.data.formats import IMPORTERS, detect_format, open_source
-from mpidl.data.formats.idx import read_idx
+from mpidl.data.formats.numpy_arrays import read_idx
 from mpidl.data.prepare.fields import infer_fields
 from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py

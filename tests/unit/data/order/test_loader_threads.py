@@ -7,8 +7,7 @@ import threading
 from contextlib import closing
 
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.staging.original import describe_original
-from mpidl.data.staging.store import Store
+from mpidl.data.staging.store import Store, describe_original
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError
 from tests.threads import TIMEOUT, Pause, in_thread

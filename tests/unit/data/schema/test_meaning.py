@@ -10,8 +10,8 @@ import pytest
 
 from mpidl.data.loading.training import open_training
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
+from mpidl.data.schema.field import LONGEST, brief
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.schema.reference import LONGEST, brief
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, InputSpec, TargetSpec

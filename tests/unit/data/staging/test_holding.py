@@ -5,9 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mpidl.data.staging.original import describe_original
 from mpidl.data.staging.receiver import CopyTask
-from mpidl.data.staging.store import Store
+from mpidl.data.staging.store import Store, describe_original
 from mpidl.data.storage.staged_copy import PIECE
 from tests.threads import TIMEOUT, Pause, in_thread
 

@@ -17,10 +17,9 @@ import pytest
 from mpidl.comm import losses
 from mpidl.data import Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
-from mpidl.data.staging.original import describe_original
 from mpidl.data.staging.receiver import CopyTask
 from mpidl.data.staging.stage import Staging, close_stagings, stage
-from mpidl.data.staging.store import Store
+from mpidl.data.staging.store import Store, describe_original
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, RemoteSource, StageConfig
 from mpidl.data.storage.staged_copy import NodeCopy

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.data.staging.original import Original
-from mpidl.data.staging.store import GIB, HeldCopy, Lock, Store
+from mpidl.data.staging.store import GIB, HeldCopy, Lock, Original, Store
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises
