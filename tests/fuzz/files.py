@@ -98,7 +98,12 @@ def _npy() -> bytes:
     return found.getvalue()
 
 
-_raw("IDX file", "numpy_arrays", "-ubyte", lambda: idx(np.arange(24, dtype=np.uint8).reshape(4, 3, 2), 8))
+_raw(
+    "IDX file",
+    "numpy_arrays",
+    "-ubyte",
+    lambda: idx(np.arange(24, dtype=np.uint8).reshape(4, 3, 2), 8),
+)
 _raw("NumPy file", "numpy_arrays", ".npz", npz)
 _raw("MATLAB file", "matlab", ".mat", mat)
 _raw("WebDataset", "webdataset", ".tar", lambda: tar(_npy()))
