@@ -1,5 +1,8 @@
-"""The flat buffers: every parameter of a model is a view into one contiguous array, and every
-gradient into a second."""
+"""The flat buffers of a model, their storage, and tied parameters.
+
+Every parameter is a view into one contiguous array, and every gradient is a view into a second one.
+This lets the optimizer and the all-reduce work on the whole model at once.
+"""
 
 from __future__ import annotations
 
@@ -28,20 +31,22 @@ Reduce = Callable[[NDArray[np.float64]], None]
 
 @dataclass
 class ParameterShard:
-    """The parameters that one rank's optimizer updates, where those are not the whole model.
+    """The shard of the parameters that one rank's optimizer updates, as with ZeRO.
 
     Attributes:
-        dtype: Type of values and gradients.
-        values: (length,) pieces of the flat buffer, one behind the other.
-        gradients: (length,), likewise.
-        slots: Every tensor of the model, as the range of the shard that holds some of it (it may
-            be empty).
-        reduce: Sums a float64 host array over the ranks that hold the other shards, in place;
-            None where nothing that the optimizer computes is to be summed.
-        reduce_layers: The same over the ranks that hold other layers of the model.
-        reduce_parts: Turns a float64 host array (tensors,) of sums over the elements of each tensor
-            into those of whole tensors, in place, where ranks have parts of some of them.
-        ranges: Ranges of buffers like `gradients`, by length, as kernels take them.
+        ops: The backend.
+        dtype: Dtype of values and gradients.
+        values: (length,) ranges of the flat parameter buffer, concatenated.
+        gradients: (length,) the matching gradients.
+        slots: For every tensor of the model, the range of the shard that holds its local elements.
+            The range may be empty.
+        reduce: Sums a float64 host array in place over the ranks that hold the other shards. None
+            if the optimizer's statistics need no sum.
+        reduce_layers: Sums a float64 host array in place over the ranks that hold other pipeline
+            stages.
+        reduce_parts: Turns per-tensor sums (tensors,) over local elements into sums over whole
+            tensors, in place, if tensors are sharded over ranks.
+        ranges: Cache of the tensor ranges that kernels take, by buffer length.
     """
 
     ops: Ops
@@ -62,43 +67,45 @@ class ParameterShard:
 
 @with_former_names
 class FlatParameters:
-    """The parameters of a model, and what belongs to them.
+    """The parameters, gradients and non-trainable state of a model, in flat buffers.
 
-    Padding between parameters is always zero, in values as in gradients.
+    Padding between parameters is always zero, in both values and gradients.
 
     Args:
-        specs: What the layers declare, in their order.
-        dtype: Type of values and gradients.
-        spare: Elements behind the gradients: a training step sends its scalars (loss, counts,
-            flags) in the same message as its gradients.
-        compute_dtype: Type of activations. Where it has 16 bits, layers see rounded copies of the
-            matrices, made by `refresh`, while `values` are the master weights (Micikevicius et
+        specs: The parameters that the layers declare, in layer order.
+        ops: The backend.
+        dtype: Dtype of values and gradients.
+        spare: Number of extra elements after the gradients. A training step sends its scalars
+            (loss, counts, flags) there, in the same message as the gradients.
+        compute_dtype: Dtype of activations. With mixed precision, `values` are the master weights,
+            and layers use 16-bit copies of the matrices that `refresh` updates (Micikevicius et
             al., 2018).
-        whole: Layout of the whole model, where these are the parameters of some of its layers.
-        ties: Which of them several layers use; None: none.
+        whole: Layout of the full model, if this rank holds only some of its layers.
+        ties: The tied parameters, if any.
 
     Attributes:
-        storage: Where values and gradients lie; `use` replaces it.
-        values: (n,) parameters; (0,) where the storage holds them elsewhere.
-        gradients: (n,) or (0,), likewise.
-        message: The gradients with the spare elements behind them.
-        spare: (spare,) the elements behind the gradients.
-        state: What is not trainable.
-        copies: (n,) 16-bit copies, or (0,).
-        frozen_copies: The same of the state, where some of it is frozen.
-        lent: Copies of parameters that other stages have, by name.
-        slots: Where each parameter lies, by name.
-        state_slots: Where each part of `state` lies, by name.
-        length: n, a multiple of `ALIGNMENT`.
-        reduce: As of a `ParameterShard`: nothing is to be summed.
-        reduce_layers: As of a `ParameterShard`; None where this is the whole model.
-        reduce_parts: As of a `ParameterShard`; None where all tensors are whole.
-        ranges: As of a `ParameterShard`.
-        whole: Layout of the whole model.
-        untouched: Nobody has initialized them, as far as is known.
+        storage: The memory that holds values and gradients; `use` replaces it.
+        values: All parameter values, (n,). Empty if the storage shards them.
+        gradients: All gradients, (n,). Empty if the storage shards them.
+        message: The gradients followed by the spare elements.
+        spare: (spare,) the elements after the gradients.
+        state: The buffer of non-trainable state and frozen parameters.
+        copies: (n,) 16-bit copies of the values. Empty without mixed precision.
+        frozen_copies: 16-bit copies of `state`, if it contains frozen parameters.
+        lent: Local copies of tied parameters that other pipeline stages own, by name.
+        slots: Position of each parameter, by name.
+        state_slots: Position of each array in `state`, by name.
+        length: The buffer length n, a multiple of `ALIGNMENT`.
+        reduce: Always None, since nothing is sharded; see `ParameterShard`.
+        reduce_layers: Sum over pipeline stages, or None; see `ParameterShard`.
+        reduce_parts: Sum over tensor-parallel shards, or None; see `ParameterShard`.
+        ranges: Cache of the tensor ranges that kernels take, by buffer length.
+        whole: Layout of the full model.
+        untouched: True until the parameters are known to be initialized.
         bindings: Parameter bindings of layers that use or change parameters, by layer name.
-        on_demand: The model is a module that ZeRO stage 3 shards, so it never has whole buffers.
-        requests: The `ShardingProtocol` of such a module.
+        on_demand: Whether the model is a module that ZeRO stage 3 shards, so that full buffers are
+            never allocated.
+        requests: The `ShardingProtocol` of a module with `on_demand`.
     """
 
     def __init__(
@@ -119,17 +126,17 @@ class FlatParameters:
         self.reduce_layers: Reduce | None = None
         self.reduce_parts: Reduce | None = None
         self.ranges: dict[int, Slots] = {}
-        own = self._own = Layout.of(specs)
-        self.whole = whole or own
-        self.slots, self.length, self.state_slots = own.slots, own.length, own.state_slots
+        layout = self._layout = Layout.of(specs)
+        self.whole = whole or layout
+        self.slots, self.length, self.state_slots = layout.slots, layout.length, layout.state_slots
         zeros = ops.xp.zeros
-        self.state: Array = zeros(own.state_length, self.dtype)
+        self.state: Array = zeros(layout.state_length, self.dtype)
         copied = self.length if self.compute_dtype != self.dtype else 0
         self.copies: Array = zeros(copied, self.compute_dtype)
-        frozen = own.state_length if copied and own.frozen else 0
+        frozen = layout.state_length if copied and layout.frozen else 0
         self.frozen_copies: Array = zeros(frozen, self.compute_dtype)
         self._copied: dict[str, Array] = {}  # views, by parameter
-        self._unused: dict[str, Array] = {}  # gradients that nobody wants, by frozen parameter
+        self._unused: dict[str, Array] = {}  # scratch gradients of frozen parameters
         self.ties = ties or Ties()
         self.lent = {
             spec.name: TiedCopy(
@@ -147,10 +154,10 @@ class FlatParameters:
         self.use(WholeStorage(values, message))
 
     def use(self, storage: Storage) -> None:
-        """Let values and gradients lie elsewhere from now on; they are not copied.
+        """Switch to another storage. Values and gradients are not copied.
 
-        Strategies call this before the first step. Views of single parameters that were taken
-        before are out of date.
+        Strategies call this before the first step. It invalidates earlier views of single
+        parameters.
         """
         self.storage = storage
         self.values: Array = storage.values
@@ -160,21 +167,21 @@ class FlatParameters:
 
     @property
     def count(self) -> int:
-        """Number of parameters, padding not counted."""
-        return self._own.count
+        """Return the number of trainable elements, excluding padding."""
+        return self._layout.count
 
     @property
     def statistics(self) -> Array:
-        """The part of the state that is not frozen, a view."""
-        return self.state[: self._own.statistics]
+        """Return a view of `state` without the frozen parameters."""
+        return self.state[: self._layout.statistics]
 
     @property
     def gathers_in_passes(self) -> bool:
-        """Whether the ranks gather parameters together in the middle of a pass (see `Storage`)."""
+        """Return whether ranks all-gather parameters during a pass; see `Storage`."""
         return self.storage.gathers_in_passes
 
     def value(self, name: str) -> Array:
-        """The parameter or state `name` in its own shape, a view; of the master weights."""
+        """Return a view of the parameter (master weights) or state `name`, in its shape."""
         if name in self.state_slots:
             return self.state_slots[name].view(self.state)
         if name not in self.slots:
@@ -189,7 +196,7 @@ class FlatParameters:
             self.value(name)[...] = values
 
     def _renamed(self, name: str) -> str:
-        """What a parameter is called now that 0.1.0 called `name`."""
+        """Return the current name of a parameter that 0.1.0 called `name`."""
         from mpidl.migrations import parameters_1
 
         new = parameters_1.rename(name)
@@ -199,7 +206,7 @@ class FlatParameters:
         return new
 
     def compute_value(self, name: str) -> Array:
-        """The parameter or state `name` as layers compute with it."""
+        """Return the parameter or state `name` in the dtype that layers compute with."""
         slot = self.slots.get(name)
         if slot is None:
             slot = self.state_slots.get(name)
@@ -207,11 +214,11 @@ class FlatParameters:
         return self._copy(slot) if slot.spec.has_copy else self.storage.value(slot)
 
     def addend(self, name: str) -> Array:
-        """The vector `name` in the dtype of activations: products add it to their sums."""
+        """Return the bias vector `name` in the dtype of activations."""
         return self._copy(self.slots.get(name) or self.state_slots[name])
 
     def _copy(self, slot: Slot) -> Array:
-        """The 16-bit copy of a parameter; where there is none, the parameter."""
+        """Return the 16-bit copy of a parameter, or the parameter without mixed precision."""
         if self.compute_dtype == self.dtype:
             return self.value(slot.spec.name)
         view = self._copied.get(slot.spec.name)
@@ -221,10 +228,10 @@ class FlatParameters:
         return view
 
     def refresh(self, *, train: bool = False) -> None:
-        """Make the 16-bit copies again, after the values have changed.
+        """Update the 16-bit copies after the values have changed.
 
         Args:
-            train: A training pass follows, which needs values that somebody has initialized.
+            train: A training pass follows, so initialize the values if they are still zero.
         """
         if train and self.untouched:
             self.initialize_if_untouched()
@@ -234,7 +241,7 @@ class FlatParameters:
             self.ops.round_copy(self.state, self.frozen_copies)
 
     def gradient(self, name: str) -> Array:
-        """The gradient of `name` in its own shape, a view; of a frozen one memory to write to."""
+        """Return a view of the gradient of `name`, or scratch memory if it is frozen."""
         slot = self.slots.get(name)
         if slot is None and name in self.state_slots:
             shape = self.state_slots[name].spec.shape
@@ -244,46 +251,46 @@ class FlatParameters:
         return self.storage.gradient(slot or self.slots[self._renamed(name)])
 
     def tied_value(self, name: str) -> Array:
-        """As `compute_value`, for a layer that is tied to the one that has the parameter."""
-        loan = self.lent.get(name)
-        return self.compute_value(name) if loan is None else loan.value
+        """Return the `compute_value` of a tied parameter, or of its local copy."""
+        copy = self.lent.get(name)
+        return self.compute_value(name) if copy is None else copy.value
 
     def tied_gradient(self, name: str) -> Array:
-        """As `gradient`, for a layer that is tied to the one that has the parameter: to add to."""
-        loan = self.lent.get(name)
-        return self.gradient(name) if loan is None else loan.gradient
+        """Return the gradient that a tied layer accumulates into."""
+        copy = self.lent.get(name)
+        return self.gradient(name) if copy is None else copy.gradient
 
     @cached_property
     def holders(self) -> frozenset[str]:
-        """Names of the layers that have trained parameters, also in layers within them."""
+        """Return the names of the layers that hold trainable parameters at any depth."""
         return layers_of(self.slots)
 
     @cached_property
     def _frozen_holders(self) -> frozenset[str]:
-        return layers_of(self._own.frozen)
+        return layers_of(self._layout.frozen)
 
     def is_frozen(self, layer: str) -> bool:
-        """Whether a layer has parameters, and all of them are frozen."""
+        """Return whether a layer has parameters and all of them are frozen."""
         return layer in self._frozen_holders and layer not in self.holders
 
     def is_shared(self, name: str) -> bool:
-        """Whether the layer that has the parameter adds its gradient to those of others."""
+        """Return whether several local layers accumulate into the gradient of `name`."""
         return any(name in names for names in self.ties.shared)
 
     def initialize(self, seed: int, names: Iterable[str] | None = None) -> None:
-        """Fill the values; the same on every rank and backend, whatever the number of ranks.
+        """Initialize the values, identically on every backend and for any number of ranks.
 
         Args:
-            names: The parameters and state to fill; None: all.
+            names: The parameters and state to initialize. None selects all.
         """
         self.untouched = False
         for name in (*self.slots, *self.state_slots) if names is None else names:
             self.assign(name, self.ops.to_device(self.initial(name, seed)))
 
     def initialize_if_untouched(self, seed: int = 0) -> None:
-        """Initialize what nobody has, and nobody has filled: layers learn nothing from zeros.
+        """Initialize the parameters if they are all still zero, from which a network cannot learn.
 
-        A single one does, as in linear and logistic regression, and begins there.
+        A model with a single matrix, such as linear or logistic regression, can and stays at zero.
         """
         matrices = sum(len(slot.spec.shape) > 1 for slot in self.slots.values())
         partitioned = not self.values.size
@@ -292,7 +299,7 @@ class FlatParameters:
         self.untouched = False
 
     def initial(self, name: str, seed: int) -> NDArray[Any]:
-        """What `initialize` gives a parameter or state, on the host."""
+        """Return the initial values of a parameter or state as a host array."""
         slot = self.slots[name] if name in self.slots else self.state_slots[name]
         spec = slot.spec
         host: NDArray[Any]
@@ -309,12 +316,12 @@ class FlatParameters:
     def make_shard(
         self, pieces: Sequence[tuple[int, int]], reduce: Reduce | None = None
     ) -> ParameterShard:
-        """A shard of some elements, in zeroed memory of its own.
+        """Create a zeroed shard for some ranges of the flat buffer.
 
         Args:
-            pieces: Ranges [start, stop) of the flat buffer, one behind the other in the shard. All
-                elements of a tensor that are in the shard lie in one of them.
-            reduce: See `ParameterShard`.
+            pieces: Ranges [start, stop) of the flat buffer, which the shard concatenates. Each
+                tensor may overlap at most one range.
+            reduce: Sums a float64 host array in place over the ranks that hold the other shards.
         """
         slots = {name: replace(slot, start=0, stop=0) for name, slot in self.slots.items()}
         low = 0
@@ -329,7 +336,7 @@ class FlatParameters:
         return ParameterShard(self.ops, self.dtype, values, gradients, slots, *others)
 
     def first_nonfinite(self, flat: Array) -> str | None:
-        """The first parameter whose part of `flat` (n,) holds a NaN or an infinity, or None."""
+        """Return the name of the first parameter with a NaN or infinity in `flat`, or None."""
         xp: Any = self.ops.xp
         for name, slot in self.slots.items():
             if not bool(xp.isfinite(flat[slot.start : slot.stop]).all()):

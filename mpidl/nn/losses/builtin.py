@@ -270,8 +270,8 @@ ENDS = (-11 / 6, 3.0, -1.5, 1 / 3)  # third-order one-sided difference stencil
 class H1Loss(RegressionLoss):
     """Relative error in the Sobolev norm H1: ||output - target|| / ||target|| of each channel.
 
-    The squared norm of a field is the sum of its squares and of those of its derivatives along each
-    axis, by central differences on a domain of length 1. The loss of a sample is the mean over its
+    The squared norm sums the squares of the field and of its derivative along each axis, computed
+    by central differences on a domain of length 1. The loss of a sample is the mean over its
     channels, as in neuraloperator's `H1Loss`.
     """
 

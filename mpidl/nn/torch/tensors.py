@@ -1,4 +1,8 @@
-"""Calling conventions of modules: a batch is passed as one tensor, or as one tensor per field."""
+"""Conversion between mpidl's arrays and PyTorch tensors, and the calling conventions of modules.
+
+mpidl stores images and fields as (n, h, w, c), and PyTorch indexes them as (n, c, h, w). A permuted
+view converts between the two without a copy; PyTorch calls this the `channels_last` memory format.
+"""
 
 from __future__ import annotations
 

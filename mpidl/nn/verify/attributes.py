@@ -1,4 +1,4 @@
-"""Lets checks run a user's module without changing the module or any random number generator."""
+"""Snapshots of a module's state outside its `state_dict`, and a sandbox that undoes changes."""
 
 from __future__ import annotations
 

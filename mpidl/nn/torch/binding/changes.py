@@ -58,7 +58,7 @@ class FrozenWatch:
         _unaccessed.update(map(id, tensors.values()))
 
     def touched(self) -> list[str]:
-        """Return their names."""
+        """Return the names of the parameters that may have been written to."""
         return [
             name
             for name, tensor, version in self._versions

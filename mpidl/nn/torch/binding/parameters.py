@@ -44,7 +44,7 @@ class ParameterBinding:
         names: See `Binding`.
     """
 
-    _gradient_class = Gradients
+    _gradient_class: type[Gradients] = Gradients
 
     def __init__(
         self, module: Any, prefix: str, parameters: FlatParameters, device: TorchDevice

@@ -1,5 +1,5 @@
 """Conversion of PyTorch modules to mpidl layers.
 
-`trace` records the operations of a module, `operations` rewrites them and maps each to layers (its
+`trace` records the operations of a module, `conversion` rewrites them and maps each to layers (its
 counterpart), `graph` nests these layers, and `check` verifies the result against the module.
 """

@@ -1,8 +1,9 @@
-"""Detection of self-attention, whose projections and heads become one `SelfAttention` layer.
+"""Recognition of linear layers and attention, however a module writes them.
 
-Modules split heads in many ways (`view`, `chunk`, `unbind`, one projection or three). Instead of
-matching each pattern, the reshaping operations are replayed on index tensors to find where each
-element goes.
+Explicit matmuls are rewritten as linear or attention calls. The projections and heads of
+self-attention then become one `SelfAttention` layer. Modules split heads in many ways (`view`,
+`chunk`, `unbind`, one projection or three), so instead of matching each pattern, the reshapes are
+replayed on index tensors to find where each element goes.
 """
 
 from __future__ import annotations

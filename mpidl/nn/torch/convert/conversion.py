@@ -1,4 +1,4 @@
-"""Conversion of a whole module to layers that start from the same weights."""
+"""The table of supported operations, and the conversion of a whole module to equivalent layers."""
 
 from __future__ import annotations
 

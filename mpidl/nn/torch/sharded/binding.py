@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -48,7 +48,7 @@ class _BucketPager(pager.Pager):
     ) -> None:
         super().__init__(requests)
         self._flat, self._device = parameters, device
-        self._shards: Any = parameters.storage
+        self._shards = cast(Any, parameters.storage)
         self._windows: list[Any] = []
         self.buckets = self._shards.layout.buckets
         self.members: list[dict[str, Any]] = [{} for _ in self.buckets]

@@ -30,7 +30,7 @@ SMALL = 64  # a tensor below this fraction of a bucket stays in memory
 _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "data_ptr", "untyped_storage", "storage"})
 
 
-class _DirectAccess(TorchFunctionMode):
+class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
     """Covers the functions that read a tensor without an operation, such as `tolist`."""
 
     def __init__(self, pages: ConstructionPager) -> None:
@@ -98,7 +98,7 @@ class ConstructionPager(pager.Pager):
     def is_large(self, module: Any) -> bool:
         """Return whether the trainable parameters of a module exceed one bucket."""
         dense = (tensor for tensor in module.parameters() if tensor.layout == torch.strided)
-        return sum(t.nbytes for t in dense if t.requires_grad) > self.requests.bucket_bytes
+        return sum(int(t.nbytes) for t in dense if t.requires_grad) > self.requests.bucket_bytes
 
     def find_obstacle(self, module: Any) -> str:
         """Return why a newly constructed module cannot be gathered in parts, or ""."""

@@ -44,7 +44,7 @@ def reads_values(name: str) -> bool:
     return name not in METADATA and not (name.startswith("is_") and name != "is_nonzero")
 
 
-class _ShardedView(torch.Tensor):
+class _ShardedView(torch.Tensor):  # type: ignore[misc]
     """The class of a view outside passes, when reading it would access freed memory."""
 
     @classmethod
@@ -63,7 +63,7 @@ class _ShardedView(torch.Tensor):
         )
 
 
-class _ShardedParameter(_ShardedView, Parameter):
+class _ShardedParameter(_ShardedView, Parameter):  # type: ignore[misc]
     """The class of a parameter outside passes."""
 
 
@@ -98,7 +98,7 @@ def host_bytes(storage: Any) -> NDArray[np.uint8]:
     return np.frombuffer(memory, np.uint8)
 
 
-class _Interception(TorchDispatchMode):
+class _Interception(TorchDispatchMode):  # type: ignore[misc]
     def __init__(self, pager: Pager) -> None:
         super().__init__()
         self._pager = pager

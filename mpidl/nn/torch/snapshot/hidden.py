@@ -82,8 +82,8 @@ class _Scan:
             self.owners[name + BUFFERS] = submodule._buffers
             for key, buffer in submodule._buffers.items():
                 if not is_lazy(buffer):
-                    found = self.values if _can_encode(buffer, set()) else self.opaque
-                    found[name + BUFFERS, key] = buffer
+                    group = self.values if _can_encode(buffer, set()) else self.opaque
+                    group[name + BUFFERS, key] = buffer
             if not type(submodule).__module__.startswith(_WRAPPERS):
                 self._visit(vars(submodule), name, 0)
 

@@ -1,4 +1,8 @@
-"""Moves the batches of a custom step to a device, and parses the terms that the step returns."""
+"""The batches and results of a custom step: the loss, further named terms, and their denominators.
+
+A loss that PyTorch has already reduced needs its denominator, so that micro-batches can be weighted
+correctly. `TorchReductions` and `count_targets` recover it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Save and restore the state of a module that is not in the flat buffers.
+"""Enumerate, save and restore the state of a module that is not in the flat buffers.
 
 A module is restored by constructing it again, so only what differs from the newly constructed
 module is saved. Differences are found by comparison whenever the state is saved, which is
