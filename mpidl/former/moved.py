@@ -252,6 +252,8 @@ mpidl.nn.losses.mse mpidl.nn.losses.builtin
 mpidl.nn.losses.own mpidl.nn.losses.custom
 mpidl.nn.losses.relative_l2 mpidl.nn.losses.builtin
 mpidl.nn.slab mpidl.nn.specs
+mpidl.nn.storage mpidl.nn.parameters
+mpidl.nn.tied mpidl.nn.parameters
 mpidl.nn.torch.arguments mpidl.nn.torch.tensors
 mpidl.nn.torch.convert.einsum mpidl.nn.torch.convert.rewrites
 mpidl.nn.torch.convert.joined mpidl.nn.torch.convert.joins

@@ -6,9 +6,8 @@ from mpidl.former import provide_former_names
 from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.losses import LOSSES, Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
-from mpidl.nn.parameters import FlatParameters, ParameterShard
+from mpidl.nn.parameters import FlatParameters, ParameterShard, Storage, WholeStorage
 from mpidl.nn.specs import ParameterSpec
-from mpidl.nn.storage import Storage, WholeStorage
 from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:

@@ -17,9 +17,8 @@ from mpidl.former import with_former_names
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.layer import ActivationPool, Backward, Layer, Runtime, Shape, number_layers
 from mpidl.nn.layers.containers import FieldBatch, fuse
-from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.parameters import FlatParameters, Ties, check_tied
 from mpidl.nn.specs import Layout, ParameterSpec
-from mpidl.nn.tied import Ties, check_tied
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,9 @@ This lets the optimizer and the all-reduce work on the whole model at once.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
@@ -17,14 +19,185 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
+from mpidl.errors import ConfigError
 from mpidl.former import with_former_names
 from mpidl.former.names import warn
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, layers_of
-from mpidl.nn.storage import Storage, WholeStorage
-from mpidl.nn.tied import TiedCopy, Ties
 
 if TYPE_CHECKING:
     from mpidl.nn.usage import Binding
+
+
+class Storage(ABC):
+    """The memory that holds the parameter values and gradients of a model.
+
+    The default is `WholeStorage`. ZeRO supplies a sharded implementation.
+
+    Attributes:
+        values: All parameter values, (n,). Empty if they are sharded.
+        gradients: All gradients, (n,). Empty if they are sharded.
+        message: The gradients followed by spare elements, as one contiguous array.
+        gathers_in_passes: Whether ranks all-gather parameters during a pass. All ranks must then
+            run the same number of passes, and an error cannot be deferred to the end of the step,
+            because the other ranks would block in the pass.
+    """
+
+    values: Array
+    gradients: Array
+    message: Array
+    gathers_in_passes: bool = False
+
+    @abstractmethod
+    def value(self, slot: Slot) -> Array:
+        """Return the values of a parameter, in its shape."""
+
+    @abstractmethod
+    def gradient(self, slot: Slot) -> Array:
+        """Return the gradient of a parameter, in its shape."""
+
+    @abstractmethod
+    def gradient_range(self, start: int, stop: int) -> list[Array]:
+        """Return views of the gradients [start, stop) after backward has written them."""
+
+    def assign(self, slot: Slot, values: Array) -> None:
+        """Set a parameter, or the part of it that this rank stores."""
+        self.value(slot)[...] = values
+
+    def serving(self, activity: str) -> AbstractContextManager[None]:
+        """Return a collective block in which a rank may fail between passes."""
+        return nullcontext()
+
+    def enter(self, layer: str, *tied: str) -> None:
+        """Prepare for a pass through a top-level layer.
+
+        Args:
+            tied: Parameters of other layers that the layer also uses.
+        """
+
+
+class WholeStorage(Storage):
+    """Unsharded storage, in this rank's private memory or in shared memory.
+
+    Args:
+        values: The parameter buffer, (n,).
+        message: The gradient buffer followed by spare elements, (n + spare,).
+    """
+
+    def __init__(self, values: Array, message: Array) -> None:
+        self.values = values
+        self.message = message
+        self.gradients = message[: values.size]
+        self._values: dict[str, Array] = {}  # cached views, by parameter name
+        self._gradients: dict[str, Array] = {}
+
+    def value(self, slot: Slot) -> Array:
+        view = self._values.get(slot.spec.name)
+        if view is None:
+            view = self._values[slot.spec.name] = slot.view(self.values)
+        return view
+
+    def gradient(self, slot: Slot) -> Array:
+        view = self._gradients.get(slot.spec.name)
+        if view is None:
+            view = self._gradients[slot.spec.name] = slot.view(self.gradients)
+        return view
+
+    def gradient_range(self, start: int, stop: int) -> list[Array]:
+        return [self.gradients[start:stop]]
+
+
+@dataclass(frozen=True)
+class TiedCopy:
+    """A local copy of a tied parameter that another pipeline stage owns.
+
+    Attributes:
+        value: The values, refreshed before each step.
+        gradient: The gradient accumulated since it was last sent to the owner.
+    """
+
+    value: Array
+    gradient: Array
+
+
+@dataclass(frozen=True)
+class Ties:
+    """The tied parameters of a model, per chunk.
+
+    Attributes:
+        shared: For each chunk, the parameters that several of its layers use. Their gradients are
+            zeroed before a backward pass, so that each layer can accumulate into them.
+        lent: For each chunk, the tied parameters that another rank owns. A parameter that several
+            chunks use is listed with the first, which the backward pass reaches last.
+    """
+
+    shared: tuple[tuple[str, ...], ...] = ()
+    lent: tuple[tuple[ParameterSpec, ...], ...] = ()
+
+    @classmethod
+    def of(
+        cls, declared: Sequence[Sequence[ParameterSpec]], chunks: Iterable[tuple[int, int]]
+    ) -> Ties:
+        """Collect the tied parameters of the layers on this rank.
+
+        Args:
+            chunks: The layer range [start, stop) of each chunk.
+
+        Raises:
+            ConfigError: Another chunk on this rank owns a tied parameter.
+        """
+        owned = {spec.name for spec in chain.from_iterable(declared) if not spec.tied}
+        shared: list[tuple[str, ...]] = []
+        lent: dict[str, None] = {}
+        borrowed: list[tuple[ParameterSpec, ...]] = []
+        for start, stop in chunks:
+            specs = list(chain.from_iterable(declared[start:stop]))
+            here = {spec.name for spec in specs if not spec.tied}
+            tied = {spec.name: spec for spec in specs if spec.tied}
+            for name in tied.keys() & (owned - here):
+                raise ConfigError(
+                    f"layers that are tied by {name} are in two stages of the same rank",
+                    setting="parallel.chunks",
+                    remedy="set parallel.chunks = 1, or choose other stage boundaries "
+                    "(parallel.cut_at)",
+                )
+            shared.append(tuple(name for name in tied if name in here))
+            borrowed.append(tuple(s for name, s in tied.items() if name not in {*here, *lent}))
+            lent |= dict.fromkeys(tied)
+        return cls(tuple(shared), tuple(borrowed))
+
+
+def check_tied(
+    specs: Iterable[ParameterSpec], before: Sequence[Sequence[ParameterSpec]], layer: str
+) -> None:
+    """Check that an earlier layer owns each tied parameter, with the same shape and sharding.
+
+    Args:
+        before: The parameters of each earlier layer.
+
+    Raises:
+        ConfigError: The check fails. Raised on all ranks.
+    """
+    for spec in specs:
+        if not spec.tied:
+            continue
+        known = {other.name: other for other in chain.from_iterable(before) if not other.tied}
+        original = known.get(spec.name)
+        if original is None:
+            raise ConfigError(
+                f"the layer is tied to {spec.name}, which no earlier layer declares",
+                where=f"layer {layer}",
+                remedy="place the layer that owns the parameter earlier in the same model, in a "
+                "different top-level layer",
+                agreed=True,
+            )
+        if (original.shape, original.slab) != (spec.shape, spec.slab):
+            raise ConfigError(
+                f"the layer is tied to {spec.name}, but the two are sharded differently",
+                where=f"layer {layer}",
+                remedy="remove both layers from the model's sharding rules (split)",
+                agreed=True,
+            )
+
 
 Reduce = Callable[[NDArray[np.float64]], None]
 

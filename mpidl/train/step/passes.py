@@ -16,7 +16,7 @@ from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.nn.layer import Activations
-from mpidl.nn.storage import Storage
+from mpidl.nn.parameters import Storage
 
 KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales
 

@@ -10,11 +10,9 @@ import numpy as np
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.parameters import FlatParameters
-from mpidl.nn.storage import Storage
-from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch
+from mpidl.nn.parameters import FlatParameters, Storage
+from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch, Structure
 from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
-from mpidl.nn.torch.binding.structure import Structure
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.usage import ParameterChange, ParameterUsage, Tracking
 

@@ -17,7 +17,7 @@ from mpidl.comm.transport import CommunicationThread, SideStream, array_module, 
 from mpidl.compression import Compressor
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
-from mpidl.nn.storage import WholeStorage
+from mpidl.nn.parameters import WholeStorage
 from mpidl.optim import RunState
 from mpidl.sync.synchronous.buckets import Bucket, Tensor
 
