@@ -297,7 +297,7 @@ REFUSED: dict[str, tuple[Callable[[], Any], tuple[int, ...], str]] = {
         "momentum=None",
     ),
     "two outputs": (lambda: Odd(lambda x: (x, x)), (4,), "single tensor"),
-    "no statistics": (
+    "batch statistics": (
         lambda: nn.BatchNorm2d(2, track_running_stats=False),
         (5, 5, 2),
         "track_running_stats",

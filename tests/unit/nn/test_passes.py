@@ -182,7 +182,7 @@ def test_inputs_that_mean_something_else_are_refused(ops: Any) -> None:
         with pytest.raises(ShapeError, match=f"real.*{re.escape(str(np.asarray(bad).dtype))}"):
             model.forward(bad)
     tokens = Model([Embedding(5, 4)], (2,), ops)
-    with pytest.raises(ShapeError, match="takes ids"):
+    with pytest.raises(ShapeError, match="integer ids"):
         tokens.forward(np.array([[0.5, 1.5]]))
 
 

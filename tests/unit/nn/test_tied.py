@@ -74,12 +74,12 @@ def test_what_cannot_be_tied_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"8 outputs.*7 tokens"):
         Dense(8, tied=tokens)
     for layers in ([Dense(VOCABULARY, tied=tokens)], [Embedding(3, WIDTH), Dense(7, tied=tokens)]):
-        with pytest.raises(ConfigError, match=r"dense1.*tied(?s:.*)before"):
+        with pytest.raises(ConfigError, match=r"dense1.*tied.*earlier"):
             Model(layers, (5, WIDTH) if len(layers) == 1 else TOKENS, NumpyOps())
     known = Model([tokens, Dense(VOCABULARY, tied=tokens)], TOKENS, NumpyOps())
     with pytest.raises(ConfigError, match="another model"):
         Model([Embedding(VOCABULARY, WIDTH), Dense(VOCABULARY, tied=tokens)], TOKENS, NumpyOps())
     del known
-    with pytest.raises(ShapeError, match="vectors of 6"):
+    with pytest.raises(ShapeError, match="width 6"):
         layers = [tokens, Dense(4), Dense(VOCABULARY, tied=tokens)]
         Model(layers, TOKENS, NumpyOps())

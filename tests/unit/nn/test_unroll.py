@@ -108,7 +108,7 @@ def test_the_loss_is_the_mean_of_the_frames() -> None:
         assert found.total == pytest.approx(sum(one.total for one in single) / 3, rel=1e-12)
         wanted = np.stack([one.gradient for one in single], axis=1) / 3
         np.testing.assert_allclose(found.gradient, wanted, rtol=1e-12)
-    with pytest.raises(ShapeError, match=r"3 frames.* 2\b"):
+    with pytest.raises(ShapeError, match=r"3 target frames.* 2\b"):
         FrameLoss(MSELoss(ops))(outputs, targets[:, :2], 4)
 
 

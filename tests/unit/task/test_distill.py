@@ -107,5 +107,5 @@ def test_float32_is_close_to_float64() -> None:
         assert found.total == pytest.approx(reference(x, t, y, 4.0).sum(), rel=1e-4), name
 
 
-def test_every_task_but_a_rollout_can_have_a_teacher() -> None:
-    assert [name for name in TASKS if TASKS[name].soft is None] == ["rollout"]
+def test_only_rollouts_and_custom_steps_cannot_have_a_teacher() -> None:
+    assert [name for name in TASKS if TASKS[name].soft is None] == ["rollout", "custom"]
