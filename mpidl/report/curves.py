@@ -21,7 +21,7 @@ LONGEST, SHORT = 28, 16  # characters of a name in a legend of few names, and of
 DASHES = ("", "7 3", "2 3", "9 3 2 3")
 
 
-def draw(facts: RunFacts) -> Iterator[str]:
+def draw_run(facts: RunFacts) -> Iterator[str]:
     """Draw the loss, the metric, the terms of a custom step, the learning rate and the speed."""
     for name in dict.fromkeys(("loss", facts.metric, *facts.terms)):
         steps, tests = facts.of_kind("step", name), facts.of_kind("evaluation", name)
@@ -62,7 +62,7 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
     return Mark(facts.best["step"], value, word, below=not facts.is_larger_better(name))
 
 
-def compare(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
+def draw_comparison(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
     """Draw validation loss and metric of several runs; without any, the training loss.
 
     Args:

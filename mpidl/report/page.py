@@ -15,13 +15,15 @@ from typing import Any
 
 import mpidl
 from mpidl.data.custom.names import is_custom_dataset
-from mpidl.report import BASE, curves, timing
+from mpidl.report import BASE
 from mpidl.report.advice import advise
 from mpidl.report.advice.rule import Advice
+from mpidl.report.curves import draw_comparison, draw_run
 from mpidl.report.defaults import changed_settings, plain_value
 from mpidl.report.facts import RunFacts
 from mpidl.report.runs import differences, total_seconds
 from mpidl.report.speed import newest_speed
+from mpidl.report.timing import describe_exchanges, describe_parts
 from mpidl.storage import write_output
 from mpidl.task import format_metric
 
@@ -84,9 +86,9 @@ def _one(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
 def _body(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
     yield _card("What to change", _list(advice, begun=facts.last_step > 0))
     yield f'<section class="figures">{"".join(_figures(facts))}</section>'
-    yield f'<section class="charts">{"".join(curves.draw(facts))}</section>'
-    yield _card("Where the time goes", timing.describe_parts(facts))
-    yield _card("Exchanges between ranks", timing.describe_exchanges(facts))
+    yield f'<section class="charts">{"".join(draw_run(facts))}</section>'
+    yield _card("Where the time goes", describe_parts(facts))
+    yield _card("Exchanges between ranks", describe_exchanges(facts))
     yield _card("Interruptions", _interruptions(facts))
     yield _card("Data", _data(facts))
     yield _card("Settings that are not the defaults", table(changed_settings(facts.settings)))
@@ -207,7 +209,7 @@ def _several(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) -> It
     runs, advice = [runs[number] for number in order], [advice[number] for number in order]
     names = [f"{number}: {name}" for number, name in enumerate(_short_names(runs), 1)]
     yield f"<header><h1>{len(runs)} runs</h1></header><main>"
-    yield f'<section class="charts">{"".join(curves.compare(runs, names))}</section>'
+    yield f'<section class="charts">{"".join(draw_comparison(runs, names))}</section>'
     rows = [
         {"run": name, **_result(one), **{key: plain_value(value) for key, value in own.items()}}
         for name, one, own in zip(names, runs, differences(runs), strict=True)

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mpidl.report.advice import cost, learning, samples
+from mpidl.report.advice.cost import COST_RULES, crashed
+from mpidl.report.advice.learning import LEARNING_RULES
 from mpidl.report.advice.rule import Advice, Rule
+from mpidl.report.advice.samples import DATA_RULES
 from mpidl.report.facts import RunFacts
 
 # What spoils a result comes before what costs time. Of each group only the first is said: the rules
 # behind it see the consequences of the same cause.
 GROUPS: Sequence[Sequence[Rule]] = (
-    (cost.crashed,),
-    samples.RULES,
-    learning.RULES,
-    *((rule,) for rule in cost.RULES),
+    (crashed,),
+    DATA_RULES,
+    LEARNING_RULES,
+    *((rule,) for rule in COST_RULES),
 )
 
 

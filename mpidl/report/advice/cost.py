@@ -124,4 +124,4 @@ def _of_steps(facts: RunFacts, part: str) -> float:
     return facts.share(part) / total if total else 0.0
 
 
-RULES: Sequence[Rule] = (slow_rank, starves, exchanges, saves_often, repeats)
+COST_RULES: Sequence[Rule] = (slow_rank, starves, exchanges, saves_often, repeats)

@@ -173,7 +173,7 @@ def _rate(facts: RunFacts) -> str:
     return f"optim.lr ({facts.settings.get('optim.lr')})"
 
 
-RULES: Sequence[Rule] = (
+LEARNING_RULES: Sequence[Rule] = (
     *(diverges, predicts_one_class, learns_nothing, learns_by_heart, learns_slowly),
     *(misses_classes, overfits),
 )

@@ -46,4 +46,4 @@ def is_always_right(facts: RunFacts) -> Advice | None:
     )
 
 
-RULES: Sequence[Rule] = (tests_known_samples, knows_the_label, is_always_right)
+DATA_RULES: Sequence[Rule] = (tests_known_samples, knows_the_label, is_always_right)
