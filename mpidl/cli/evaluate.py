@@ -136,7 +136,7 @@ def _draw(result: Evaluation, predictor: Predictor, folder: str, path: Path) -> 
     """Draw the confusion matrix."""
     import numpy as np
 
-    from mpidl.observe.confusion import plot_confusion
+    from mpidl.observe.plot import plot_confusion
 
     counts = result.details.get("confusion_matrix")
     if counts is None:

@@ -15,7 +15,7 @@ from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
 
 if TYPE_CHECKING:
-    from mpidl.report.runs import TrainingRun
+    from mpidl.report.facts import TrainingRun
 
 TEXT = 60  # characters of a value
 
@@ -39,7 +39,7 @@ class RunsCommand(Command, frozen=True):
         from mpidl.files import check_folder
         from mpidl.observe.metrics import find_final_test
         from mpidl.observe.plot import check_plot
-        from mpidl.report.runs import differences, read_run
+        from mpidl.report.facts import differences, read_run
 
         as_page = self.plot is not None and self.plot.suffix == ".html"
         if self.plot:

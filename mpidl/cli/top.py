@@ -32,7 +32,7 @@ class TopCommand(Command, frozen=True):
         if self.json:
             status = watcher.look(once=True)
         else:
-            from mpidl.report.screen import show
+            from mpidl.report.status import show
 
             status = show(watcher, once=self.once)
         ranks = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -12,15 +13,31 @@ from mpidl.comm import context as ranks
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
-from mpidl.fleet.former import rename_options
 from mpidl.former import with_former_names
+from mpidl.former.names import warn
 from mpidl.former.tables import GIVEN
+from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+CHOOSING = {"mode", "transport"}  # they chose among several strategies of one name
+
+
+def rename_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The section [sync] of a strategy and its options, by their names of now."""
+    given = {"strategy": name, **options}
+    own = {key: given.pop(key) for key in CHOOSING & options.keys()}
+    found: dict[str, Any] = settings_1.rename({"sync": {**given, **({name: own} if own else {})}})
+    if own or found["sync"] != given:
+        new = ", ".join(f"{key}={value!r}" for key, value in found["sync"].items())
+        old = ", ".join(options)
+        warn(f"options of {name} ({old}) are outdated since mpidl 0.2.0: use {new}")
+    return dict(found["sync"])
+
 
 # the only state of the process: what later optimizers are made with
 _settings: SyncConfig | None = None

@@ -192,6 +192,9 @@ mpidl.fault.monitor mpidl.fault.survive
 mpidl.fault.presence mpidl.fault.survive
 mpidl.fault.section mpidl.fault
 mpidl.fault.stacks mpidl.fault.flight
+mpidl.fleet.described mpidl.fleet.saving
+mpidl.fleet.former mpidl.fleet.ranks
+mpidl.fleet.passes mpidl.fleet.optimizer
 mpidl.former.calls mpidl.former.names
 mpidl.former.tables.backend mpidl.former.tables
 mpidl.former.tables.checkpoint mpidl.former.tables
@@ -268,6 +271,7 @@ mpidl.nn.torch.convert.products mpidl.nn.torch.convert.attention
 mpidl.nn.torch.convert.replay mpidl.nn.torch.convert.trace
 mpidl.nn.torch.gradients mpidl.nn.torch.binding.gradients
 mpidl.nn.torch.norm mpidl.nn.torch.batch_norm
+mpidl.observe.confusion mpidl.observe.plot
 mpidl.optim.adam mpidl.optim.algorithms
 mpidl.optim.clipping mpidl.optim.gradients
 mpidl.optim.lamb mpidl.optim.algorithms
@@ -294,6 +298,18 @@ mpidl.performance.traffic mpidl.performance.stages
 mpidl.privacy.accounting mpidl.privacy.section
 mpidl.privacy.noise mpidl.privacy.steps
 mpidl.privacy.norms mpidl.privacy.passes
+mpidl.report.advice.cost mpidl.report.advice
+mpidl.report.advice.leaks mpidl.report.advice
+mpidl.report.advice.learning mpidl.report.advice
+mpidl.report.advice.overlap mpidl.report.advice
+mpidl.report.advice.rule mpidl.report.advice
+mpidl.report.advice.samples mpidl.report.advice
+mpidl.report.curves mpidl.report.charts
+mpidl.report.defaults mpidl.report.page
+mpidl.report.runs mpidl.report.facts
+mpidl.report.screen mpidl.report.status
+mpidl.report.speed mpidl.report.facts
+mpidl.report.timing mpidl.report.page
 mpidl.security.audit.journal mpidl.storage.journal
 mpidl.security.audit.lines mpidl.security.audit.log
 mpidl.security.audit.record mpidl.security.audit.chain
@@ -333,6 +349,8 @@ mpidl.sync.synchronous.zero.layout mpidl.sync.synchronous.zero.storage
 mpidl.task.multilabel mpidl.task.classification
 mpidl.task.segmentation mpidl.task.classification
 mpidl.torch.exchange mpidl.torch.gradients.exchange
+mpidl.torch.grouped mpidl.torch.collectives
+mpidl.torch.operations mpidl.torch.collectives
 mpidl.train.observers.flight mpidl.train.observers.defaults
 mpidl.train.observers.report mpidl.train.observers.defaults
 mpidl.train.observers.stopping mpidl.train.observers.defaults

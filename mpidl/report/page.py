@@ -6,26 +6,158 @@ nothing.
 
 from __future__ import annotations
 
+import json
 import os
+import statistics
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from html import escape
 from pathlib import Path
 from typing import Any
 
 import mpidl
+from mpidl.config import build_config
+from mpidl.config.load import WRITER
 from mpidl.data.custom.names import is_custom_dataset
+from mpidl.errors import MpidlError
+from mpidl.options import full_names
+from mpidl.own.allowed import distrust
+from mpidl.own.code import is_code
 from mpidl.report import BASE
-from mpidl.report.advice import advise
-from mpidl.report.advice.rule import Advice
-from mpidl.report.curves import draw_comparison, draw_run
-from mpidl.report.defaults import changed_settings, plain_value
-from mpidl.report.facts import RunFacts
-from mpidl.report.runs import differences, total_seconds
-from mpidl.report.speed import newest_speed
-from mpidl.report.timing import describe_exchanges, describe_parts
+from mpidl.report.advice import Advice, advise
+from mpidl.report.charts import draw_bars, draw_comparison, draw_run
+from mpidl.report.facts import PARTS, STEP, Rank, RunFacts, differences, newest_speed, total_seconds
 from mpidl.storage import write_output
 from mpidl.task import format_metric
+
+# Settings that choose which others there are
+CHOICES = ("optim.name", "sync.strategy", "loss.name", "task.name")
+
+
+def changed_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Those with another value than the default, by name.
+
+    Args:
+        settings: All of a run, by name.
+    """
+    names = [name for name in (*CHOICES, "model.name") if isinstance(settings.get(name), str)]
+    names = [name for name in names if not is_code(settings[name])]  # a report runs no user code
+    usual = _defaults({name: settings[name] for name in names}) | _defaults({}, CHOICES)
+    found = {}
+    for name, value in settings.items():
+        changed = plain_value(usual.get(name)) != plain_value(value)
+        is_own = changed or name in ("model.name", "data.train")
+        if is_own and not name.startswith(f"{WRITER}."):
+            found[name] = value
+    return found
+
+
+def _defaults(chosen: Mapping[str, str], wanted: Collection[str] = ()) -> dict[str, Any]:
+    """All settings of a run that says no more; `wanted`: only these."""
+    tree: dict[str, dict[str, Any]] = {"data": {"train": "data"}}
+    for name, value in chosen.items():
+        section, _, key = name.partition(".")
+        tree.setdefault(section, {})[key] = value
+    try:
+        found = dict(full_names(build_config(distrust(tree), "defaults").to_tree()))
+    except MpidlError:  # chosen in a release that knew other names
+        return {}
+    return {name: value for name, value in found.items() if not wanted or name in wanted}
+
+
+def plain_value(value: Any) -> str:
+    """A value as it stands in a configuration."""
+    return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
+MOST_RANKS = 12  # that have a bar of their own
+WORDS = list(PARTS.values())
+
+
+def describe_parts(facts: RunFacts) -> str:
+    """A bar for each rank, and the milliseconds of a step."""
+    if not facts.steps or not any(rank.seconds for rank in facts.ranks):
+        return ""
+    chosen, note = _choose(facts.ranks)
+    bars = [
+        (f"rank {rank.number}", {PARTS[part]: own for part, own in rank.seconds.items()})
+        for rank in chosen
+    ]
+    return draw_bars(bars, WORDS) + note + _table(facts) + _efficiency(facts)
+
+
+def _choose(ranks: Sequence[Rank]) -> tuple[Sequence[Rank], str]:
+    """All ranks if they are few, else the slowest ones, the one in the middle, and the fastest."""
+    if len(ranks) <= MOST_RANKS:
+        return ranks, ""
+    order = sorted(ranks, key=lambda rank: -rank.computing)
+    chosen = [*order[: MOST_RANKS - 2], order[len(order) // 2], order[-1]]
+    return chosen, (
+        f"<p>Of {len(ranks):,} ranks: the {MOST_RANKS - 2} that compute longest, the one in the "
+        "middle, and the fastest.</p>"
+    )
+
+
+def _table(facts: RunFacts) -> str:
+    """Of each part of a step: the middle rank, the slowest one, and the share of the step."""
+    step = facts.step_seconds()
+    rows = []
+    for part in STEP:
+        times = [rank.seconds.get(part, 0.0) / facts.steps for rank in facts.ranks]
+        slowest = max(facts.ranks, key=lambda rank: rank.seconds.get(part, 0.0))
+        middle = statistics.median(times)
+        share = 100 * middle / step if step else 0
+        cells = (PARTS[part], f"{1e3 * middle:.2f}", f"{share:.0f} %", f"{1e3 * max(times):.2f}")
+        rows.append((*cells, f"rank {slowest.number}, {slowest.node}"))
+    rows.append(("a step", f"{1e3 * step:.2f}", "", "", ""))
+    head = "<tr><th>part</th><th>ms</th><th>share</th><th>slowest ms</th><th>where</th></tr>"
+    body = "".join(
+        f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}</tr>" for cells in rows
+    )
+    return f'<div class="scroll"><table>{head}{body}</table></div>'
+
+
+def _efficiency(facts: RunFacts) -> str:
+    """How much of a step is computing, measured and predicted."""
+    step, ranks = facts.step_seconds(), len(facts.ranks)
+    computing = statistics.fmean(rank.computing for rank in facts.ranks) / facts.steps
+    if ranks < 2 or not step or not computing or not facts.parameters:
+        return ""
+    nodes = [rank.node for rank in facts.ranks]
+    from mpidl.performance.machine import Machine
+    from mpidl.performance.step import Work, plan_step
+
+    machine = Machine(ranks_per_node=max(map(nodes.count, nodes)))
+    planned = plan_step(machine, ranks, Work(4 * facts.parameters, computing))
+    return (
+        f"<p>Ranks compute in {100 * min(computing / step, 1):.0f} % of a step; <code>mpidl plan"
+        f"</code> predicts {100 * planned.efficiency:.0f} % for this model on nodes with links of "
+        "100 Gbit/s.</p>"
+    )
+
+
+def describe_exchanges(facts: RunFacts) -> str:
+    """The last collectives of a rank by what they are and how they were done."""
+    found: dict[tuple[str, str], list[tuple[int, float]]] = defaultdict(list)
+    for one in facts.exchanges:
+        if one.state == "done" and one.nbytes:
+            name = (one.what, one.algorithm.replace("_", " "))
+            found[name].append((one.nbytes, one.ended - one.begun))
+    if not found:
+        return ""
+    head = "<tr><th>exchange</th><th>algorithm</th><th>number</th><th>bytes</th><th>ms</th></tr>"
+    rows = []
+    for (what, algorithm), calls in found.items():
+        nbytes = statistics.median(size for size, _ in calls)
+        seconds = statistics.median(took for _, took in calls)
+        cells = (what, algorithm, f"{len(calls)}", f"{nbytes:,.0f}", f"{1e3 * seconds:.3f}")
+        rows.append(f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}</tr>")
+    sent = max((record.get("sent_bytes", 0) for record in facts.of_kind("step")), default=0)
+    total = f"<p>A rank has sent {sent / 1e9:,.2f} GB in the newest job.</p>" if sent else ""
+    note = "<p>The last ones of rank 0, in the middle of each kind.</p>"
+    return f'{note}<div class="scroll"><table>{head}{"".join(rows)}</table></div>{total}'
+
 
 FILE = "report.html"
 STYLE = Path(__file__).with_name("style.css")

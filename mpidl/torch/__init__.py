@@ -24,18 +24,7 @@ from mpidl.fleet import should_stop  # noqa: E402
 from mpidl.torch import elastic  # noqa: E402
 from mpidl.torch.batches.loader import share_batches  # noqa: E402
 from mpidl.torch.batches.norm import SyncBatchNorm  # noqa: E402
-from mpidl.torch.compression import Compression  # noqa: E402
-from mpidl.torch.grouped import (  # noqa: E402
-    alltoall_async,
-    grouped_allgather_async,
-    grouped_allreduce_async,
-    grouped_allreduce_async_,
-    grouped_reducescatter,
-    grouped_reducescatter_async,
-    reducescatter_async,
-)
-from mpidl.torch.joining import join  # noqa: E402
-from mpidl.torch.operations import (  # noqa: E402
+from mpidl.torch.collectives import (  # noqa: E402  # noqa: E402
     Adasum,
     Average,
     Max,
@@ -49,17 +38,26 @@ from mpidl.torch.operations import (  # noqa: E402
     allreduce_async,
     allreduce_async_,
     alltoall,
+    alltoall_async,
     broadcast,
     broadcast_,
     broadcast_async,
     broadcast_async_,
     grouped_allgather,
+    grouped_allgather_async,
     grouped_allreduce,
     grouped_allreduce_,
+    grouped_allreduce_async,
+    grouped_allreduce_async_,
+    grouped_reducescatter,
+    grouped_reducescatter_async,
     poll,
     reducescatter,
+    reducescatter_async,
     synchronize,
 )
+from mpidl.torch.compression import Compression  # noqa: E402
+from mpidl.torch.joining import join  # noqa: E402
 from mpidl.torch.optimizer import DistributedOptimizer  # noqa: E402
 from mpidl.torch.parallel import (  # noqa: E402
     DistributedDataParallel,

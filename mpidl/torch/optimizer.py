@@ -10,10 +10,10 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
+from mpidl.torch.collectives import Adasum, Average, Sum, adasum
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
 from mpidl.torch.gradients.tracking import optimized_tensors
-from mpidl.torch.operations import Adasum, Average, Sum, adasum
 from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import broadcast_parameters
 

@@ -24,9 +24,9 @@ def _limits(folder: Path) -> Target:
     return Target([b'{"step": 1.5, "set-up": 20}'], by_file(folder / "limits.json", load))
 
 
-@target("settings of runs that are compared", "mpidl.report.runs")
+@target("settings of runs that are compared", "mpidl.report.facts")
 def _runs(folder: Path) -> Target:
-    from mpidl.report.runs import differences, read_run
+    from mpidl.report.facts import differences, read_run
 
     record = {"kind": "evaluation", "step": 5, "epoch": 1, "loss": 0.5, "accuracy": 0.9}
     (folder / "metrics.jsonl").write_bytes(msgspec.json.encode(record))
@@ -42,8 +42,7 @@ def _runs(folder: Path) -> Target:
 def _status(folder: Path) -> Target:
     from mpidl.report.facts import read_facts
     from mpidl.report.page import render
-    from mpidl.report.screen import draw
-    from mpidl.report.status import Watcher
+    from mpidl.report.status import Watcher, draw
 
     (folder / "config.json").write_bytes(b'{"train": {"epochs": 3, "output": "x"}}')
     record = {"kind": "step", "step": 5, "epoch": 1, "loss": 0.5, "seconds": 1.5, "seen": 9}

@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.observe import plot
-from mpidl.observe.confusion import plot_confusion
+from mpidl.observe.plot import plot_confusion
 from mpidl.performance.machine import Machine
 from mpidl.performance.step import Work, plan_step
 

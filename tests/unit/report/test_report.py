@@ -17,9 +17,7 @@ from hypothesis import strategies as st
 from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.report import page
-from mpidl.report.advice import advise
-from mpidl.report.advice.cost import slow_rank
-from mpidl.report.advice.leaks import explain
+from mpidl.report.advice import advise, explain, slow_rank
 from mpidl.report.charts import Line, draw_lines, thin
 from mpidl.report.facts import Rank, RunFacts, read_facts
 from tests.raising import raises

@@ -11,7 +11,7 @@ from PIL import Image
 
 from mpidl.cli.main import main
 from mpidl.errors import DataError
-from mpidl.report.runs import differences, read_run
+from mpidl.report.facts import differences, read_run
 from tests.raising import raises
 
 

@@ -17,10 +17,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.errors import DataError
-from mpidl.report.facts import read_facts
-from mpidl.report.screen import draw, spark
-from mpidl.report.speed import newest_speed
-from mpidl.report.status import SILENT, Watcher
+from mpidl.report.facts import newest_speed, read_facts
+from mpidl.report.status import SILENT, Watcher, draw, spark
 from tests.raising import raises
 from tests.unit.report.folder import write_run
 

@@ -15,7 +15,7 @@ from mpidl.cluster.checks import check_run
 from mpidl.config import load_config
 from mpidl.errors import ConfigError, DataError
 from mpidl.inference.predict import Predictor
-from mpidl.report.runs import read_run_settings
+from mpidl.report.facts import read_run_settings
 from mpidl.report.status import _total_samples
 from mpidl.serving.workers.worker import ServedModel
 from tests.raising import raises
