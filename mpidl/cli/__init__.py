@@ -1,1 +1,1 @@
-"""The commands, one file each."""
+"""The `mpidl` command line, with one module per command."""

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 
 def whole(least: int, most: int = LARGEST) -> Callable[[str], int]:
-    """Reads whole numbers within limits, for `Flag.read`: others end with exit status 2."""
+    """Return a parser for `Flag.read` that accepts integers from `least` to `most`."""
 
     def read(text: str) -> int:
         if not text.isdecimal() or not least <= int(text[:20]) <= most:
             limits = f"of at least {least}" if most == LARGEST else f"from {least} to {most}"
-            raise argparse.ArgumentTypeError(f"{text!r} is not a whole number {limits}")
+            raise argparse.ArgumentTypeError(f"{text!r} is not an integer {limits}")
         return int(text)
 
     return read
@@ -53,7 +53,7 @@ Faults = Annotated[
     str | None,
     Flag(
         metavar="FAULTS",
-        text="test the job: let ranks fail on purpose, as in "
+        text="inject faults to test the job, as in "
         '"kill:2@step=50 hang:1@evaluate slow:3x5 full:checkpoint" (docs/how-to/resuming.md)',
     ),
 ]
@@ -61,7 +61,7 @@ Recipients = Annotated[
     tuple[str, ...],
     Flag(
         metavar="RECIPIENT",
-        text="seal what is written for a recipient: an identity of MPIDL_KEYS, or the path of a "
+        text="encrypt the output for a recipient: an identity in MPIDL_KEYS, or the path of a "
         f"sealing certificate; {SEVERAL}",
     ),
 ]
@@ -78,7 +78,7 @@ ModelRanks = Annotated[
     str,
     Flag(
         metavar="AXIS=RANKS,...",
-        text="ranks that have one model together, for models that are too large for one, such as "
+        text="model parallelism for a model that does not fit on one rank, such as "
         "tensor=2 or pipeline=4 (docs/how-to/large-models.md)",
     ),
 ]
@@ -87,7 +87,7 @@ SignerName = Annotated[
     Flag(
         "--identity",
         metavar="NAME",
-        text="who signs: a folder in MPIDL_KEYS, or the PEM file of a private key (default: "
+        text="the signer: a folder in MPIDL_KEYS, or the PEM file of a private key (default: "
         "security.identity in the file that MPIDL_SECURITY names, else the job, else you)",
     ),
 ]
@@ -96,7 +96,7 @@ TrustedFiles = Annotated[
     Flag(
         "--trusted",
         metavar="FILE",
-        text="'site', for all in the site who may sign, or a PEM file of a public key, another "
+        text="trusted signers: 'site' for all of this site, or a PEM file with a public key, a "
         f"root certificate or its revocation list; {SEVERAL} (default: security.trusted in the "
         "file that MPIDL_SECURITY names, else 'site')",
     ),
@@ -104,34 +104,34 @@ TrustedFiles = Annotated[
 BackendName = Annotated[
     str,
     OneOf(BACKENDS),
-    Flag(text="where to compute (default: auto, a GPU where there is one)"),
+    Flag(text="compute backend (default: auto, which uses a GPU if there is one)"),
 ]
 MissingValues = Annotated[
     tuple[str, ...],
     Flag(
         metavar="VALUE",
-        text="a cell or number that stands for no value, as in -999 or, in one column, rain=-999",
+        text="a value that marks missing data, such as -999, or rain=-999 for one column",
     ),
 ]
 Missing = Annotated[
     Literal["refuse", "mean"],
     Flag(
-        text="features may lack values (empty cells, NaN, fill values): models take the mean of "
-        "their column or channel instead (default: refuse)"
+        text="how to treat missing feature values (empty cells, NaN, fill values): raise an "
+        "error, or impute the mean of the column or channel (default: refuse)"
     ),
 ]
 
 
-def read_dataset_arguments(texts: Iterable[str]) -> dict[str, Any]:
+def read_dataset_arguments(assignments: Iterable[str]) -> dict[str, Any]:
     """Return the values of --arg by their keys.
 
     Raises:
-        ConfigError: A text is not KEY=VALUE.
+        ConfigError: An argument does not have the form KEY=VALUE.
     """
     from mpidl.config.load import read_value
 
     arguments = {}
-    for text in texts:
+    for text in assignments:
         key, separator, value = text.partition("=")
         if not (key and separator):
             what = f"--arg expects KEY=VALUE, got {text!r}"
@@ -148,19 +148,17 @@ class ModelOptions(Protocol):
         """The model."""
 
     @property
-    def backend(self) -> str:
-        """Where it is computed."""
+    def backend(self) -> str: ...
 
     @property
-    def parallel(self) -> str:
-        """Ranks that have one model together."""
+    def parallel(self) -> str: ...
 
 
 def open_together(args: ModelOptions, context: Context) -> tuple[Predictor, Context]:
-    """The model of a command in which all ranks do the same; options as of `opened_model`.
+    """Load the model for a command in which all ranks run the same code. Collective.
 
     Returns:
-        This rank's part of the model, or all of it, and the ranks that divide the data. Collective.
+        This rank's predictor (a model shard with --parallel) and its data-parallel context.
     """
     from mpidl.inference.divided import DividedPredictor
     from mpidl.inference.model_group import read_sizes
@@ -178,10 +176,12 @@ def open_together(args: ModelOptions, context: Context) -> tuple[Predictor, Cont
 
 @contextmanager
 def opened_model(args: ModelOptions, context: Context) -> Iterator[Opened | None]:
-    """The model of a command with `checkpoint`, --backend and --parallel. Collective.
+    """Load the model named by the checkpoint, --backend and --parallel options. Collective.
 
-    Gives the predictor, and the ranks that use it; None on ranks that only help them, which have
-    done so until the end.
+    Yields:
+        The predictor and the context of the ranks that call it. With --parallel, only the leader of
+        each model-parallel group gets them. The other ranks serve their leader until it is done,
+        and then get None.
     """
     from mpidl.comm.signals import StopRequest
     from mpidl.inference.model_group import ModelGroup, read_sizes
@@ -199,12 +199,12 @@ def opened_model(args: ModelOptions, context: Context) -> Iterator[Opened | None
                 predictor = group.open(args.checkpoint, args.backend)
             yield predictor, group.leads
         except MpidlError as caught:
-            if not caught.agreed:  # the other leads know nothing of it: it ends the job
+            if not caught.agreed:  # the other leaders have not seen it, so abort the job
                 raise
             error = caught
         group.end()
     else:
-        with StopRequest.installed(signal.SIGINT):  # the lead says when to stop
+        with StopRequest.installed(signal.SIGINT):  # the leader decides when to stop
             group.follow()
         yield None
     context.raise_on_all(error, "using the model")
@@ -217,23 +217,24 @@ def _formats() -> Iterable[str]:
 
 
 class ReadingOptions(OptionGroup, frozen=True):
-    """How raw files are read, with the options of each format.
+    """Options for reading raw files, including the options of each file format.
 
     Attributes:
         label: A label field or column of a table; may be given several times.
         features: A feature field; may be given several times (default: inferred).
-        real_labels: Whole numbers in labels are amounts, for a regression, and not classes.
-        format: The format of the files (default: by their suffix).
-        words: What a column or array is: number, class, word, date, id, text, drop, feature, label,
-            series (tells series apart) or time (orders them), as in "price=number station=series";
-            or a file plan.toml of 'mpidl look --write'.
-        rename: Another name for a column, as in "Druck=pressure Débit=flow": files of one data set,
-            and those given to a trained model, need the same names.
-        axes: What the axes of arrays are, as in time,level,y,x or, of one, u=time,y,x.
+        real_labels: Treat integer labels as regression targets instead of classes.
+        format: File format (default: inferred from the suffix).
+        words: Set the type or role of a column or array, as in "price=number soil=category". TYPE
+            is number, class, category (or categorical, word), date, id, text, drop, feature, label,
+            series (identifies a time series) or time (orders its rows). Also accepts a plan.toml
+            written by 'mpidl look --write'.
+        rename: Rename a column, as in "Druck=pressure Débit=flow". All files of a dataset, and all
+            inputs of a trained model, must use the same names.
+        axes: Axis names of the arrays, as in time,level,y,x, or u=time,y,x for one array.
         channels_first: Images are (channels, height, width): transpose them to (height, width,
             channels).
-        channels_last: Images are (height, width, channels), even where it does not seem so.
-        formats: Options of single formats, where they are given.
+        channels_last: Images are (height, width, channels), even if their shape suggests otherwise.
+        formats: The format-specific options that were given.
     """
 
     AT_MOST_ONE = ("channels_first", "channels_last")
@@ -243,7 +244,7 @@ class ReadingOptions(OptionGroup, frozen=True):
     features: Annotated[tuple[str, ...], Flag("--feature", metavar="NAME")] = ()
     real_labels: bool = False
     format: Annotated[str | None, OneOf(_formats())] = None
-    words: Annotated[tuple[str, ...], Flag("--read", metavar="NAME=WORD")] = ()
+    words: Annotated[tuple[str, ...], Flag("--read", metavar="NAME=TYPE")] = ()
     rename: Annotated[tuple[str, ...], Flag(metavar="OLD=NEW")] = ()
     axes: Annotated[tuple[str, ...], Flag(metavar="AXIS,AXIS")] = ()
     missing_value: MissingValues = ()
@@ -253,7 +254,6 @@ class ReadingOptions(OptionGroup, frozen=True):
 
     @classmethod
     def add_arguments(cls, parser: Any) -> None:
-        """See `OptionGroup`."""
         super().add_arguments(parser)
         for name, (kind, text) in _format_options().items():
             field = FieldInfo(name, name, kind, default=None)
@@ -262,13 +262,12 @@ class ReadingOptions(OptionGroup, frozen=True):
 
     @classmethod
     def take(cls, given: Mapping[str, Any]) -> Self:
-        """See `OptionGroup`."""
-        found = {name: given[name] for name in _format_options()}
-        formats = {name: value for name, value in found.items() if value is not None}
+        values = {name: given[name] for name in _format_options()}
+        formats = {name: value for name, value in values.items() if value is not None}
         return super().take({**given, "formats": formats})
 
     def for_source(self) -> dict[str, Any]:
-        """The keyword arguments of `open_source` that the command line gives."""
+        """Return the options as keyword arguments for `open_source`."""
         from mpidl.data.schema.plan import OPEN
         from mpidl.data.schema.plan_options import read_words
 
@@ -286,30 +285,26 @@ class ReadingOptions(OptionGroup, frozen=True):
 
 
 def _format_options() -> dict[str, tuple[Any, str]]:
-    """The options of all formats: name -> (type, help)."""
+    """Return the (type, help text) of every format-specific option, by name."""
     from mpidl.data.formats import IMPORTERS
 
-    found: dict[str, tuple[Any, str]] = {}
+    options: dict[str, tuple[Any, str]] = {}
     for name in IMPORTERS:
         section = IMPORTERS.options(name)
-        texts = documented(section)
+        docs = documented(section)
         for key, kind in section.keys().items():
-            about = f"{name}: {texts[key][:1].lower()}{texts[key][1:].rstrip('.')}"
-            if key in found:  # formats that share an option mean the same by it
-                about = f"{name}, {found[key][1]}"
-            found[key] = kind, about
-    return found
+            help_text = f"{name}: {docs[key][:1].lower()}{docs[key][1:].rstrip('.')}"
+            if key in options:  # formats that share an option mean the same by it
+                help_text = f"{name}, {options[key][1]}"
+            options[key] = kind, help_text
+    return options
 
 
 def check_alone(command: str) -> None:
-    """Refuse to run a command of one process as the ranks of a job.
-
-    Raises:
-        ConfigError: A launcher has started several.
-    """
+    """Raise `ConfigError` if a single-process command was launched on several ranks."""
     if launcher.size() > 1:
         raise ConfigError(
-            f"is for one process, but {launcher.size()} were started",
+            f"must run as a single process, but {launcher.size()} were started",
             where=command,
             remedy="start it without mpirun or srun",
         )

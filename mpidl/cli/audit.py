@@ -1,7 +1,7 @@
-"""Verify the audit logs of a folder, show or export them, or trace where a checkpoint comes from.
+"""Verify, show or export audit logs, or trace the origin of a checkpoint.
 
 Exit status of `verify`: 1 if a line was altered, removed, reordered or forged, or if a log has no
-signed end (--unfinished accepts those of jobs that still run or were killed).
+signed end (--unfinished accepts the logs of running or killed jobs).
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ class AuditCommand(Command, frozen=True):
     """Options of `mpidl audit`.
 
     Attributes:
-        action: What to do.
-        file: Trace: a checkpoint or another file; export: the file to write.
+        action: The action to perform.
+        file: For trace, the file to trace; for export, the file to write.
         folder: Folder of the logs (default: security.audit.folder in the file that MPIDL_SECURITY
             names).
-        heads: Folder of the signed heads, where they are kept apart.
-        unfinished: Verify: accept logs without a signed end, of jobs that still run or were killed.
-        only: Show, export: records with this value, such as user=ada or action=export.written.
+        heads: Folder of the signed log heads, if they are stored separately from the logs.
+        unfinished: For verify: accept logs without a signed end, as left by running or killed jobs.
+        only: For show and export: keep only matching records, such as user=ada or
+            action=export.written.
     """
 
-    DUTY = Duty(right="audit")
+    ACCESS = Duty(right="audit")
 
     action: Annotated[Literal["verify", "show", "trace", "export"], Positional()]
     file: Annotated[Path | None, Positional()] = None
@@ -45,7 +46,6 @@ class AuditCommand(Command, frozen=True):
     only: Annotated[tuple[str, ...], Flag(metavar="FIELD=VALUE")] = ()
 
     def run(self) -> JsonObject:
-        """Do what is asked for."""
         load_extra("cryptography", "the audit log")
         from mpidl.security.audit.folder import read_logs
 
@@ -54,7 +54,9 @@ class AuditCommand(Command, frozen=True):
         folder = self.folder or Path(audit.folder)
         if not self.folder and not audit.folder:
             raise ConfigError(
-                "no folder is named", option="--folder", remedy="add --folder, that of the logs"
+                "no audit log folder is configured",
+                option="--folder",
+                remedy="pass --folder FOLDER",
             )
         if self.action in ("trace", "export"):
             self.named()
@@ -64,27 +66,23 @@ class AuditCommand(Command, frozen=True):
         return _ACTIONS[self.action](self, logs)
 
     def named(self) -> Path:
-        """The file to trace, or to write.
-
-        Raises:
-            ConfigError: The command line has none.
-        """
+        """Return the file argument, or raise `ConfigError` if it is missing."""
         if self.file is None:
             where = f"mpidl audit {self.action}"
-            raise ConfigError("no file is named", where=where, remedy=f"name one after '{where}'")
+            raise ConfigError("a file is required", where=where, remedy=f"run '{where} FILE'")
         return self.file
 
 
 def _verify(args: AuditCommand, logs: Logs) -> JsonObject:
-    """All logs, or what is wrong with them."""
+    """Report whether the logs are intact."""
     bad = [one for one in logs.findings if not (one.unfinished and args.unfinished)]
     records = sum(len(scan.records) for scan in logs.scans.values())
     if not args.json:
         for finding in logs.findings:
             print(f"{'unfinished' if finding.unfinished else 'BROKEN'}: {finding}")
-        words = "NOT INTACT" if bad else "intact"
+        verdict = "NOT INTACT" if bad else "intact"
         print(
-            f"{words}: {len(logs.scans)} log(s), {records:,} record(s), heads signed by "
+            f"{verdict}: {len(logs.scans)} log(s), {records:,} record(s), heads signed by "
             f"{', '.join(logs.signatories) or 'nobody'}"
         )
     return {
@@ -97,16 +95,16 @@ def _verify(args: AuditCommand, logs: Logs) -> JsonObject:
 
 
 def _show(args: AuditCommand, logs: Logs) -> JsonObject:
-    """Records as lines for people, in the order of time."""
-    chosen = _chosen(args.only, logs.records)
+    """Print the records in chronological order."""
+    chosen = _filter_records(args.only, logs.records)
     if not args.json:
         for record in chosen:
             print(_line(record))
-    return {"records": _plain(chosen) if args.json else len(chosen)}
+    return {"records": _to_dicts(chosen) if args.json else len(chosen)}
 
 
 def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
-    """How a file came to be."""
+    """Print the chain of records that produced a file."""
     from mpidl.errors import DataError
     from mpidl.files import reading
     from mpidl.security.audit.folder import trace_history
@@ -118,24 +116,24 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
     links = trace_history(logs.records, digest)
     if not links:
         raise DataError(
-            "no audit log knows a file with these bytes",
+            "no audit log has a record of this file's checksum",
             file=file,
-            remedy="name the folder of the logs of the job that wrote it, or an unchanged copy",
+            remedy="pass the log folder of the job that wrote it, and an unmodified file",
         )
     if not args.json:
         for link in links:
             print("  " * link.depth + _line(link.record))
-    history = [{"depth": link.depth} | _plain([link.record])[0] for link in links]
+    history = [{"depth": link.depth} | _to_dicts([link.record])[0] for link in links]
     return {"digest": digest, "history": history}
 
 
 def _export(args: AuditCommand, logs: Logs) -> JsonObject:
-    """Records of all logs as one file of JSON lines, in the order of time."""
+    """Write the records to a JSON Lines file in chronological order."""
     import msgspec
 
     from mpidl.files import write_file
 
-    chosen = _chosen(args.only, logs.records)
+    chosen = _filter_records(args.only, logs.records)
     write_file(args.named(), b"".join(msgspec.json.encode(record) + b"\n" for record in chosen))
     if not args.json:
         print(f"{len(chosen):,} record(s): {args.file}")
@@ -145,18 +143,18 @@ def _export(args: AuditCommand, logs: Logs) -> JsonObject:
 _ACTIONS = {"verify": _verify, "show": _show, "trace": _trace, "export": _export}
 
 
-def _chosen(only: Iterable[str], records: list[Record]) -> list[Record]:
-    """The records with certain values in fields.
+def _filter_records(only: Iterable[str], records: list[Record]) -> list[Record]:
+    """Return the records that match all FIELD=VALUE filters.
 
     Raises:
-        ConfigError: There is no such field.
+        ConfigError: A filter names an unknown field.
     """
     import msgspec
 
     from mpidl.errors import nearest
     from mpidl.security.audit.chain import Record
 
-    names = [one.name for one in msgspec.structs.fields(Record)]
+    names = [field.name for field in msgspec.structs.fields(Record)]
     for text in only:
         name, _, value = text.partition("=")
         if name not in names:
@@ -170,20 +168,20 @@ def _chosen(only: Iterable[str], records: list[Record]) -> list[Record]:
     return records
 
 
-def _plain(records: list[Record]) -> list[dict[str, Any]]:
+def _to_dicts(records: list[Record]) -> list[dict[str, Any]]:
     import msgspec
 
     return [{"event": record.event} | msgspec.to_builtins(record) for record in records]
 
 
 def _line(record: Record) -> str:
-    """A record for people; what could disturb a terminal is escaped."""
+    """Format a record as one line, with control characters escaped."""
     details = ", ".join(f"{name}={value}" for name, value in record.details.items())
     decision = "" if record.decision == "done" else f" {record.decision.upper()}"
     digest = f" sha256:{record.digest[:16]}" if record.digest else ""
     rank = f" rank {record.rank}" if record.rank else ""
-    words = (
+    line = (
         f"{record.time} {record.user} {record.event}{rank}: {record.action}{decision} "
         f"{record.object}{digest}{f' ({details})' if details else ''}"
     )
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in words)
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in line)

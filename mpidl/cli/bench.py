@@ -1,4 +1,4 @@
-"""Measure all-reduce algorithms, the network for 'mpidl plan' (both under mpirun), or a server."""
+"""Benchmark all-reduce algorithms or the network (both under mpirun), or load-test a server."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from mpidl.options import LARGEST, Rate
 if TYPE_CHECKING:
     from mpidl.collectives import Group
 
-GLOO = "gloo"  # of PyTorch: 0.1.0 measured it too
+GLOO = "gloo"  # PyTorch's backend, which release 0.1.0 also benchmarked
 
 
 class BenchCommand(Command, frozen=True):
     """Options of `mpidl bench`.
 
     Attributes:
-        what: What is measured.
+        what: What to benchmark.
         smallest: Size of the smallest message, in bytes.
-        largest_mib: Size of the largest message.
+        largest_mib: Size of the largest message, in MiB.
         factor: Factor between successive sizes.
         algorithms: Names of algorithms, separated by commas (default: auto and all that can run).
-        seconds: Measuring time for each size or load.
-        plot: Write a plot there (collectives, serve).
-        output: Write the machine description there (network).
+        seconds: Measurement time for each message size or load level.
+        plot: For collectives and serve: write a plot to this file.
+        output: For network: write the machine description for 'mpidl plan' to this file.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     what: Annotated[Literal["collectives", "network", "serve"], Positional()]
     smallest: Annotated[int, Meta(ge=4, le=LARGEST)] = 4
@@ -51,7 +51,7 @@ class BenchCommand(Command, frozen=True):
     load: LoadOptions = LoadOptions()
 
     def run(self) -> JsonObject:
-        """Measure. Collective, but for a server."""
+        """Run the benchmark. Collective, except for `serve`."""
         if self.what == "serve":
             return bench_serve.run(self.load, self.seconds, self.plot, quiet=self.json)
         from mpidl.collectives import get_group
@@ -67,9 +67,9 @@ class BenchCommand(Command, frozen=True):
 def _check(args: BenchCommand, size: int) -> None:
     if args.load.target:
         raise ConfigError(
-            f"{args.what} has no {args.load.target[:100]!r}",
+            f"{args.what} takes no server address, got {args.load.target[:100]!r}",
             where="mpidl bench",
-            remedy="name a server for 'mpidl bench serve' only",
+            remedy="remove the address, or use 'mpidl bench serve'",
         )
     if size < 2:
         raise ConfigError(
@@ -110,7 +110,7 @@ def _collectives(args: BenchCommand, context: Context, group: Group) -> dict[str
         names.remove(GLOO)
         if context.is_root:
             logger.notice(
-                f"{GLOO} is left out: scripts/bench/collectives/all_reduce.py compares with it"
+                f"{GLOO} is skipped: benchmark it with scripts/bench/collectives/all_reduce.py"
             )
     with context.fail_together("choosing algorithms"):
         bench.check_names(names, "--algorithms")

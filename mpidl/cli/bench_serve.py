@@ -1,4 +1,4 @@
-"""`mpidl bench serve`: load against a running server."""
+"""Implements `mpidl bench serve`, a load test of a running server."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from mpidl.serving.load.measure import LoadResult
 
 MOST_CONNECTIONS = 512  # `select` takes up to 1024 descriptors
-MOST_ARRIVALS = 1_000_000  # held in memory where the server does not keep up
-CLIENTS = (1, 8, 32)  # where no load is named
-LATE = 0.005  # seconds: a process that measures and comes later than this measures itself
+MOST_ARRIVALS = 1_000_000  # requests queue in memory if the server falls behind
+CLIENTS = (1, 8, 32)  # default if neither --clients nor --rate is given
+LATE = 0.005  # seconds; a longer send delay means that the load generator is the bottleneck
 HEAD = "        load  requests   samples/s    p50 ms    p90 ms    p95 ms    p99 ms  errors"
 
 
@@ -50,18 +50,18 @@ def _positive(text: str) -> float:
 
 
 class LoadOptions(OptionGroup, frozen=True):
-    """Load of `mpidl bench serve`.
+    """Options of `mpidl bench serve`.
 
     Attributes:
-        target: Host:port of the server, or what it serves.
+        target: Address of the server as host:port, or the run folder that it serves.
         protocol: Protocol of the requests.
         model: Name of the model (default: the only one).
-        clients: Closed loop: clients that wait for their answers; several: separated by commas.
-        rate: Open loop: requests per second, Poisson; several: separated by commas.
-        batch: Samples of a request.
-        seed: Seed of arrivals and samples.
-        timeout: Seconds for an answer.
-        warmup: Seconds of load that are not counted.
+        clients: Closed-loop load: comma-separated numbers of concurrent clients.
+        rate: Open-loop load: comma-separated Poisson arrival rates, in requests per second.
+        batch: Number of samples per request.
+        seed: Random seed of the arrival times and samples.
+        timeout: Response timeout in seconds.
+        warmup: Seconds of warm-up load before each measurement.
     """
 
     TITLE = "serve (no mpirun)"
@@ -89,10 +89,10 @@ def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) ->
     # epoll waits whole milliseconds, and a late arrival would count as latency of the server
     selector = selectors.SelectSelector()
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as runner:
-        found = runner.run(_measure(args, seconds, address, message, quiet=quiet))
-    results = [row for row, _ in found]
+        measurements = runner.run(_measure(args, seconds, address, message, quiet=quiet))
+    results = [row for row, _ in measurements]
     if plot:
-        measured = [(row, outcome.latencies) for row, outcome in found]
+        measured = [(row, outcome.latencies) for row, outcome in measurements]
         title = f"{args.model or 'model'} at {address.text} ({args.protocol})"
         plot_load(measured, plot, title)
     return {
@@ -105,14 +105,14 @@ def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) ->
 
 
 def _check(args: LoadOptions, seconds: float) -> str:
-    """The address of the server, if the options make sense."""
+    """Validate the options and return the server address."""
     where = "mpidl bench serve"
     if not args.target:
         remedy = "name the server: mpidl bench serve 127.0.0.1:8000"
-        raise ConfigError("there is no address", where=where, remedy=remedy)
+        raise ConfigError("a server address is required", where=where, remedy=remedy)
     if launcher.local_size() > 1:
-        remedy = "start it without mpirun (srun -n 1): --clients and --rate say how much load"
-        raise ConfigError("one process makes all the load", where=where, remedy=remedy)
+        remedy = "start it without mpirun (srun -n 1), and set the load with --clients or --rate"
+        raise ConfigError("must run as a single process", where=where, remedy=remedy)
     if max(args.rate or (0,)) * max(seconds, args.warmup) > MOST_ARRIVALS:
         what = f"more than {MOST_ARRIVALS:,} requests would arrive"
         raise ConfigError(what, where=where, remedy="lower --rate or --seconds")
@@ -129,7 +129,7 @@ async def _measure(
     connect = PROTOCOLS[args.protocol].connect
     connections = [connect(address, message, args.timeout) for _ in range(MOST_CONNECTIONS)]
     sends = [one.send for one in connections]
-    found: list[tuple[dict[str, Any], LoadResult]] = []
+    measurements: list[tuple[dict[str, Any], LoadResult]] = []
     show(HEAD)
     async with contextlib.AsyncExitStack() as stack:
         for connection in connections:
@@ -138,20 +138,20 @@ async def _measure(
             await closed_loop(sends[:clients], args.warmup)
             outcome = await closed_loop(sends[:clients], seconds)
             row = {"loop": "closed", "clients": clients} | outcome.summary(args.batch)
-            found.append((row, outcome))
+            measurements.append((row, outcome))
             show(_line(row))
         for rate in args.rate or ():
             await open_loop(sends, arrivals(rate, args.warmup, args.seed + 1))
             outcome = await open_loop(sends, arrivals(rate, seconds, args.seed))
             row = {"loop": "open", "rate": rate} | outcome.summary(args.batch)
-            found.append((row, outcome))
+            measurements.append((row, outcome))
             show(_line(row))
             _warn_late(outcome)
-    return found
+    return measurements
 
 
 def _line(row: dict[str, Any]) -> str:
-    """A row of the table."""
+    """Format one row of the result table."""
     load = f"{row['clients']} client(s)" if row["loop"] == "closed" else f"{row['rate']:g}/s"
     times = [row[f"p{share}_ms"] for share in (50, 90, 95, 99)]
     shown = "".join(f"{'-' if t is None else format(t, '.2f'):>10}" for t in times)
@@ -160,7 +160,7 @@ def _line(row: dict[str, Any]) -> str:
 
 
 def _warn_late(outcome: LoadResult) -> None:
-    """Say so where the load was not what it should have been."""
+    """Warn if the load generator could not keep up with the requested rate."""
     import numpy as np
 
     late = float(np.percentile(outcome.late, 99)) if outcome.late else 0.0

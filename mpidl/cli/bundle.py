@@ -1,7 +1,7 @@
-"""Write a signed statement of how a model came to be: `mpidl reproduce` trains it again.
+"""Write a signed provenance bundle, from which `mpidl reproduce` can retrain the model.
 
-It has the configuration, the digests of data, code and results, the environment, and the line of
-the audit log; in the form of SLSA provenance v1.
+The bundle is an SLSA provenance v1 statement. It holds the configuration, the environment, and
+digests of the data, the code, the results and the audit log entry.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ class BundleCommand(Command, frozen=True):
         out: File to write (default: provenance.json in the run).
     """
 
-    DUTY = Duty(("model",), tells=("step",))
+    ACCESS = Duty(("model",), tells=("step",))
 
     model: Annotated[Path, Positional()]
     identity: SignerName = None
     out: Annotated[Path | None, Flag(metavar="FILE")] = None
 
     def run(self) -> JsonObject:
-        """Write a bundle."""
         from mpidl.checkpoint import list_checkpoints
         from mpidl.cli.provenance import NAME as FILE
         from mpidl.cli.provenance import describe_checkpoint, seal
@@ -39,14 +38,14 @@ class BundleCommand(Command, frozen=True):
         signer = site_security().choose(self.identity).load_signer()
         path, out = self.model, self.out
         if path.is_dir():
-            found = list_checkpoints(path / "checkpoints")
-            if not found:
+            checkpoints = list_checkpoints(path / "checkpoints")
+            if not checkpoints:
                 raise CheckpointError(
                     "no checkpoint found",
                     file=path,
                     remedy="name a .h5 checkpoint or the output folder of a run",
                 )
-            path, out = found[0], out or path / FILE
+            path, out = checkpoints[0], out or path / FILE
         provenance = describe_checkpoint(path)
         out = out or path.with_name(f"{path.stem}-{FILE}")
         write_file(out, seal(provenance, signer))

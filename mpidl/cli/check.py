@@ -26,7 +26,7 @@ class CheckCommand(Command, frozen=True):
             train.output).
     """
 
-    DUTY = Duty(("config",), ranks=True)
+    ACCESS = Duty(("config",), ranks=True)
 
     config: RunFile
     overrides: Overrides = ()

@@ -1,9 +1,8 @@
-"""What a command is: a section of options, read from the command line, that can be run.
+"""Base classes that turn a typed options struct into a command-line command.
 
-A field of the section is an option. Its name, type, limits and default are those of the flag, and
-what the docstring says of it is the help: `batch: Positive = 64` is `--batch BATCH`. `Flag` and
-`Positional` tell the command line what a field cannot. Options that several commands share are a
-group of their own, which is the type of a field.
+Each field becomes a flag with the field's name, type, limits and default, and its docstring entry
+becomes the help text: `batch: Positive = 64` is `--batch BATCH`. `Flag` and `Positional`
+annotations customize this. Options that commands share are nested as an `OptionGroup` field.
 """
 
 from __future__ import annotations
@@ -27,19 +26,20 @@ from mpidl.options import Section, check_value, choices_of, documented, fields_o
 if TYPE_CHECKING:
     from mpidl.storage.journal import AuditedCommand
 
-JsonObject = dict[str, Any]  # what a command has done, for --json; `status` is its exit status
+JsonObject = dict[str, Any]  # a command's result for --json; `status` is its exit status
 
 
 @dataclass(frozen=True)
 class Flag:
-    """How the command line takes a field, where its name and type do not tell.
+    """Annotation that customizes the command-line flag of a field.
 
     Attributes:
-        name: The flag, such as --for (default: the name of the field).
-        metavar: What stands for a value in the help.
-        read: Makes the value of a text, or raises `argparse.ArgumentTypeError`.
-        known: Names or forms of the value, which the help lists.
-        text: The help, where several commands have the option (default: the docstring).
+        name: The flag, such as --for (default: derived from the field name).
+        metavar: Placeholder for the value in the help.
+        read: Function that parses the value, or raises `argparse.ArgumentTypeError`.
+        known: Valid names or forms of the value, which the help lists.
+        text: Help text for an option that commands share, used if the docstring has none.
+        alias: A second spelling of the flag.
     """
 
     name: str = ""
@@ -47,26 +47,27 @@ class Flag:
     read: Callable[[str], Any] | None = None
     known: Iterable[str] = ()
     text: str = ""
+    alias: str = ""
 
 
 class Positional(Flag):
-    """A field that stands on the command line without a flag."""
+    """Annotation that makes a field a positional argument."""
 
 
 class OptionGroup(Section, frozen=True):
-    """Options that belong together; commands that share them have a field of this type."""
+    """A group of related options, which commands can share as a field."""
 
-    TITLE: ClassVar[str] = ""  # above them in the help
-    AT_MOST_ONE: ClassVar[tuple[str, ...]] = ()  # of these fields may be given
+    TITLE: ClassVar[str] = ""  # heading of the group in the help
+    AT_MOST_ONE: ClassVar[tuple[str, ...]] = ()  # mutually exclusive fields
     EXACTLY_ONE: ClassVar[tuple[str, ...]] = ()
-    HIDDEN: ClassVar[tuple[str, ...]] = ()  # fields without a flag of their own
+    HIDDEN: ClassVar[tuple[str, ...]] = ()  # fields that get no flag
 
     @classmethod
     def add_arguments(cls, parser: Any) -> None:
-        """Declare the options to a parser of argparse."""
+        """Add the options to an argparse parser."""
         parser = parser.add_argument_group(cls.TITLE) if cls.TITLE else parser
-        alone, group = cls.AT_MOST_ONE or cls.EXACTLY_ONE, parser
-        if alone:
+        exclusive, group = cls.AT_MOST_ONE or cls.EXACTLY_ONE, parser
+        if exclusive:
             group = parser.add_mutually_exclusive_group(required=bool(cls.EXACTLY_ONE))
         texts = documented(cls)
         for field in fields_of(cls):
@@ -75,14 +76,14 @@ class OptionGroup(Section, frozen=True):
                 kind.add_arguments(parser)
             elif field.name not in cls.HIDDEN:
                 names, options = describe_argument(field, kind, texts.get(field.name, ""))
-                (group if field.name in alone else parser).add_argument(*names, **options)
+                (group if field.name in exclusive else parser).add_argument(*names, **options)
 
     @classmethod
     def take(cls, given: Mapping[str, Any]) -> Self:
-        """The options that a parser has found.
+        """Build the options from parsed arguments.
 
         Raises:
-            ConfigError: A value is beyond its limits.
+            ConfigError: A value is out of range.
         """
         values: dict[str, Any] = {}
         for field in fields_of(cls):
@@ -92,7 +93,9 @@ class OptionGroup(Section, frozen=True):
                 continue
             value = given[field.name]
             values[field.name] = tuple(value or ()) if _repeats(kind) else value
-            if value != field.default and any(isinstance(n, msgspec.Meta) for n in _notes(kind)):
+            if value != field.default and any(
+                isinstance(n, msgspec.Meta) for n in _annotations(kind)
+            ):
                 name = describe_argument(field, kind, "")[0][0]
                 check_value(name, value, kind, "", "choose another value")
         return cls(**values)
@@ -100,18 +103,20 @@ class OptionGroup(Section, frozen=True):
 
 @dataclass(frozen=True)
 class Duty:
-    """What a command owes. Options stand here by the names of their fields.
+    """The permissions that a command requires, and what it writes to the audit log.
+
+    Options are referred to by their field names.
 
     Attributes:
-        about: Arguments that its record names; None: there is no record.
-        right: That the policy has to grant; empty: none.
-        given: Arguments of which one must be there for the right to be needed; empty: always.
-        absent: An argument with which it is not needed.
-        model: With a checkpoint that is used: needs the right "infer" for it.
-        data: With data that are read: need the right "read" for each.
-        writes: With the file or data set that is written, whose digest is recorded.
-        tells: Parts of the command's result that are recorded.
-        ranks: Whether the command runs on ranks; else in one process, without MPI.
+        about: Options whose values the audit record includes. None disables the record.
+        right: The permission that the policy must grant, if any.
+        given: If not empty, `right` is required only when one of these options is given.
+        absent: An option that makes `right` unnecessary when it is given.
+        model: The option that names a checkpoint, which requires the "infer" permission.
+        data: The options that name input data, which require the "read" permission.
+        writes: The option that names the output, whose digest is recorded.
+        tells: Keys of the command's result to record.
+        ranks: Whether the command uses MPI instead of running as a single process.
     """
 
     about: tuple[str, ...] | None = None
@@ -133,40 +138,46 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
 
     Attributes:
         json: Print one JSON object as the last line of stdout.
-        passed: What stands behind "--", for a command that starts other programs.
+        passed: Arguments after "--", for a command that launches another program.
     """
 
     HIDDEN = ("json", "passed")
-    DUTY: ClassVar[Duty] = NOTHING  # rights that it needs, and its records
-    ACTIONS: ClassVar[Mapping[str, type[Command]]] = {}  # by name: `mpidl keys issue`
+    ACCESS: ClassVar[Duty] = NOTHING  # required permissions and audit record
+    DUTY: ClassVar[Duty] = NOTHING  # alias of ACCESS
+    ACTIONS: ClassVar[Mapping[str, type[Command]]] = {}  # subcommands, as in `mpidl keys issue`
     STARTS_PROGRAMS: ClassVar[bool] = False
 
     json: bool = False
     passed: tuple[str, ...] = ()
 
+    def __init_subclass__(cls) -> None:
+        for name, alias in (("ACCESS", "DUTY"), ("DUTY", "ACCESS")):
+            if name in vars(cls):
+                setattr(cls, alias, vars(cls)[name])
+
     def run(self) -> JsonObject:
-        """Do it.
+        """Run the command and return its result.
 
         Raises:
-            MpidlError: It cannot be done.
+            MpidlError: The command failed.
         """
         raise NotImplementedError
 
     @cached_property
     def audit(self) -> AuditedCommand:
-        """Takes what this command does for the audit log."""
+        """Return the collector of this command's audit log entries."""
         from mpidl.storage.journal import AuditedCommand
 
         return AuditedCommand()
 
     @classmethod
     def explain_unknown(cls, given: argparse.Namespace) -> str:
-        """What to do about arguments that nobody knows; empty if there is nothing special."""
+        """Return a command-specific hint for unknown arguments, or an empty string."""
         return ""
 
     @classmethod
     def add_arguments(cls, parser: Any, *, json: Any = False) -> None:
-        """See `OptionGroup`; also those of its actions, behind which --json may stand, too."""
+        """Add the options and subcommands. --json is also accepted after a subcommand."""
         parser.set_defaults(command_class=cls, passed=())
         about = argparse.SUPPRESS if json else "print one JSON object as the last line of stdout"
         parser.add_argument("--json", action="store_true", default=json, help=about)
@@ -182,40 +193,41 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
 def describe_argument(
     field: msgspec.structs.FieldInfo, kind: Any, text: str
 ) -> tuple[list[str], dict[str, Any]]:
-    """The arguments of `add_argument` for a field.
+    """Return the names and keyword arguments of `add_argument` for a field.
 
     Args:
-        kind: Its type, with limits and notes.
-        text: What its docstring says.
+        kind: The field's type, including its annotations.
+        text: The field's docstring entry.
     """
-    flag = next((note for note in _notes(kind) if isinstance(note, Flag)), Flag())
-    found: dict[str, Any] = {"help": _write_help(text, flag, field.default)}
-    inner, optional = _plain(kind)
-    word = field.name.replace("_", "-")
+    flag = next((note for note in _annotations(kind) if isinstance(note, Flag)), Flag())
+    options: dict[str, Any] = {"help": _write_help(text, flag, field.default)}
+    inner, optional = _element_type(kind)
+    flag_name = field.name.replace("_", "-")
     if inner is bool:
-        word = f"no-{word}" if field.default is True else word
+        flag_name = f"no-{flag_name}" if field.default is True else flag_name
         plain = "store_false" if field.default is True else "store_true"
         action = argparse.BooleanOptionalAction if optional else plain
-        names = [flag.name or f"--{word}"]
-        return names, found | {"action": action, "dest": field.name, "default": field.default}
+        names = [flag.name or f"--{flag_name}"]
+        return names, options | {"action": action, "dest": field.name, "default": field.default}
     read = flag.read or {int: int, float: float, Path: Path}.get(inner)
-    found |= {"type": read} if read else {}
-    found |= {"choices": choices} if (choices := choices_of(kind)) else {}
+    options |= {"type": read} if read else {}
+    options |= {"choices": choices} if (choices := choices_of(kind)) else {}
     if isinstance(flag, Positional):
         several = ("+" if field.required else "*") if _repeats(kind) else None
-        found |= {"nargs": several or (None if field.required else "?"), "metavar": flag.metavar}
+        options |= {"nargs": several or (None if field.required else "?"), "metavar": flag.metavar}
         default = {} if field.required or several else {"default": field.default}
-        return [field.name], found | default
-    name = flag.name or f"--{word}"
-    shown = None if choices else name.strip("-").replace("-", "_").upper()
-    found |= {"dest": field.name, "metavar": flag.metavar or shown, "required": field.required}
+        return [field.name], options | default
+    name = flag.name or f"--{flag_name}"
+    metavar = None if choices else name.strip("-").replace("-", "_").upper()
+    options |= {"dest": field.name, "metavar": flag.metavar or metavar, "required": field.required}
+    names = [name, flag.alias] if flag.alias else [name]
     if _repeats(kind):
-        return [name], found | {"action": "append", "default": []}
-    return [name], found | ({} if field.required else {"default": field.default})
+        return names, options | {"action": "append", "default": []}
+    return names, options | ({} if field.required else {"default": field.default})
 
 
 def _write_help(text: str, flag: Flag, default: Any) -> str:
-    """The help of an option: what its docstring says, known names, and the default."""
+    """Build an option's help from its docstring entry, valid values and default."""
     text = text or flag.text
     known = ", ".join(flag.known)
     shown = f"{_as_help(text)}: {known}" if known else _as_help(text)
@@ -229,37 +241,39 @@ def _write_help(text: str, flag: Flag, default: Any) -> str:
 
 
 def _as_help(text: str) -> str:
-    """A sentence of a docstring as help has it: "A file." is "a file"."""
+    """Convert a docstring sentence to argparse style: "A file." becomes "a file"."""
     first = text.partition(" ")[0]
     lowered = text[:1].lower() + text[1:] if first == "A" or first[1:].islower() else text
     return lowered.removesuffix(".")
 
 
-def _notes(kind: Any) -> Iterator[Any]:
-    """What `Annotated` adds to a type, however deep."""
+def _annotations(kind: Any) -> Iterator[Any]:
+    """Yield the `Annotated` metadata of a type, including that of nested types."""
     yield from getattr(kind, "__metadata__", ())
     for inner in typing.get_args(kind):
         if typing.get_origin(inner) is typing.Annotated:
-            yield from _notes(inner)
+            yield from _annotations(inner)
 
 
-def _plain(kind: Any) -> tuple[Any, bool]:
-    """A type without notes, of one value; and whether that may be None."""
+def _element_type(kind: Any) -> tuple[Any, bool]:
+    """Return the element type without annotations, and whether None is allowed."""
     optional = False
     while typing.get_origin(kind) is not None:
-        inner = [one for one in typing.get_args(kind) if one not in (type(None), Ellipsis)]
+        inner = [
+            argument for argument in typing.get_args(kind) if argument not in (type(None), Ellipsis)
+        ]
         optional |= typing.get_origin(kind) in (typing.Union, types.UnionType)
         kind = inner[0]
     return kind, optional
 
 
 def _repeats(kind: Any) -> bool:
-    """Whether an option may be given several times: `tuple[str, ...]`."""
+    """Return whether the type is `tuple[T, ...]`, which makes an option repeatable."""
     while typing.get_origin(kind) is typing.Annotated:
         kind = typing.get_args(kind)[0]
     return typing.get_origin(kind) is tuple and Ellipsis in typing.get_args(kind)
 
 
 def describe_command(kind: type[Command]) -> str:
-    """What a command does: the docstring of its module."""
+    """Return a command's description, which is the docstring of its module."""
     return sys.modules[kind.__module__].__doc__ or ""

@@ -26,10 +26,10 @@ class CompareCommand(Command, frozen=True):
         strategies: For example "allreduce,local_sgd,gossip", or with options "allreduce
             gossip:graph=ring,period=2".
         out: Folder for runs, table and plot.
-        slow: Train also with one rank slowed down, and show how much speed the strategies keep.
+        slow: Also train with one rank slowed down by FACTOR, to measure the effect of a straggler.
     """
 
-    DUTY = Duty(ranks=True)
+    ACCESS = Duty(ranks=True)
 
     config: RunFile
     strategies: Annotated[str, Flag(known=STRATEGIES)]
@@ -38,7 +38,7 @@ class CompareCommand(Command, frozen=True):
     slow: Annotated[str | None, Flag(metavar="RANK:FACTOR")] = None
 
     def run(self) -> JsonObject:
-        """Compare. Collective."""
+        """Train with each strategy and write the comparison. Collective."""
         from mpidl.observe.plot import plot_comparison
         from mpidl.train.compare import compare_strategies, split_specs, table
 
@@ -71,18 +71,18 @@ class CompareCommand(Command, frozen=True):
 
 
 def _slow(text: str | None, size: int) -> tuple[int, float] | None:
-    """The rank and its factor in RANK:FACTOR."""
+    """Parse RANK:FACTOR."""
     if text is None:
         return None
     rank, _, factor = text.partition(":")
     try:
-        found = int(rank), float(factor or 5)
+        straggler = int(rank), float(factor or 5)
     except ValueError:
-        found = -1, 0.0
-    if not 0 <= found[0] < size or not 1 <= found[1] < math.inf:
+        straggler = -1, 0.0
+    if not 0 <= straggler[0] < size or not 1 <= straggler[1] < math.inf:
         raise ConfigError(
-            f"cannot use {text!r}",
+            f"expected RANK:FACTOR, got {text!r}",
             option="--slow",
             remedy=f"write a rank below {size} and a factor, like 1:5",
         )
-    return found
+    return straggler

@@ -1,4 +1,4 @@
-"""Completion in shells of commands, options, files and choices.
+"""Shell completion of commands, options, files and choices.
 
 eval "$(mpidl --completion bash)"
 """
@@ -17,14 +17,14 @@ SHELLS = ("bash", "zsh", "tcsh")
 def write_completion(
     commands: Mapping[str, str], load_command: Callable[[str], type[Command]], shell: str
 ) -> str:
-    """What a shell is to run.
+    """Return the completion script for a shell.
 
     Args:
-        commands: Names and help.
+        commands: Help text of each command, by name.
         shell: One of `SHELLS`.
 
     Raises:
-        PlatformError: The package is missing that writes it.
+        PlatformError: shtab is not installed.
     """
     from mpidl.extras import load_extra
 
@@ -40,7 +40,7 @@ def write_completion(
 
 
 def _actions(parser: argparse.ArgumentParser) -> Iterator[Any]:
-    """The options of all commands and of their actions."""
+    """Yield the argparse actions of all commands and subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for inner in action.choices.values():

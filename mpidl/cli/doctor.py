@@ -1,10 +1,4 @@
-"""Check MPI, HDF5, BLAS, the C kernels and the GPU of this machine, and print remedies.
-
-With --cluster: the batch system, its partitions, file systems, and through a short job the compute
-nodes and the network between them; writes cluster.toml, from which `mpidl submit` submits.
-With --gpu: every kernel is compared with the CPU on each GPU of this machine, and ways that have an
-alternative are timed. Runs do that by themselves, once for each machine and version.
-"""
+"""Check MPI, HDF5, BLAS, the C kernels and the GPU of this machine, and print remedies."""
 
 from __future__ import annotations
 
@@ -25,17 +19,18 @@ class DoctorCommand(Command, frozen=True):
     """Options of `mpidl doctor`.
 
     Attributes:
-        cluster: Examine the cluster of this login node; the other options need it.
-        gpu: Try every kernel on the GPUs of this machine, anew.
-        nodes: Compute nodes to examine.
-        partition: Where the job goes (default: the default partition).
-        account: Whom the job is charged to (default: as in cluster.toml).
-        wait: Seconds that the job may take.
-        data: Folder of data and runs (default: this one).
-        output: File to write (default: MPIDL_CLUSTER, or ~/.config/mpidl/cluster.toml).
+        cluster: Check the cluster from this login node.
+        gpu: Rerun the self-test of all kernels on the GPUs of this machine.
+        nodes: With --cluster: number of compute nodes to check.
+        partition: With --cluster: partition of the test job (default: the default partition).
+        account: With --cluster: account to charge (default: from cluster.toml).
+        wait: With --cluster: seconds to wait for the test job.
+        data: With --cluster: folder for datasets and runs (default: the current folder).
+        output: With --cluster: file to write (default: MPIDL_CLUSTER, or
+            ~/.config/mpidl/cluster.toml).
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     cluster: bool = False
     gpu: bool = False
@@ -47,15 +42,15 @@ class DoctorCommand(Command, frozen=True):
     output: Path | None = None
 
     def run(self) -> JsonObject:
-        """Check; runs on login nodes, since MPI is initialized in a child process only."""
+        """Run the checks. Safe on login nodes: only a child process initializes MPI."""
         from mpidl.doctor.examine import examine_machine
 
         if launcher.rank() != 0:
             return {}
-        found: dict[str, Any] = {}
+        result: dict[str, Any] = {}
         if self.cluster:
             findings, path = _examine_cluster(self)
-            found["cluster"] = str(path)
+            result["cluster"] = str(path)
         elif self.gpu:
             from mpidl.doctor.gpu import examine_gpus
 
@@ -67,7 +62,7 @@ class DoctorCommand(Command, frozen=True):
         if self.cluster:
             print(f"written: {path}; next: mpidl submit RUN.toml", file=sys.stderr)
         worst = "problem" if any(finding.state == "problem" for finding in findings) else "ok"
-        return found | {
+        return result | {
             "state": worst,
             "findings": [vars(finding) for finding in findings],
             "status": int(worst == "problem"),
@@ -75,7 +70,7 @@ class DoctorCommand(Command, frozen=True):
 
 
 def _examine_cluster(args: DoctorCommand) -> tuple[list[Finding], Path]:
-    """Examine the cluster and write cluster.toml, in which the user's own settings stay."""
+    """Check the cluster and update cluster.toml, keeping the user's settings."""
     from mpidl.cluster.probe.examine import ProbeOptions, examine_cluster
     from mpidl.cluster.profile import detect_profile, profile_path, save_profile
 
@@ -95,7 +90,7 @@ def _examine_cluster(args: DoctorCommand) -> tuple[list[Finding], Path]:
 
 
 def print_findings(findings: list[Finding]) -> None:
-    """One line for each, and one for what to do."""
+    """Print each finding, followed by its remedy if it has one."""
     width = max(len(finding.name) for finding in findings)
     for finding in findings:
         print(f"{finding.state:>7}  {finding.name:<{width}}  {finding.value}")

@@ -1,8 +1,7 @@
-"""What commands owe to the site: rights that its policy grants, and records in its audit log.
+"""Enforces the site's access policy for commands and writes their audit records.
 
-Each command declares its `DUTY`; docs/how-to/security/policy.md has the table. Training asks and
-records by itself (`mpidl.train`), for scripts that train without a command, and so does a server
-for each model that it loads.
+Each command declares what it requires in `ACCESS`. Training and serving also check permissions and
+write records themselves, because scripts can use them without a command.
 """
 
 from __future__ import annotations
@@ -19,23 +18,20 @@ if TYPE_CHECKING:
     from mpidl.comm.context import Context
 
 
-MOST = 64  # values that a record names
+MOST = 64  # maximum number of values in a field of a record
 
 
 def perform(name: str, command: Command) -> JsonObject | None:
-    """Run a command, if the policy grants it, and record it. Collective, as the command is.
+    """Check permissions, run a command and record it. Collective if the command is.
 
     Args:
-        name: Its name, such as "train" or "keys issue".
-        command: With its options; it finds `audit` in itself.
-
-    Returns:
-        What the command returns.
+        name: The command's name, such as "train" or "keys issue".
+        command: The command with its options.
 
     Raises:
-        MpidlError: The policy does not grant it, or the log cannot be written; or of the command.
+        MpidlError: The policy denies it, the audit log cannot be written, or the command fails.
     """
-    duty = command.DUTY
+    duty = command.ACCESS
     if not (duty.ranks or SECURITY.value or hasattr(command, "plaintext")):
         return command.run()  # starts faster without the storage interface
     from mpidl.storage import Operation
@@ -49,16 +45,18 @@ def perform(name: str, command: Command) -> JsonObject | None:
 
 
 def _perform(name: str, command: Command) -> JsonObject | None:
-    duty = command.DUTY
+    duty = command.ACCESS
     if duty == NOTHING or not (duty.ranks or SECURITY.value):
         return command.run()
     from mpidl.storage.journal import AuditedCommand, audited
 
     name, _, action = name.partition(" ")
     action = action or getattr(command, "action", "")
-    about = ", ".join(_given(command, duty.about or ())[:MOST])
+    about = ", ".join(_option_values(command, duty.about or ())[:MOST])
     context = _start(name, about) if duty.ranks else None
-    details: dict[str, Any] = {one: _texts(getattr(command, one))[:MOST] for one in duty.data}
+    details: dict[str, Any] = {
+        field: _to_strings(getattr(command, field))[:MOST] for field in duty.data
+    }
     details |= {"action": action} if action else {}
     block: AbstractContextManager[AuditedCommand] = nullcontext(AuditedCommand())
     if duty.about is not None:
@@ -66,22 +64,24 @@ def _perform(name: str, command: Command) -> JsonObject | None:
     with block as task:
         vars(command)["audit"] = task
         if context is None:
-            _ask(duty, command)
+            _check_permissions(duty, command)
         elif duty.right or duty.model or duty.data:
-            context.on_root(lambda: _ask(duty, command), "asking the policy")
+            context.on_root(lambda: _check_permissions(duty, command), "asking the policy")
         result = command.run()
         if duty.writes:
             task.add_written(f"{name}.written", getattr(command, duty.writes))
         if duty.tells and result is not None:
-            known: dict[str, Any] = {
-                one: _texts(result[one])[:MOST] for one in duty.tells if result.get(one)
+            recorded: dict[str, Any] = {
+                field: _to_strings(result[field])[:MOST]
+                for field in duty.tells
+                if result.get(field)
             }
-            task.add(f"{name}.result", **known)
+            task.add(f"{name}.result", **recorded)
     return result
 
 
 def _start(command: str, about: str) -> Context:
-    """The ranks. Where one is refused by the others, there is a record of that as well."""
+    """Initialize the ranks, and write an audit record if their authentication fails."""
     from mpidl.comm.context import init
     from mpidl.storage.journal import audited
 
@@ -94,22 +94,22 @@ def _start(command: str, about: str) -> Context:
         raise
 
 
-def _given(command: Command, names: tuple[str, ...]) -> list[str]:
-    """Values of the options that are given, one after the other."""
-    return [text for name in names for text in _texts(getattr(command, name))]
+def _option_values(command: Command, names: tuple[str, ...]) -> list[str]:
+    """Return the values of the named options as a flat list of strings."""
+    return [text for name in names for text in _to_strings(getattr(command, name))]
 
 
-def _texts(value: Any) -> list[str]:
-    """A value, or those in it, as a record has them."""
+def _to_strings(value: Any) -> list[str]:
+    """Convert a scalar, sequence or dict to a list of strings for an audit record."""
     if isinstance(value, dict):
-        value = [f"{name}: {one}" for name, one in value.items()]
+        value = [f"{name}: {item}" for name, item in value.items()]
     elif not isinstance(value, (list, tuple)):
         value = [value] if value else []
-    return [str(one) for one in value]
+    return [str(item) for item in value]
 
 
-def _ask(duty: Duty, command: Command) -> None:
-    """Refuse what the policy does not grant. For rank 0."""
+def _check_permissions(duty: Duty, command: Command) -> None:
+    """Raise if the policy denies a permission that the command requires. Runs on rank 0."""
     from mpidl.storage import current_operation
 
     gate = current_operation().access
@@ -118,11 +118,11 @@ def _ask(duty: Duty, command: Command) -> None:
     from mpidl.checkpoint import find
     from mpidl.data.custom.names import names_dataset
 
-    needed = not duty.given or bool(_given(command, duty.given))
+    needed = not duty.given or bool(_option_values(command, duty.given))
     if duty.right and needed and not (duty.absent and getattr(command, duty.absent)):
         gate.require(duty.right)
     if duty.model:
         gate.require_model(find(getattr(command, duty.model)))
-    for path in _given(command, duty.data):
+    for path in _option_values(command, duty.data):
         # The files that a custom dataset opens are unknown, so its source file stands for them
         gate.require_data(path.rpartition(":")[0] if names_dataset(path) else path)

@@ -1,6 +1,7 @@
-"""Evaluate a checkpoint on a sharded data set: loss and metrics, exact on any rank count.
+"""Compute the loss and metrics of a checkpoint on a dataset.
 
-The loss is that of the run, the metrics are those of its task.
+Uses the loss function of the run and the metrics of its task. The result is exact on any number of
+ranks.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ class EvaluateCommand(Command, frozen=True):
     Attributes:
         data: A stored dataset, a raw file or folder, or a custom dataset data.py:NAME (default:
             the run's test set, else its validation set).
-        plot: Write the confusion matrix there as a picture (needs matplotlib).
+        plot: Plot the confusion matrix to this file (needs matplotlib).
     """
 
-    DUTY = Duty(("checkpoint",), model="checkpoint", ranks=True)
+    ACCESS = Duty(("checkpoint",), model="checkpoint", ranks=True)
 
     checkpoint: Checkpoint
     data: str | None = None
@@ -54,7 +55,7 @@ class EvaluateCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Evaluate. Collective."""
+        """Evaluate the checkpoint. Collective."""
         from mpidl.observe.plot import check_plot
 
         context = init()
@@ -66,7 +67,7 @@ class EvaluateCommand(Command, frozen=True):
 def _evaluate(
     args: EvaluateCommand, context: Context, predictor: Predictor, ranks: Context
 ) -> dict[str, Any]:
-    """Evaluate; `ranks` divide the data."""
+    """Evaluate the model, splitting the data over the data-parallel context `ranks`."""
     from mpidl.assembly.evaluate import evaluate
     from mpidl.inference.inputs.datasets import DataChoice
 
@@ -99,10 +100,10 @@ def _evaluate(
 def _open(
     args: EvaluateCommand, choice: DataChoice, predictor: Predictor, context: Context
 ) -> Reader | SampleSource:
-    """The samples to evaluate, with their targets. Collective.
+    """Open the samples and targets to evaluate. Collective.
 
     Raises:
-        DataError: They do not fit the model.
+        DataError: The data does not match the model.
     """
     from mpidl.data.admission import open_signed
     from mpidl.inference.inputs.datasets import DatasetSamples
@@ -116,9 +117,9 @@ def _open(
         with context.fail_together("checking the data"):
             if inputs.rows is not None:
                 raise ConfigError(
-                    "this model is divided by the rows of its samples, which needs a data set",
+                    "a model that is partitioned by sample rows requires a stored dataset",
                     file=folder,
-                    remedy="make one with 'mpidl shard'",
+                    remedy="create one with 'mpidl shard'",
                 )
         if choice.is_custom:
             return DatasetSamples(predictor.config, predictor.task, choice, context, scored=True)
@@ -143,7 +144,7 @@ def _draw(result: Evaluation, predictor: Predictor, folder: str, path: Path) -> 
         raise ConfigError(
             f"the task {predictor.spec.task!r} has no confusion matrix for this data",
             option="--plot",
-            remedy="leave out --plot; classification and segmentation have one, with up to 1,000 "
+            remedy="omit --plot; it requires classification or segmentation with up to 1,000 "
             "classes",
         )
     names = predictor.spec.target.class_names

@@ -1,4 +1,4 @@
-"""Two examples of each command, as `mpidl COMMAND --help` shows them."""
+"""Usage examples that `mpidl COMMAND --help` prints."""
 
 from __future__ import annotations
 
@@ -103,12 +103,12 @@ EXAMPLES: dict[str, tuple[str, str]] = {
 
 
 def write_examples(command: str) -> str:
-    """What stands below the help of a command."""
+    """Return the examples section of a command's help."""
     return "\n  ".join((TITLE, *EXAMPLES.get(command, ())))
 
 
 class HelpFormatter(argparse.HelpFormatter):
-    """As of argparse, but examples keep their lines."""
+    """Help formatter that preserves the line breaks of the examples."""
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
         return text if text.startswith(TITLE) else super()._fill_text(text, width, indent)

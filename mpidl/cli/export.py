@@ -1,4 +1,4 @@
-"""Write a trained model for other programs; the suffix of the file chooses the format."""
+"""Export a trained model for other programs. The file suffix selects the format."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class ExportCommand(Command, frozen=True):
     Attributes:
         output: The file to write, with the suffix of its format; without a suffix, a folder for the
             PEFT adapter of the model.
-        input_dtype: Type of the inputs of an ONNX program (default: as the training data are
-            stored, or float32 where they are not at hand).
+        input_dtype: Input dtype of an ONNX model (default: the dtype of the stored training data,
+            or float32 if that data is unavailable).
         overwrite: Replace an existing file.
         names: Tensor names in a .safetensors file: "module" for the `state_dict` of a PyTorch
             module, or "mpidl" for the parameter names of checkpoints (default).
@@ -31,7 +31,7 @@ class ExportCommand(Command, frozen=True):
             average (`optim.ema`).
     """
 
-    DUTY = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
+    ACCESS = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
 
     checkpoint: Checkpoint
     output: Annotated[Path, Positional(known=EXPORTERS)]
@@ -44,7 +44,7 @@ class ExportCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Export. Collective; rank 0 writes."""
+        """Export the model on rank 0. Collective."""
         from mpidl.inference.predict import Predictor
         from mpidl.storage import current_operation
 

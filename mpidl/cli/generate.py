@@ -1,6 +1,6 @@
-"""Write texts with a language model. Under mpirun the ranks share the prompts.
+"""Generate text with a language model. Under mpirun, the prompts are split over the ranks.
 
-The same text is written for a seed, whatever the number of ranks and of other prompts.
+A given seed produces the same completion regardless of the number of ranks and of other prompts.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ if TYPE_CHECKING:
     from mpidl.generation.text import Coder
     from mpidl.inference.predict import Predictor
 
-Completions = dict[int, tuple[str, int]]  # number of a text -> the text and its number of tokens
+Completions = dict[int, tuple[str, int]]  # request index -> (completion, token count)
 
 
 class GenerateCommand(Command, frozen=True):
     """Options of `mpidl generate`.
 
     Attributes:
-        prompt: The beginning of a text; may be given several times.
-        prompts: A file with one prompt a line.
+        prompt: Text to continue; may be given several times.
+        prompts: A file with one prompt per line.
         tokenizer: The tokenizer of the training data: a file, a folder, or a model on the Hugging
             Face hub (default: tokens are bytes; for a transformers model, its own tokenizer).
         max_tokens: Maximum number of tokens to generate.
-        temperature: Divides the logits; 0: always the most probable token.
-        top_k: Draw from so many tokens; 0: from all.
-        top_p: Draw from the most probable tokens of this probability.
-        seed: Seed of the first text; each further one has the next.
-        texts: Texts for each prompt.
-        stop: A text of one token that ends a text.
-        cache: How keys and values are kept; int8: in a quarter of the memory.
+        temperature: Sampling temperature; 0 selects greedy decoding.
+        top_k: Sample from the k most likely tokens; 0 disables the limit.
+        top_p: Nucleus sampling: sample from the most likely tokens up to this total probability.
+        seed: Random seed of the first completion; it is incremented for each further completion.
+        texts: Number of completions per prompt.
+        stop: Stop generating at this string, which must be a single token.
+        cache: Dtype of the KV cache; int8 needs a quarter of the memory.
         repetition_penalty: Values above 1 make tokens that have already occurred less likely.
         ignore_eos: Continue past the end-of-text token instead of stopping there.
     """
 
-    DUTY = Duty(("checkpoint",), model="checkpoint", ranks=True)
+    ACCESS = Duty(("checkpoint",), model="checkpoint", ranks=True)
     EXACTLY_ONE = ("prompt", "prompts")
 
     checkpoint: Checkpoint
@@ -57,7 +57,7 @@ class GenerateCommand(Command, frozen=True):
     top_k: int = 0
     top_p: float = 1.0
     seed: int = 0
-    texts: Positive = 1
+    texts: Annotated[Positive, Flag(metavar="N", alias="--num-samples")] = 1
     stop: tuple[str, ...] = ()
     cache: Literal["float", "int8"] = "float"
     parallel: ModelRanks = ""
@@ -66,7 +66,7 @@ class GenerateCommand(Command, frozen=True):
     ignore_eos: bool = False
 
     def run(self) -> JsonObject:
-        """Generate. Collective."""
+        """Generate the completions. Collective."""
         with opened_model(self, init()) as opened:
             return {} if opened is None else _generate(self, *opened)
 
@@ -86,17 +86,17 @@ def _generate(args: GenerateCommand, predictor: Predictor, context: Context) -> 
     else:
         local, seconds = _run_transformers(args, predictor, language_model, prompts, context)
     parts = context.allgather_object((local, seconds), tuple[Completions, float])
-    texts = {n: completion for part, _ in parts for n, completion in part.items()}
-    rate = sum(count for _, count in texts.values()) / max(seconds for _, seconds in parts)
-    args.audit.add("generate.result", texts=len(texts))
+    completions = {n: completion for part, _ in parts for n, completion in part.items()}
+    rate = sum(count for _, count in completions.values()) / max(seconds for _, seconds in parts)
+    args.audit.add("generate.result", texts=len(completions))
     results = [
-        {"prompt": prompts[n // args.texts], "text": texts[n][0], "seed": args.seed + n}
-        for n in sorted(texts)
+        {"prompt": prompts[n // args.texts], "text": completions[n][0], "seed": args.seed + n}
+        for n in sorted(completions)
     ]
     if context.is_root:
-        for each in results if not args.json and not is_streamed else ():
-            heading = f"--- seed {each['seed']}\n" if len(results) > 1 else ""
-            print(f"{heading}{each['prompt']}{each['text']}")
+        for result in results if not args.json and not is_streamed else ():
+            heading = f"--- seed {result['seed']}\n" if len(results) > 1 else ""
+            print(f"{heading}{result['prompt']}{result['text']}")
         print(f"{rate:,.0f} tokens/s", file=sys.stderr)
     return {"texts": results, "tokens_per_second": rate}
 
@@ -108,7 +108,7 @@ def _run_engine(
     context: Context,
     is_streamed: bool,
 ) -> tuple[Completions, float]:
-    """Return this rank's completions by a built-in model, and the seconds that they took."""
+    """Generate this rank's completions with a built-in model; also return the seconds taken."""
     from mpidl.generation import Engine
     from mpidl.generation.text import Coder, model_eos_tokens
 
@@ -119,14 +119,16 @@ def _run_engine(
         requests = _requests(args, coder, prompts)
         make = predictor.make_decoder
         engine = Engine(predictor.model, cache=args.cache, make_decoder=make)
-        own = range(context.rank, len(requests), context.size)
-        for number in own:
+        indices = range(context.rank, len(requests), context.size)
+        for number in indices:
             engine.submit(requests[number])
     start = time.perf_counter()
     with context.fail_together("generating"):
-        written = _work(engine, coder, prompts[0] if is_streamed and context.is_root else None)
+        generated = _decode_all(
+            engine, coder, prompts[0] if is_streamed and context.is_root else None
+        )
     seconds = time.perf_counter() - start
-    return {own[n]: (coder.decode(tokens), len(tokens)) for n, tokens in written}, seconds
+    return {indices[n]: (coder.decode(tokens), len(tokens)) for n, tokens in generated}, seconds
 
 
 def _run_transformers(
@@ -136,12 +138,12 @@ def _run_transformers(
     prompts: list[str],
     context: Context,
 ) -> tuple[Completions, float]:
-    """Return this rank's completions by a transformers model, and the seconds that they took."""
+    """Generate this rank's completions with a transformers model; also return the seconds taken."""
     from mpidl.generation.pretrained import PretrainedGenerator
 
     with context.fail_together("generating"):
         if args.cache != "float":
-            what = "a transformers model keeps its keys and values as floats"
+            what = "a transformers model does not support an int8 KV cache"
             raise ConfigError(what, option="--cache", remedy="omit the option")
         generator = PretrainedGenerator(predictor.model, language_model, args.tokenizer)
         stop = generator.stop_tokens(args.stop, eos=not args.ignore_eos)
@@ -156,10 +158,10 @@ def _run_transformers(
 
 
 def _check_task(predictor: Predictor, checkpoint: Path) -> None:
-    """Refuse a model that writes no texts."""
+    """Raise `ConfigError` unless the model is a language model."""
     if not predictor.task.gives_tokens:
         raise ConfigError(
-            f"the task {predictor.spec.task!r} writes no texts",
+            f"the task {predictor.spec.task!r} cannot generate text",
             file=checkpoint,
             remedy="name a run of a language model, or use 'mpidl predict'",
         )
@@ -174,17 +176,17 @@ def _prompts(args: GenerateCommand) -> list[str]:
             lines = args.prompts.read_text(encoding="utf-8").splitlines()
         except UnicodeDecodeError as error:
             raise ConfigError(
-                f"is no UTF-8 text: {error.reason} at byte {error.start}",
+                f"is not valid UTF-8: {error.reason} at byte {error.start}",
                 file=args.prompts,
                 option="--prompts",
                 remedy="convert it (iconv -f latin1 -t utf-8)",
             ) from error
-    found = [line for line in lines if line.strip()]
-    if not found:
+    prompts = [line for line in lines if line.strip()]
+    if not prompts:
         raise ConfigError(
-            "holds no prompts", file=args.prompts, option="--prompts", remedy="write one a line"
+            "has no prompts", file=args.prompts, option="--prompts", remedy="write one per line"
         )
-    return found
+    return prompts
 
 
 def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[Request]:
@@ -195,9 +197,9 @@ def _requests(args: GenerateCommand, coder: Coder, prompts: list[str]) -> list[R
         tokens = coder.encode(text)
         if len(tokens) != 1:
             raise ConfigError(
-                f"{text!r} has {len(tokens)} tokens",
+                f"expected a single token, but {text!r} has {len(tokens)} tokens",
                 option="--stop",
-                remedy="give a text of one token",
+                remedy="choose a string that encodes to one token",
             )
         stop += tokens
     return [
@@ -219,21 +221,23 @@ def _sampling(args: GenerateCommand, number: int) -> Sampling:
     return Sampling(args.temperature, args.top_k, args.top_p, seed, args.repetition_penalty)
 
 
-def _work(engine: Engine, coder: Coder, prompt: str | None) -> list[tuple[int, tuple[int, ...]]]:
-    """Texts as tokens, by the number of their request; one text is shown as it is written."""
+def _decode_all(
+    engine: Engine, coder: Coder, prompt: str | None
+) -> list[tuple[int, tuple[int, ...]]]:
+    """Run the engine until done and return (request index, tokens). Streams if `prompt` is set."""
     from mpidl.generation.text import Stream
 
-    found: list[tuple[int, tuple[int, ...]]] = []
+    completions: list[tuple[int, tuple[int, ...]]] = []
     stream = Stream(coder, before=coder.encode(prompt or ""))
     if prompt is not None:
         sys.stdout.write(prompt)
     while engine.busy:
-        written, ended = engine.step()
-        found += [(each.number, each.tokens) for each in ended]
+        new_tokens, ended = engine.step()
+        completions += [(request.number, request.tokens) for request in ended]
         if prompt is not None:
-            for _, token in written:
+            for _, token in new_tokens:
                 sys.stdout.write(stream.add(token))
             sys.stdout.flush()
     if prompt is not None:
         print(stream.rest())
-    return found
+    return completions

@@ -1,7 +1,7 @@
-"""Make a data set of HDF5 or NetCDF-4 files that stay where they are: a manifest, and no copy.
+"""Create a dataset from HDF5 or NetCDF-4 files in place, by writing a manifest instead of a copy.
 
-Samples are the rows of datasets, or with --sample-per whole files or groups. Under mpirun the ranks
-divide the samples that are read for classes, means and standard deviations.
+A sample is one row of the HDF5 datasets, or a whole file or group with --sample-per. Under mpirun,
+the ranks compute the classes, means and standard deviations in parallel.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from mpidl.log import logger
 if TYPE_CHECKING:
     from mpidl.data.prepare.index import IndexOptions, IndexResult
 
-SHOWN = 3  # files with bad chunks; the others are counted
+SHOWN = 3  # maximum number of badly chunked files to list
 
 
 class IndexCommand(Command, frozen=True):
@@ -27,20 +27,21 @@ class IndexCommand(Command, frozen=True):
 
     Attributes:
         files: HDF5 or NetCDF-4 files with the same datasets, in the order of their samples.
-        out: Folder of the data set.
+        out: Output folder of the dataset.
         features: A dataset that is a feature, by name or path (group/name); may be repeated.
         labels: A dataset that is a label, by name or path (group/name); may be repeated.
-        rows: Take these samples only, counted over all files, as in 0:9000 or 9000:.
+        rows: Use only this range of samples, counted over all files, as in 0:9000 or 9000:.
         checksum: Store the SHA-256 of each file, which data.verify then checks.
-        statistics: Store mean and standard deviation of features; without them set data.mean and
-            data.std.
-        sample: Estimate them from evenly spaced samples, as in 0.01 (default: from all).
-        overwrite: Replace an existing data set.
+        statistics: Store the mean and standard deviation of the features (if omitted, set data.mean
+            and data.std).
+        sample: Estimate the statistics from this fraction of the samples, evenly spaced, as in 0.01
+            (default: all).
+        overwrite: Replace an existing dataset.
         sample_per: What one sample is: a row along the first axis of the datasets (default), a
             whole file, or a group. With file or group, a folder stands for its HDF5 files.
     """
 
-    DUTY = Duty(("out",), data=("files",), writes="out", ranks=True)
+    ACCESS = Duty(("out",), data=("files",), writes="out", ranks=True)
 
     files: Annotated[tuple[Path, ...], Positional(metavar="FILE")]
     out: Path
@@ -49,7 +50,7 @@ class IndexCommand(Command, frozen=True):
     rows: Annotated[tuple[int, int | None], Flag(read=row_range, metavar="START:STOP")] = (0, None)
     checksum: bool = False
     statistics: bool = True
-    sample: Annotated[float, Flag(metavar="SHARE")] = 1.0
+    sample: Annotated[float, Flag(metavar="FRACTION")] = 1.0
     missing: Missing = "refuse"
     missing_value: MissingValues = ()
     overwrite: bool = False
@@ -58,7 +59,7 @@ class IndexCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Index. Collective."""
+        """Index the files. Collective."""
         from mpidl.data.prepare.index import index_files
         from mpidl.data.schema.manifest import describe
         from mpidl.observe.progress import Progress
@@ -78,7 +79,7 @@ class IndexCommand(Command, frozen=True):
         summary = describe(indexed.manifest) | {
             "out": str(self.out),
             "notes": notes,
-            "missing": {name: asdict(found) for name, found in indexed.missing.items()},
+            "missing": {name: asdict(counts) for name, counts in indexed.missing.items()},
             "sampled": indexed.manifest.sampled,
             "slow": indexed.slow,
         }
@@ -91,11 +92,7 @@ class IndexCommand(Command, frozen=True):
 
 
 def row_range(text: str) -> tuple[int, int | None]:
-    """START:STOP, either of which may be left out.
-
-    Raises:
-        argparse.ArgumentTypeError: It is none.
-    """
+    """Parse START:STOP, where either bound may be omitted."""
     start, colon, stop = text.partition(":")
     try:
         if not colon:
@@ -124,15 +121,15 @@ def _options(args: IndexCommand) -> IndexOptions:
 
 
 def describe_slow(indexed: IndexResult) -> list[str]:
-    """A note for each of the first files with bad chunks, with the command that mends it."""
-    found = [
+    """Return notes on files with slow chunk layouts, with the commands that rechunk them."""
+    notes = [
         f"{path}: slow to read samples from: "
         + "; ".join(f"{name}: {cost}" for name, cost in entry["fields"].items())
         + f"\n  what to do: {entry['command']}"
         for path, entry in indexed.slow.items()
     ]
-    more = len(found) - SHOWN
-    return found[:SHOWN] + ([f"{more} more files have such chunks (see --json)"] * (more > 0))
+    more = len(notes) - SHOWN
+    return notes[:SHOWN] + ([f"{more} more files have such chunks (see --json)"] * (more > 0))
 
 
 def print_index(folder: Path, summary: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Write a commented configuration for a data set, with the reason for each choice.
+"""Write a training configuration for a dataset, with comments that explain each choice.
 
 DATA is a folder made by 'mpidl shard' or 'mpidl index', or one with the parts of --split.
 With --model it may also be a custom dataset, data.py:NAME, or a number of samples.
@@ -32,20 +32,20 @@ class InitCommand(Command, frozen=True):
     """Options of `mpidl init`.
 
     Attributes:
-        data: A data set, or several that are to be mixed.
+        data: A dataset, or several datasets to mix.
         validation: The validation set, which selects the best checkpoint (default: the split
             validation of DATA, or its only held-out split).
         test: The test set (default: the split test of DATA, if it also has a validation split).
         out: File to write.
-        task: What to train for (default: what the label suggests).
-        ranks: Ranks to train on (default: by cores and batch).
+        task: The task to train (default: inferred from the label).
+        ranks: Number of ranks to train on (default: chosen from the core count and batch size).
         feature: A feature field; may be given several times (default: all).
         label: A label field; may be given several times (default: all).
         overwrite: Replace an existing file.
         model: A module with training_step, job.py:NAME (default: a suitable built-in model).
     """
 
-    DUTY = Duty(data=("data", "validation", "test"))
+    ACCESS = Duty(data=("data", "validation", "test"))
 
     data: Annotated[tuple[Path, ...], Positional()]
     test: Annotated[Path | None, Flag(metavar="DATA")] = None
@@ -59,11 +59,11 @@ class InitCommand(Command, frozen=True):
     model: Annotated[str, Flag(metavar="FILE.py:NAME")] = ""
 
     def run(self) -> JsonObject:
-        """Suggest; needs no MPI launcher."""
+        """Write the configuration. Needs no MPI launcher."""
         from mpidl.config.suggest import suggest
 
         if launcher.rank():
-            return {}  # one file for all
+            return {}  # only rank 0 writes the file
         _check_arguments(self)
         if self.model:
             return _write_custom(self)
@@ -97,7 +97,7 @@ def _check_arguments(args: InitCommand) -> None:
     check_folder(args.out)
     if args.out.suffix != ".toml":
         raise ConfigError(
-            "the name of a configuration ends in .toml",
+            "the configuration file name must end in .toml",
             file=args.out,
             option="--out",
             remedy="rename it",
@@ -187,20 +187,22 @@ def _collect_facts(args: InitCommand) -> Facts:
     held_out = collect.choose_held_out(splits, args.validation, args.test)
     for split, folder in held_out.by_split().items():
         collect.check_test(folder, folders, split)
-    wish = collect.DataWish(args.task, tuple(args.feature), tuple(args.label), args.ranks)
-    return collect.collect(folders, held_out.test, wish, len(allowed_cores()), held_out.validation)
+    request = collect.DataWish(args.task, tuple(args.feature), tuple(args.label), args.ranks)
+    return collect.collect(
+        folders, held_out.test, request, len(allowed_cores()), held_out.validation
+    )
 
 
 def run_name(data: Path, out: Path) -> str:
-    """A name for the run that no run has: of the file, or of the data for run.toml."""
+    """Return an unused run name, taken from the TOML file or, for run.toml, from the dataset."""
     folder = data.resolve()
-    known = folder.parent.name if folder.name == "train" else folder.name
-    name = re.sub(r"[^\w.-]", "_", out.stem if out.stem != "run" else known) or "run"
-    number, found = 1, name
-    while Path("runs", found).exists():
+    dataset_name = folder.parent.name if folder.name == "train" else folder.name
+    name = re.sub(r"[^\w.-]", "_", out.stem if out.stem != "run" else dataset_name) or "run"
+    number, candidate = 1, name
+    while Path("runs", candidate).exists():
         number += 1
-        found = f"{name}-{number}"
-    return found
+        candidate = f"{name}-{number}"
+    return candidate
 
 
 def render(
@@ -210,10 +212,10 @@ def render(
     command: str,
     notes: list[str],
 ) -> tuple[bytes, dict[str, Any], int]:
-    """The text of the file, its settings, and the parameters of the model.
+    """Return the TOML file's content, its settings, and the model's parameter count.
 
     Raises:
-        MpidlError: What was suggested does not fit the data.
+        MpidlError: The suggested settings do not match the data.
     """
     from mpidl.config.suggest import write_toml
 
@@ -230,16 +232,18 @@ def render(
         text = write_toml(suggestion.blocks, header).encode()
     except UnicodeEncodeError as error:
         raise ConfigError(
-            "a path or a name is no UTF-8, as TOML needs it", file=data, remedy="rename it"
+            "a path or field name is not valid UTF-8, which TOML requires",
+            file=data,
+            remedy="rename it",
         ) from error
     return text, tomllib.loads(body), parameters
 
 
 def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
-    """Build what the text describes, as a run would; returns the parameters of the model.
+    """Build the model from the TOML text as a run would, and return its parameter count.
 
     Raises:
-        MpidlError: It does not fit the data.
+        MpidlError: The settings do not match the data.
     """
     from mpidl.assembly.build import build_for_data
     from mpidl.assembly.inputs import Inputs, choose_task

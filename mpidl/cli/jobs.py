@@ -1,4 +1,4 @@
-"""What became of the jobs of `mpidl submit`, and the command to go on where one has stopped."""
+"""Show the status of jobs from `mpidl submit`, and how to resume those that stopped early."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ class JobsCommand(Command, frozen=True):
     """Options of `mpidl jobs`.
 
     Attributes:
-        job: Only the job or task of this number, or of a name.
-        resume: Submit again what has stopped before its end, from the latest checkpoint.
-        all: List not only the 10 latest submissions.
+        job: Show only the job or array task with this ID or name.
+        resume: Resubmit a job that stopped early, resuming from its latest checkpoint.
+        all: List all submissions instead of the latest 10.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     job: Annotated[str | None, Positional()] = None
     resume: Annotated[bool, Flag("--continue")] = False
     all: bool = False
 
     def run(self) -> JsonObject:
-        """List; needs no MPI."""
+        """List or resubmit jobs. Needs no MPI."""
         from mpidl.cluster.jobs import find_statuses
         from mpidl.cluster.records import load_records
 
@@ -45,19 +45,21 @@ class JobsCommand(Command, frozen=True):
         if self.job is not None and not records:
             remedy = "'mpidl jobs --all' lists all jobs of 'mpidl submit'"
             raise ConfigError("there is no such job", where=self.job, remedy=remedy)
-        most = None if self.all or self.job else SHOWN
-        found = list(find_statuses(islice(records, most)))
+        limit = None if self.all or self.job else SHOWN
+        statuses = list(find_statuses(islice(records, limit)))
         if self.job is not None:
-            found = [one for one in found if is_task(self.job, one)] or found
+            statuses = [one for one in statuses if is_task(self.job, one)] or statuses
         if self.resume:
-            return {"jobs": _resume(found, self.job)}
+            return {"jobs": _resume(statuses, self.job)}
         if not self.json:
-            print("\n".join(map(describe, found)) or "no job was submitted with 'mpidl submit' yet")
-        return {"jobs": [asdict(status) for status in found]}
+            print(
+                "\n".join(map(describe, statuses)) or "no job was submitted with 'mpidl submit' yet"
+            )
+        return {"jobs": [asdict(status) for status in statuses]}
 
 
 def is_meant(word: str, record: Submission) -> bool:
-    """Whether a record has the name or the job `word`, or the array of the task `word`."""
+    """Return whether `word` is the submission's name or the ID of one of its jobs or tasks."""
     from mpidl.cluster.schedulers import SCHEDULERS
 
     split = SCHEDULERS[record.scheduler]().split
@@ -65,24 +67,24 @@ def is_meant(word: str, record: Submission) -> bool:
 
 
 def is_task(word: str, status: Status) -> bool:
-    """Whether `word` is the number of this job, or of this task of an array."""
+    """Return whether `word` is the ID of exactly this job or array task."""
     from mpidl.cluster.schedulers import SCHEDULERS
 
     split = SCHEDULERS[status.scheduler]().split
     return split(word) == split(status.job)
 
 
-def _resume(found: list[Status], job: str | None) -> list[str]:
-    """Submit again what has stopped; the numbers of the new jobs.
+def _resume(statuses: list[Status], job: str | None) -> list[str]:
+    """Resubmit the stopped jobs and return the new job IDs.
 
     Raises:
-        ConfigError: No job is named, or none of it has stopped.
+        ConfigError: No job was specified, or the job has not stopped early.
     """
     from mpidl.cluster.jobs import resubmit
 
-    stopped = [status for status in found if status.stopped]
+    stopped = [status for status in statuses if status.stopped]
     if job is None or not stopped:
-        what = "no job is named" if job is None else "nothing of it has stopped before its end"
+        what = "a job ID or name is required" if job is None else "the job has not stopped early"
         raise ConfigError(what, option="--continue", remedy="see 'mpidl jobs'")
     numbers = [resubmit(status) for status in stopped]
     print(f"submitted: job {', '.join(numbers)}", file=sys.stderr)
@@ -90,7 +92,7 @@ def _resume(found: list[Status], job: str | None) -> list[str]:
 
 
 def describe(status: Status) -> str:
-    """One line, and more where somebody has something to do."""
+    """Format a job's status, with its failure reason and resume command if there are any."""
     progress = status.progress
     epochs = f", epoch {progress.epochs}/{progress.total}" if progress.total else ""
     metric = f", {progress.metric}" if progress.metric else ""

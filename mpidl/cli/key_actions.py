@@ -1,4 +1,4 @@
-"""What the actions of `mpidl keys` do: each function takes the options, and returns what it did."""
+"""Implements the subcommands of `mpidl keys`, one function each."""
 
 from __future__ import annotations
 
@@ -46,27 +46,27 @@ KINDS = ("person", "service", "node")
 
 
 def init(args: InitKeys) -> Result:
-    """Make the authority of a site."""
+    """Create the certificate authority of a site."""
     name = check_name(args.site, "site")
     authority.check_new()
     passphrase = keystore.ask_passphrase(f"the root of {args.site}", new=True)
     with writing(authority.authority_folder()):
-        made = authority.create(
+        created = authority.create(
             name, passphrase, _lifetime(args) or RULES["site"].usual, args.list_days
         )
     return {
         "site": args.site,
-        "root": fingerprint(made.root),
+        "root": fingerprint(created.root),
         "lines": [
-            f"the authority of {args.site} is in {made.folder}: back it up, keep it offline",
-            f"what others need is in {made.site}; SHA-256 of its root.pem's certificate:",
-            f"  {fingerprint(made.root)}",
+            f"the authority of {args.site} is in {created.folder}: back it up, keep it offline",
+            f"the public files are in {created.site}; SHA-256 of the root certificate:",
+            f"  {fingerprint(created.root)}",
         ],
     }
 
 
 def issue(args: IssueKeys) -> Result:
-    """Certify a person, a service, a node, a job, or a request."""
+    """Issue certificates for a person, service, node, job or certificate request."""
     if args.job:
         return _issue_job(args, args.job)
     if args.by:
@@ -75,7 +75,7 @@ def issue(args: IssueKeys) -> Result:
         )
     if args.request:
         return _issue_request(args, args.request)
-    kind, name = _whom(args)
+    kind, name = _kind_and_name(args)
     folder = args.out or key_folder(name)
     _check_passphrase(args, kind)
     enrolment.check_empty(folder)
@@ -93,14 +93,14 @@ def issue(args: IssueKeys) -> Result:
 def _issue_job(args: IssueKeys, job: str) -> Result:
     if args.host or args.submit or args.tokens or not args.by:
         raise ConfigError(
-            "a job has no hosts, and neither submits jobs nor signs tokens; it needs a submitter",
+            "--job requires --by, and cannot be combined with --host, --submit or --tokens",
             where="mpidl keys issue --job",
             option="--job",
             remedy="name the submitter with --by; omit --host, --submit and --tokens",
         )
     folder = args.out or key_folder(job)
     with writing(folder):
-        name = enrolment.issue_job(_own(args.by), job, _lifetime(args), folder)
+        name = enrolment.issue_job(_identity_folder(args.by), job, _lifetime(args), folder)
     chain = load_certificates(folder / "certificate.pem")
     return _issued({"certificate": chain}, folder) | {"name": str(name)}
 
@@ -108,7 +108,7 @@ def _issue_job(args: IssueKeys, job: str) -> Result:
 def _issue_request(args: IssueKeys, file: Path) -> Result:
     if args.out is None:
         raise ConfigError(
-            "where should its certificates go?",
+            "--request requires an output folder for the certificates",
             where="mpidl keys issue --request",
             option="--request",
             remedy="name a new folder with --out, for 'mpidl keys install'",
@@ -126,8 +126,8 @@ def _issue_request(args: IssueKeys, file: Path) -> Result:
 
 
 def request(args: RequestKeys) -> Result:
-    """Make keys, and a request for their certificates."""
-    kind, name = _whom(args)
+    """Generate keys and a certificate request."""
+    kind, name = _kind_and_name(args)
     check_name("site", check_kind(kind), name)
     folder = key_folder(name)
     _check_passphrase(args, kind)
@@ -145,8 +145,8 @@ def request(args: RequestKeys) -> Result:
 
 
 def install(args: InstallKeys) -> Result:
-    """Put certificates beside the keys that they are of."""
-    folder = _own(args.name)
+    """Install issued certificates in the folder of their keys."""
+    folder = _identity_folder(args.name)
     roles = (*requests.ROLES, enrolment.BROWSER)
     files = {role: args.folder / f"{role}.pem" for role in roles}
     chains = {role: load_certificates(path) for role, path in files.items() if path.exists()}
@@ -165,7 +165,7 @@ def install(args: InstallKeys) -> Result:
 
 
 def revoke(args: RevokeKeys) -> Result:
-    """Revoke certificates and tokens, and sign a new list, also of no more than before."""
+    """Revoke certificates and tokens, and sign a new revocation list even if none was added."""
     serials = {_serial(text) for text in args.serial}
     opened = authority.open_authority()
     if args.name:
@@ -184,7 +184,7 @@ def _serial(text: str) -> int:
     digits = text.lower().replace(":", "")
     if not re.fullmatch(r"[0-9a-f]{1,40}", digits):
         raise ConfigError(
-            f"{text[:80]!r} is no number of a certificate or token",
+            f"{text[:80]!r} is not the serial number of a certificate or token",
             option="--serial",
             remedy="copy it from 'mpidl keys show', or 'openssl x509 -serial -noout -in FILE'",
         )
@@ -192,8 +192,8 @@ def _serial(text: str) -> int:
 
 
 def rotate(args: RotateKeys) -> Result:
-    """New keys for a name."""
-    folder = _own(args.name)
+    """Replace the keys and certificates of an identity."""
+    folder = _identity_folder(args.name)
     old = load_certificates(folder / "certificate.pem")[0]
     kind, name = holder(old).kind, holder(old).name
     passphrase = keystore.passphrase_of(folder / "key.pem", name)
@@ -201,16 +201,16 @@ def rotate(args: RotateKeys) -> Result:
         keystore.load_key(folder / "key.pem", passphrase)
     if kind == "job":
         raise ConfigError(
-            "the keys of a job are not rotated",
+            "the keys of a job cannot be rotated",
             file=folder,
-            remedy="issue those of a new job",
+            remedy="issue keys for a new job",
         )
     keys = requests.NewKeys.generate(kind, submits=(folder / enrolment.SUBMIT_KEY).exists())
-    text = keys.request(kind, name, hosts=_hosts(old), tokens=_has(old, "tokens"))
+    text = keys.request(kind, name, hosts=_hosts(old), tokens=_has_purpose(old, "tokens"))
     if args.out is not None:
         if args.revoke:
             raise ConfigError(
-                "certificates are revoked where the authority is",
+                "certificates can be revoked only on the machine of the authority",
                 option="--revoke",
                 remedy="omit --revoke here, and run 'mpidl keys revoke' there",
             )
@@ -230,11 +230,11 @@ def rotate(args: RotateKeys) -> Result:
 def _rotate_elsewhere(
     name: str, out: Path, keys: requests.NewKeys, passphrase: bytes | None, text: str
 ) -> Result:
-    """New keys, and a request for an authority on another machine; the old ones stay in use."""
+    """Generate new keys and a request for a remote authority. The old keys stay in use."""
     check_folder(out)
-    following = enrolment.next_folder(_own(name))
+    following = enrolment.next_folder(_identity_folder(name))
     with writing(following):
-        if following.exists():  # of a request without answer
+        if following.exists():  # left by an earlier request that was never installed
             shutil.rmtree(following)
         keys.save(following, passphrase)
         keystore.write_public(following / enrolment.REQUEST, text.encode())
@@ -244,7 +244,7 @@ def _rotate_elsewhere(
 
 
 def renew_root(args: RenewRoot) -> Result:
-    """A new root for the site; or the end of the former one."""
+    """Create a new root certificate, or revoke the previous root with --end-former."""
     opened = authority.open_authority()
     if args.end_former:
         with writing(opened.site):
@@ -253,16 +253,16 @@ def renew_root(args: RenewRoot) -> Result:
         return {"number": number, "lines": [line]}
     policy = policy_file()
     if signature_file(policy).exists():
-        load_policy(SiteTrust.load())  # what was changed is not to be signed by the way
+        load_policy(SiteTrust.load())  # verify first, so that a tampered policy is not signed
     passphrase = keystore.ask_passphrase(f"the new root of {opened.name.site}", new=True)
     with writing(opened.site):
-        made = authority.succeed(opened, passphrase, _lifetime(args), args.list_days)
+        renewed = authority.succeed(opened, passphrase, _lifetime(args), args.list_days)
         if signature_file(policy).exists():
-            sign_policy(policy, made)
+            sign_policy(policy, renewed)
     return {
-        "root": fingerprint(made.root),
+        "root": fingerprint(renewed.root),
         "lines": [
-            f"bring {made.site} to all; SHA-256 of the new root: {fingerprint(made.root)}",
+            f"bring {renewed.site} to all; SHA-256 of the new root: {fingerprint(renewed.root)}",
             "certificates of the former root are valid until 'mpidl keys renew-root --end-former':",
             "  before that, let everybody have new ones ('mpidl keys rotate')",
         ],
@@ -282,28 +282,28 @@ def show(args: ShowKeys) -> Result:
         f"until {until:%F %T} UTC",
         *(_explain_browsers(browsers) if browsers.exists() else []),
     ]
-    folders = [_own(args.name)] if args.name else sorted(keystore.keys_folder().glob("[!.]*"))
+    folders = (
+        [_identity_folder(args.name)] if args.name else sorted(keystore.keys_folder().glob("[!.]*"))
+    )
     shown, notes = [], []
     for folder in (folder for folder in folders if (folder / "certificate.pem").exists()):
-        entry = _shown(folder, trust)
+        entry = _identity_status(folder, trust)
         shown.append(entry)
         lines.append(f"{entry['name']}: {entry['state']}; {folder}")
         notes += [f"{folder}: {entry['problem']}"] if entry["problem"] else []
     problems = len(notes)
-    notes += _soon("the list of revoked certificates", trust.revocations.until.isoformat())
+    notes += _expiry_warning(
+        "the list of revoked certificates", trust.revocations.until.isoformat()
+    )
     for entry in shown:
-        notes += [] if entry["problem"] else _soon(entry["name"], entry["until"])
+        notes += [] if entry["problem"] else _expiry_warning(entry["name"], entry["until"])
     result = {"site": trust.site, "number": number, "until": until.isoformat(), "identities": shown}
     result["browser_root"] = str(browsers) if browsers.exists() else None
     return result | {"lines": lines, "notes": notes, "status": 1 if problems else 0}
 
 
 def _explain_browsers(path: Path) -> list[str]:
-    """How to let browsers open the servers of the site.
-
-    Args:
-        path: The root for browsers, which the site has from its first server on.
-    """
+    """Return instructions for importing the browser root certificate at `path`."""
     return [
         f"browsers open its servers after an import of {path}",
         f"  (SHA-256 {fingerprint(load_certificates(path)[0])}):",
@@ -312,15 +312,15 @@ def _explain_browsers(path: Path) -> list[str]:
     ]
 
 
-def _soon(what: str, until: str) -> list[str]:
-    """A note of what ends within a week."""
+def _expiry_warning(what: str, until: str) -> list[str]:
+    """Return a warning if `what` expires within a week."""
     left = datetime.fromisoformat(until) - datetime.now(UTC)
     rounded = timedelta(seconds=max(0, int(left.total_seconds())))
     return [f"{what} ends in {rounded}"] if left < SOON else []
 
 
-def _shown(folder: Path, trust: SiteTrust) -> Result:
-    """The state of one folder of keys."""
+def _identity_status(folder: Path, trust: SiteTrust) -> Result:
+    """Return the status of the identity whose keys are in `folder`."""
     chain = load_certificates(folder / "certificate.pem")
     others = [load_certificates(path) for path in folder.glob("*-certificate.pem")]
     end = min(each[0].not_valid_after_utc for each in (chain, *others))
@@ -342,9 +342,9 @@ def _shown(folder: Path, trust: SiteTrust) -> Result:
 
 
 def token(args: MakeToken) -> Result:
-    """Make a token."""
+    """Create a signed access token."""
     check_folder(args.out)
-    signer = load_identity(_own(args.by))
+    signer = load_identity(_identity_folder(args.by))
     subject = SiteTrust.load().verify(signer.chain, "tokens")
     lifetime = timedelta(seconds=args.lifetime)
     text = make_token(signer, args.subject, args.audience, args.role, lifetime)
@@ -358,16 +358,16 @@ def _lifetime(args: Any) -> timedelta | None:
     return timedelta(seconds=args.lifetime) if args.lifetime is not None else None
 
 
-def _whom(args: IssueKeys | RequestKeys) -> tuple[str, str]:
-    """Kind and name on the command line, of which there is one."""
+def _kind_and_name(args: IssueKeys | RequestKeys) -> tuple[str, str]:
+    """Return the kind and name of the identity given on the command line."""
     return next((kind, getattr(args, kind)) for kind in KINDS if getattr(args, kind) is not None)
 
 
-def _own(name: str) -> Path:
-    """The folder of an identity's keys.
+def _identity_folder(name: str) -> Path:
+    """Return the key folder of an identity.
 
     Raises:
-        ConfigError: There is none, or `name` is no name.
+        ConfigError: The name is invalid or has no keys.
     """
     folder = key_folder(name)
     if not WORD.fullmatch(name) or not folder.is_dir():
@@ -381,7 +381,7 @@ def _own(name: str) -> Path:
 
 
 def _check_passphrase(args: IssueKeys | RequestKeys, kind: str) -> None:
-    """Refuse unencrypted keys of people."""
+    """Reject --no-passphrase for the keys of a person."""
     if args.no_passphrase and kind == "person":
         raise ConfigError(
             "the keys of a person are always encrypted",
@@ -391,7 +391,7 @@ def _check_passphrase(args: IssueKeys | RequestKeys, kind: str) -> None:
 
 
 def _request(keys: requests.NewKeys, args: IssueKeys | RequestKeys) -> str:
-    kind, name = _whom(args)
+    kind, name = _kind_and_name(args)
     return keys.request(kind, name, hosts=args.host, tokens=args.tokens)
 
 
@@ -405,13 +405,13 @@ def _hosts(certificate: x509.Certificate) -> tuple[str, ...]:
     return (*names.get_values_for_type(x509.DNSName), *addresses)
 
 
-def _has(certificate: x509.Certificate, purpose: Purpose) -> bool:
-    found = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    return PURPOSES[purpose] in found
+def _has_purpose(certificate: x509.Certificate, purpose: Purpose) -> bool:
+    usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    return PURPOSES[purpose] in usages
 
 
 def _issued(chains: enrolment.Chains, folder: Path) -> Result:
-    """What was issued, for people and programs."""
+    """Return the command result that describes newly issued certificates."""
     first = chains["certificate"][0]
     end = {role: chain[0].not_valid_after_utc for role, chain in chains.items()}
     lines = [f"{holder(first)}: {folder}"]

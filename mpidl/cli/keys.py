@@ -1,8 +1,7 @@
-"""Keys and certificates of a site: of people, services, nodes and jobs (docs/how-to/protection.md).
+"""Manage the keys and certificates of people, services, nodes and jobs.
 
-init makes the site's authority; issue certifies, also what request asks for on another machine,
-where install takes the answer; revoke and rotate end certificates; renew-root replaces the root;
-show checks and lists them; token makes a short-lived token for a client of a server.
+Create the site's certificate authority with init, then certificates with issue. If the authority is
+on another machine, use request, then issue --request on that machine, then install.
 """
 
 from __future__ import annotations
@@ -20,11 +19,7 @@ SECONDS = {"m": 60, "h": 3600, "d": 86400}
 
 
 def seconds(text: str) -> int:
-    """A time such as 30m, 12h or 90d, in seconds.
-
-    Raises:
-        argparse.ArgumentTypeError: It is none.
-    """
+    """Parse a duration such as 30m, 12h or 90d and return it in seconds."""
     number, unit = text[:-1], text[-1:]
     if unit not in SECONDS or not (number.isascii() and number.isdigit()) or len(number) > 9:
         raise argparse.ArgumentTypeError(f"{text[:80]!r} is not a time: write 30m, 12h or 90d")
@@ -38,17 +33,16 @@ RootLifetime = Annotated[
 ]
 ListDays = Annotated[
     float,
-    Flag(metavar="DAYS", text="how long the list of revoked certificates is valid (default: 30)"),
+    Flag(metavar="DAYS", text="validity of the certificate revocation list (default: 30)"),
 ]
 Name = Annotated[str, Positional()]
 Holder = Annotated[str | None, Flag(metavar="NAME")]
 
 
 class KeysAction(Command, frozen=True):
-    """Base of the actions: `mpidl.cli.key_actions` does them, in functions of their names."""
+    """Base class of the subcommands. Each calls the function of its name in `key_actions`."""
 
     def run(self) -> JsonObject:
-        """Do it. Not collective: for one process."""
         action = next(name for name, kind in KeysCommand.ACTIONS.items() if kind is type(self))
         check_alone("mpidl keys")
         load_extra("cryptography", f"'mpidl keys {action}'")
@@ -67,13 +61,13 @@ class KeysAction(Command, frozen=True):
 
 
 class InitKeys(KeysAction, frozen=True):
-    """Make the authority of a site: its root, an empty list.
+    """Create a site's certificate authority: a root certificate and an empty revocation list.
 
     Attributes:
         site: Name of the site, such as cluster.example.org.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     site: Name
     lifetime: RootLifetime = None
@@ -81,7 +75,7 @@ class InitKeys(KeysAction, frozen=True):
 
 
 class NewKeysAction(KeysAction, frozen=True):
-    """Base of those that make keys.
+    """Base class of the subcommands that generate keys.
 
     Attributes:
         person: The name of a person.
@@ -103,33 +97,33 @@ class NewKeysAction(KeysAction, frozen=True):
 
 
 class RequestKeys(NewKeysAction, frozen=True, kw_only=True):
-    """Make keys here, and a request for an authority.
+    """Generate keys and a certificate request for an authority on another machine.
 
     Attributes:
-        out: File of the request.
+        out: File to write the request to.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
     EXACTLY_ONE = ("person", "service", "node")
 
     out: Path
 
 
 class IssueKeys(NewKeysAction, frozen=True):
-    """Certify a new person, service, node or job.
+    """Issue certificates for a person, service, node or job.
 
     Attributes:
         job: The name of a job, whose certificates its submitter signs (--by).
         request: The file that 'mpidl keys request' wrote.
-        replace: With --request: issue certificates also where the name has valid ones.
-        by: With --job: who submits it.
-        out: Folder to write to (default: that of the name).
+        replace: With --request: issue certificates even if the name already has valid ones.
+        by: With --job: the identity that submits the job.
+        out: Folder to write to (default: the identity's key folder).
         lifetime: How long the certificates are valid, such as 12h or 90d (default: a year; for
             jobs: a day).
     """
 
     EXACTLY_ONE = ("person", "service", "node", "job", "request")
-    DUTY = Duty(EXACTLY_ONE, "keys", absent="job", tells=("name", "serials"))
+    ACCESS = Duty(EXACTLY_ONE, "keys", absent="job", tells=("name", "serials"))
 
     job: Holder = None
     request: Annotated[Path | None, Flag(metavar="FILE")] = None
@@ -140,28 +134,28 @@ class IssueKeys(NewKeysAction, frozen=True):
 
 
 class InstallKeys(KeysAction, frozen=True):
-    """Put requested certificates beside their keys.
+    """Install the certificates that were issued for a request.
 
     Attributes:
-        name: Whose certificates they are.
+        name: The identity that the certificates belong to.
         folder: The folder that 'mpidl keys issue --request' wrote.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     name: Name
     folder: Annotated[Path, Positional()]
 
 
 class RevokeKeys(KeysAction, frozen=True):
-    """Revoke certificates, and sign a new list.
+    """Revoke certificates and sign a new certificate revocation list (CRL).
 
     Attributes:
         name: Revoke all certificates of this name (default: only sign a new list).
-        serial: Number of a certificate or token to revoke; may be given several times.
+        serial: Serial number of a certificate or token to revoke; may be given several times.
     """
 
-    DUTY = Duty(("name", "serial"), "keys", ("name", "serial"), tells=("revoked", "number"))
+    ACCESS = Duty(("name", "serial"), "keys", ("name", "serial"), tells=("revoked", "number"))
 
     name: Annotated[str | None, Positional()] = None
     serial: tuple[str, ...] = ()
@@ -169,17 +163,17 @@ class RevokeKeys(KeysAction, frozen=True):
 
 
 class RotateKeys(KeysAction, frozen=True):
-    """New keys and certificates for a name.
+    """Replace the keys and certificates of an identity.
 
     Attributes:
-        name: Whose keys they are.
-        revoke: Others may know the old keys: revoke them, and with them what they have signed, and
-            running jobs.
+        name: The identity whose keys are replaced.
+        revoke: Also revoke the old keys, if they may be compromised. This invalidates their
+            signatures and running jobs.
         out: Write a request to this file, for an authority on another machine.
         lifetime: How long the certificates are valid, such as 90d (default: a year).
     """
 
-    DUTY = Duty(("name",), "keys", absent="out", tells=("serials", "revoked"))
+    ACCESS = Duty(("name",), "keys", absent="out", tells=("serials", "revoked"))
 
     name: Name
     revoke: bool = False
@@ -189,13 +183,13 @@ class RotateKeys(KeysAction, frozen=True):
 
 
 class RenewRoot(KeysAction, frozen=True):
-    """A new root; for a while both are valid.
+    """Create a new root certificate. The previous root stays valid until --end-former.
 
     Attributes:
-        end_former: Make no new root; revoke the former one and all that it has certified.
+        end_former: Revoke the previous root and all its certificates instead of creating a root.
     """
 
-    DUTY = Duty((), "keys", tells=("root", "number"))
+    ACCESS = Duty((), "keys", tells=("root", "number"))
 
     lifetime: RootLifetime = None
     end_former: bool = False
@@ -203,13 +197,13 @@ class RenewRoot(KeysAction, frozen=True):
 
 
 class ShowKeys(KeysAction, frozen=True):
-    """Check and list the site's and one's own certificates.
+    """Check and list the site's certificates and your own.
 
     Attributes:
         name: Show this name only.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     name: Annotated[str | None, Positional()] = None
 
@@ -220,13 +214,13 @@ class MakeToken(KeysAction, frozen=True):
     Attributes:
         subject: The name of the client.
         by: The service that signs it; its keys were issued with --tokens.
-        audience: The name of the server that it is for.
-        role: A role that it is limited to; may be given several times.
-        lifetime: How long it is valid, such as 30m or 8h, 24h at most (default: 1h).
-        out: File to write, for you alone (mode 0600).
+        audience: The name of the server that accepts the token.
+        role: Limit the token to this role; may be given several times.
+        lifetime: Validity of the token, such as 30m or 8h, at most 24h (default: 1h).
+        out: File to write, readable only by you (mode 0600).
     """
 
-    DUTY = Duty(("subject",), tells=("audience",))
+    ACCESS = Duty(("subject",), tells=("audience",))
 
     subject: Name
     by: Annotated[str, Flag(metavar="NAME")]
@@ -237,7 +231,7 @@ class MakeToken(KeysAction, frozen=True):
 
 
 class KeysCommand(Command, frozen=True):
-    """The command; its actions have the options."""
+    """The `mpidl keys` command, which dispatches to its subcommands."""
 
     ACTIONS = {  # noqa: RUF012
         "init": InitKeys,

@@ -1,7 +1,7 @@
-"""Show what data hold: fields, values, class balance, missing values, layout, and a picture.
+"""Inspect data: fields, value ranges, class balance, missing values and storage layout.
 
-DATA is a folder made by 'mpidl shard' or 'mpidl index', an HDF5 or NetCDF-4 file, or what
-'mpidl shard' takes.
+DATA is a folder made by 'mpidl shard' or 'mpidl index', an HDF5 or NetCDF-4 file, or any raw input
+that 'mpidl shard' accepts.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ if TYPE_CHECKING:
     from mpidl.data.prepare.inspection import FieldGroup
     from mpidl.data.schema.plan import ReadingPlan
 
-PLANNED = 10_000  # rows of a large table that tell what its columns are
+PLANNED = 10_000  # rows of a large table that are read to infer column types
 COLUMNS = 6  # samples in a picture
 BARS = 20  # classes that have a bar
 WIDTH = 40  # of the longest bar
 TEXT = 40  # characters of a name
-SHOWN = 40  # columns of a table that have a line
+SHOWN = 40  # maximum number of table columns to list
 
 
 class LookCommand(Command, frozen=True):
     """Options of `mpidl look`.
 
     Attributes:
-        data: A data set, or raw files or a folder (mpidl shard).
-        samples: Look at N evenly spaced samples, 0: at all.
-        picture: Draw some samples, as in samples.png.
-        write: Write how the data are read, to be changed and given to --read, as in plan.toml.
+        data: A dataset, or raw files or a folder as for 'mpidl shard'.
+        samples: Inspect N evenly spaced samples; 0 inspects all.
+        picture: Plot a few samples to this file, such as samples.png.
+        write: Write the inferred column types and axes to a TOML file, to edit and pass to --read.
     """
 
-    DUTY = Duty((), data=("data",))
+    ACCESS = Duty((), data=("data",))
 
     data: Annotated[tuple[Path, ...], Positional()]
     samples: Annotated[NotNegative, Flag(metavar="N")] = 1000
@@ -50,7 +50,7 @@ class LookCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Look; needs no MPI launcher."""
+        """Inspect the data in a child process and print the report. Needs no MPI launcher."""
         from mpidl.data.prepare.isolation import run_apart
         from mpidl.observe.plot import check_plot
 
@@ -58,22 +58,22 @@ class LookCommand(Command, frozen=True):
             check_plot(self.picture)
         if self.write is not None and self.write.suffix != ".toml":
             raise ConfigError(
-                f"is {str(self.write)!r}", option="--write", remedy="give a name that ends in .toml"
+                f"must end in .toml, got {str(self.write)!r}", option="--write", remedy="rename it"
             )
-        found = run_apart(lambda: examine(self), name_files(self.data))
+        result = run_apart(lambda: examine(self), name_files(self.data))
         if launcher.rank() == 0:
-            for note in found["notes"]:
+            for note in result["notes"]:
                 logger.notice(printable(note, 1000))
             if not self.json:
-                for report in found["parts"]:
+                for report in result["parts"]:
                     print_report(report)
-                if found["picture"]:
-                    print(f"picture of samples: {found['picture']}")
-        return found
+                if result["picture"]:
+                    print(f"picture of samples: {result['picture']}")
+        return result
 
 
 def examine(args: LookCommand) -> dict[str, Any]:
-    """What the data hold; draws the picture."""
+    """Scan the data, write the requested files, and return the report."""
     from mpidl.data.prepare.inspection import open_parts, scan
 
     notes: list[str] = []
@@ -103,7 +103,7 @@ def examine(args: LookCommand) -> dict[str, Any]:
 
 
 def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
-    """How a part is read: `plan` for --json, `reading` for people."""
+    """Return a reading plan both as JSON data (`plan`) and as text (`reading`)."""
     import msgspec
 
     from mpidl.data.schema.plan_options import describe_plan
@@ -112,10 +112,10 @@ def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
 
 
 def _write_plan(parts: list[FieldGroup], path: Path) -> None:
-    """Write how the data are read.
+    """Write the reading plan as TOML.
 
     Raises:
-        ConfigError: Nothing is known of it.
+        ConfigError: The data has no reading plan, or the file exists.
     """
     from mpidl.data.schema.plan import OPEN
     from mpidl.data.schema.plan_options import write_plan
@@ -126,9 +126,9 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
         plan = plan.with_words(part.plan or OPEN)
     if plan == OPEN:
         raise ConfigError(
-            "these data have no columns and no axes whose meaning could be another",
+            "there is no plan to write: this data has no configurable columns or axes",
             option="--write",
-            remedy="leave it out",
+            remedy="omit --write",
         )
     if path.exists():
         raise ConfigError("exists already", file=path, remedy="choose another --write")
@@ -136,7 +136,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
 
 
 def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> bool:
-    """Draw samples of the part with the most bytes; whether they could be read."""
+    """Plot samples of the part with the largest samples. Return False if they cannot be read."""
     from mpidl.data.prepare.inspection import SCAN_BYTES
     from mpidl.observe.samples import plot_samples
 
@@ -155,7 +155,7 @@ def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> b
 
 
 def print_report(report: dict[str, Any]) -> None:
-    """Print what a part of the data holds."""
+    """Print the report on one part of the data."""
     print(f"{report['samples']:,} samples{describe_files(report.get('files', {}))}")
     if report["scanned"] < report["samples"]:
         print(f"values of {report['scanned']:,} evenly spaced samples (--samples 0 looks at all):")
@@ -177,7 +177,7 @@ def print_report(report: dict[str, Any]) -> None:
 
 
 def describe_files(files: dict[str, int]) -> str:
-    """How the samples are divided: " in 4 file(s), 250 to 251 in each"."""
+    """Describe the samples per file, as in " in 4 file(s), 250 to 251 in each"."""
     if not files:
         return ""
     low, high = min(files.values()), max(files.values())
@@ -186,7 +186,7 @@ def describe_files(files: dict[str, int]) -> str:
 
 
 def describe_values(field: dict[str, Any]) -> str:
-    """The range of a field's values, and what is no value."""
+    """Describe a field's value range and its NaN and infinity counts."""
     if field["min"] is None:
         text = "no finite values"
     else:
@@ -201,7 +201,7 @@ def describe_values(field: dict[str, Any]) -> str:
 
 
 def describe_columns(columns: dict[str, dict[str, Any]]) -> list[str]:
-    """A line for each of the first columns of a table."""
+    """Return one summary line for each of the first columns of a table."""
     names = [printable(name, TEXT) for name in columns]
     width = max(map(len, names[:SHOWN]), default=0)
     lines = [
@@ -213,7 +213,7 @@ def describe_columns(columns: dict[str, dict[str, Any]]) -> list[str]:
 
 
 def bars(classes: dict[str, dict[str, Any]]) -> list[str]:
-    """Lines with a bar for each of the largest classes, in the order of their numbers."""
+    """Return a text bar chart of the largest classes, ordered by class index."""
     if not classes:
         return []
     total = sum(entry["count"] for entry in classes.values())
@@ -238,6 +238,6 @@ def bars(classes: dict[str, dict[str, Any]]) -> list[str]:
 
 
 def printable(text: str, most: int = TEXT) -> str:
-    """A text of others without what a terminal would obey, and short."""
+    """Replace control characters in untrusted text and truncate it to `most` characters."""
     shown = "".join(letter if letter.isprintable() or letter == "\n" else "?" for letter in text)
     return shown if len(shown) <= most else shown[: most - 3] + "..."

@@ -1,7 +1,7 @@
-"""`mpidl COMMAND ...`: parses the command line, runs the command, ends all ranks when it fails.
+"""Entry point of `mpidl COMMAND`: parses the arguments, runs the command and handles errors.
 
-Exit status: 0 success; 1 an error, with one message on stderr; 2 a wrong command line; 75 stopped
-by a signal after saving (continue with --resume); 76 ranks have waited in vain for others.
+Exit status: 0 success; 1 error, with one message on stderr; 2 invalid command line; 75 stopped by a
+signal after saving (continue with --resume); 76 ranks timed out waiting for other ranks.
 """
 
 from __future__ import annotations
@@ -30,45 +30,45 @@ if TYPE_CHECKING:
     from mpidl.comm.context import Context
 
 HEAD_START = 2.0  # seconds in which rank 0 prints its message, before others may end the job
-BROKEN_PIPE = 141  # exit status, as of a process that SIGPIPE has ended
+BROKEN_PIPE = 141  # exit status of a process killed by SIGPIPE
 COMMANDS = {  # name -> help; `mpidl/cli/NAME.py` has the command
-    "shard": "make a sharded data set from raw files",
-    "index": "make a data set of HDF5 or NetCDF files in place, without a copy",
-    "look": "what data hold: fields, values, class balance, NaN; a picture of samples",
-    "init": "write a commented TOML file for a data set",
+    "shard": "create a sharded dataset from raw files",
+    "index": "create a dataset from HDF5 or NetCDF files without copying them",
+    "look": "inspect data: fields, value ranges, class balance, missing values",
+    "init": "write a commented training configuration for a dataset",
     "check": "verify that a job is exact: against PyTorch, one rank, resume and reload",
     "submit": "submit a run or a Python script to the batch system",
-    "jobs": "what became of submitted jobs",
+    "jobs": "show the status of submitted jobs",
     "train": "train a model from a TOML file",
-    "why": "say why a job failed, ended or hangs",
+    "why": "diagnose why a job failed, stopped or hangs",
     "runs": "compare runs: the best result of each, and the settings that differ",
     "top": "watch a run: step, loss, speed, time left, and what each rank does",
-    "report": "one page on a run: curves, time, exchange, data, and what to change",
-    "compare": "compare strategies on the same data",
-    "evaluate": "loss and metrics of a checkpoint",
-    "predict": "predictions for new data",
-    "generate": "texts from a language model",
-    "serve": "a server of trained models",
-    "query": "outputs of a running server for the samples of a file",
-    "quantize": "a smaller, faster model for prediction (int8, 16 bits, pruning)",
-    "export": "a trained model for other programs: ONNX, or its parameters as safetensors",
-    "seal": "encrypt data sets, checkpoints or files for recipients",
+    "report": "write an HTML report of a run: learning curves, timing and advice",
+    "compare": "compare synchronization strategies on the same data",
+    "evaluate": "compute the loss and metrics of a checkpoint",
+    "predict": "write predictions for new data",
+    "generate": "generate text with a language model",
+    "serve": "serve trained models over REST and gRPC",
+    "query": "send the samples of a file to a running server",
+    "quantize": "compress a model for inference (int8, fp16, bf16, pruning)",
+    "export": "export a trained model as ONNX, safetensors or a PEFT adapter",
+    "seal": "encrypt datasets, checkpoints or files for recipients",
     "unseal": "decrypt sealed files, or check them",
     "rewrap": "change who can open sealed files",
-    "sign": "sign a data set, a checkpoint or an exported model",
-    "verify": "verify the signature of a data set, a checkpoint or a model",
+    "sign": "sign a dataset, a checkpoint or an exported model",
+    "verify": "verify the signature of a dataset, a checkpoint or a model",
     "audit": "verify, show, trace or export the audit log",
-    "bundle": "a signed statement of how a model came to be",
-    "reproduce": "train a model again as its bundle says, and compare bits",
-    "summary": "layers, parameters, FLOPs and memory of a model",
-    "plan": "predicted step time and efficiency at up to thousands of ranks",
-    "tune": "measure this machine for the automatic choice of algorithms (run it under mpirun)",
-    "bench": "measure collectives, the network (both under mpirun) or a server",
+    "bundle": "write a signed provenance bundle for a model",
+    "reproduce": "retrain a model from its provenance bundle and compare bit for bit",
+    "summary": "show the layers, parameters, FLOPs and memory of a model",
+    "plan": "predict step time and scaling efficiency on up to thousands of ranks",
+    "tune": "tune the choice of all-reduce algorithm for this machine (run it under mpirun)",
+    "bench": "benchmark collectives, the network (both under mpirun) or a server",
     "doctor": "check this machine, or a whole cluster; print remedies",
-    "stage-env": "the Python environment on each node's own disk, for fast starts "
+    "stage-env": "copy the Python environment to node-local disks for fast starts "
     "(run it under mpirun)",
-    "keys": "keys and certificates of people, services, nodes and jobs",
-    "policy": "who may do what: explain a decision, sign the policy",
+    "keys": "manage keys and certificates of people, services, nodes and jobs",
+    "policy": "check permissions against the access policy, or sign the policy",
 }
 # Commands that divide their work among ranks, and so warn if a job runs them without a launcher
 PARALLEL_COMMANDS = frozenset(
@@ -77,10 +77,10 @@ PARALLEL_COMMANDS = frozenset(
 
 
 def load_command(name: str) -> type[Command]:
-    """The command `stage-env`: `StageEnvCommand` in `mpidl/cli/stage_env.py`."""
+    """Import a command's class by name: `stage-env` is `stage_env.StageEnvCommand`."""
     module = importlib.import_module(f"mpidl.cli.{name.replace('-', '_')}")
-    found: type[Command] = getattr(module, f"{name.title().replace('-', '')}Command")
-    return found
+    command_class: type[Command] = getattr(module, f"{name.title().replace('-', '')}Command")
+    return command_class
 
 
 class _PrintCompletion(argparse.Action):
@@ -89,20 +89,19 @@ class _PrintCompletion(argparse.Action):
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: Any, values: Any, option: Any = None
     ) -> None:
-        """Called by argparse where the option stands."""
         print(write_completion(COMMANDS, load_command, values))
         parser.exit()
 
 
 class _Parser(argparse.ArgumentParser):
-    """Prints errors on rank 0 only: the launcher's environment tells the rank before MPI starts."""
+    """Parser that prints errors on rank 0 only, using the rank in the launcher's environment."""
 
     def __init__(self, *args: Any, command: str = "", **options: Any) -> None:
         super().__init__(*args, **options)
         self._command = command
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As argparse does; a command is imported when it is the one to run."""
+        """Import the selected command, add its options, and parse the arguments."""
         if not self._command:
             return super().parse_known_args(args, namespace)
         if {"-h", "--help"} & set(args):
@@ -115,15 +114,15 @@ class _Parser(argparse.ArgumentParser):
         if kind.STARTS_PROGRAMS and "--" in args:
             self.set_defaults(passed=tuple(args[args.index("--") + 1 :]))
             args = args[: args.index("--")]
-        found, rest = super().parse_known_args(args, namespace)
-        special = kind.explain_unknown(found) if rest else ""
+        parsed, rest = super().parse_known_args(args, namespace)
+        special = kind.explain_unknown(parsed) if rest else ""
         if unknown := [word.partition("=")[0] for word in rest if word.startswith("--")]:
-            meant = _nearest_option(unknown[0], () if special else self._option_string_actions)
-            hint = special or (meant and f"did you mean {meant}?")
+            suggestion = _nearest_option(unknown[0], () if special else self._option_string_actions)
+            hint = special or (suggestion and f"did you mean {suggestion}?")
             self.error(f"there is no option {unknown[0]}{hint and f'; {hint}'}")
         if special:
             self.error(f"unknown arguments {' '.join(rest)}; {special}")
-        return found, rest
+        return parsed, rest
 
     def error(self, message: str) -> NoReturn:
         if launcher.rank() == 0:
@@ -133,7 +132,7 @@ class _Parser(argparse.ArgumentParser):
         sys.exit(2)
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """As argparse does, with the nearest valid choice."""
+        """Reject an invalid choice, and suggest the closest valid choice."""
         if action.choices is not None and value not in action.choices:
             raise argparse.ArgumentError(
                 action,
@@ -141,19 +140,18 @@ class _Parser(argparse.ArgumentParser):
             )
 
 
-class _Later:
-    """The parser of a command, made when it is the one to run: all take a tenth of a start."""
+class _LazyParser:
+    """Builds a command's parser on first use. Building all parsers adds 10 % to start-up."""
 
     def __init__(self, **options: Any) -> None:
         self._options = options
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As argparse does."""
         return _Parser(**self._options).parse_known_args(args, namespace)
 
 
 def _nearest_option(word: str, known: Collection[str]) -> str:
-    """The option that is meant by a misspelt one, or the setting of a run; maybe none."""
+    """Return the option or --set setting closest to a misspelled option, or ""."""
     if "--set" in known:
         from mpidl.config.load import Config
 
@@ -162,21 +160,23 @@ def _nearest_option(word: str, known: Collection[str]) -> str:
             if key in kind.keys():
                 return f"--set {section}.{key}=VALUE"
     close = difflib.get_close_matches(word, known, 3)
-    swapped = [one for one in close if sorted(one) == sorted(word)]  # of letters, the usual slip
+    swapped = [
+        option for option in close if sorted(option) == sorted(word)
+    ]  # prefer transpositions
     return next(iter(swapped or close), "")
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The parser with all commands."""
+    """Build the top-level parser."""
     parser = _Parser(prog="mpidl", description=mpidl.__doc__)
     parser.add_argument("--version", action="version", version=f"mpidl {mpidl.__version__}")
     parser.add_argument(
         "--completion",
         choices=SHELLS,
         action=_PrintCompletion,
-        help='completion for a shell, as in: eval "$(mpidl --completion bash)"',
+        help='print a shell completion script, as in: eval "$(mpidl --completion bash)"',
     )
-    later: Any = _Later
+    later: Any = _LazyParser
     commands = parser.add_subparsers(
         dest="command_name", required=True, metavar="COMMAND", parser_class=later
     )
@@ -186,10 +186,10 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def parse(argv: Sequence[str] | None = None) -> tuple[str, Command]:
-    """A command by its name, such as "train" or "keys issue", with its options.
+    """Parse the arguments and return the command's name, such as "keys issue", and the command.
 
     Raises:
-        ConfigError: An option is beyond its limits.
+        ConfigError: An option is out of range.
     """
     given = make_parser().parse_args(argv)
     name = given.command_name
@@ -205,13 +205,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command.
 
     Args:
-        argv: Its command line (default: of this process).
+        argv: The arguments (default: `sys.argv[1:]`).
 
     Returns:
         The exit status.
     """
     name = ""
-    if isinstance(sys.stdout, io.TextIOWrapper):  # names in data may have letters that it lacks
+    if isinstance(sys.stdout, io.TextIOWrapper):  # its encoding may not cover names in the data
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         name, command = parse(argv)
@@ -220,7 +220,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         result = perform(name, command)
     except MpidlError as error:
         return _fail(error)
-    except BrokenPipeError:  # as of `mpidl look DATA | head`
+    except BrokenPipeError:  # for example `mpidl look DATA | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return BROKEN_PIPE
     except (OSError, MemoryError) as error:
@@ -229,13 +229,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
     except Exception as error:
         print_traceback(error)
-        if (context := _ranks()) is not None:
+        if (context := _current_context()) is not None:
             context.abort(1)
         return 1
     if result is None:
         return 0
     status = int(result.pop("status", 0))
-    context = _ranks()
+    context = _current_context()
     if command.json and (launcher.rank() == 0 if context is None else context.is_root):
         sys.stderr.flush()
         print(json.dumps(result), flush=True)
@@ -244,25 +244,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     return status
 
 
-def _ranks() -> Context | None:
-    """The ranks of this process, if it has any: what takes none does not wait for NumPy."""
+def _current_context() -> Context | None:
+    """Return the MPI context if one exists, without importing it (and NumPy) otherwise."""
     module = sys.modules.get("mpidl.comm.context")
     return None if module is None else module.current()
 
 
 def _wait_for_root() -> None:
     """Let rank 0 print its message: a launcher kills all ranks when the first one fails."""
-    context = _ranks()
+    context = _current_context()
     if context is not None:
         context.barrier()
 
 
 def _fail(error: MpidlError) -> int:
-    """Print one message, and end the ranks.
+    """Print an error once and return exit status 1.
 
-    An error that all ranks know of ends each of them in order; any other one aborts the job.
+    If all ranks have the error, they exit normally. Otherwise the job is aborted.
     """
-    context = _ranks()
+    context = _current_context()
     if context is None:
         # Without MPI the ranks cannot compare errors. If rank 0 fails too, mpirun ends the others
         # while they wait.

@@ -1,4 +1,4 @@
-"""Predict step time and weak-scaling efficiency on a described machine, before the allocation."""
+"""Predict step time and weak-scaling efficiency on a machine before you request an allocation."""
 
 from __future__ import annotations
 
@@ -27,17 +27,16 @@ ONE_RANK_PER_NODE = (
 
 
 class MachineOptions(OptionGroup, frozen=True):
-    """A machine: a file, and figures in place of those in it.
+    """A machine description file, and options that override its values.
 
     Attributes:
-        machine: What 'mpidl bench network --output' wrote (default: 100 Gbit/s, 5 us).
-        ranks_per_node: Number of ranks of a node, in place of the machine's.
-        latency_us: Latency between nodes, in microseconds, in place of the machine's.
-        bandwidth_gbit: Bandwidth of a node's link, in 10^9 bits a second, in place of the
-            machine's.
-        oversubscription: Links to a switch by links between switches, 1 in a full fat tree.
-        gflops: With --split: products of matrices of a rank, 10^9 operations a second (without a
-            machine: measured here).
+        machine: Machine file from 'mpidl bench network --output' (default: 100 Gbit/s, 5 us).
+        ranks_per_node: Number of ranks per node; overrides the machine file.
+        latency_us: Latency between nodes in microseconds; overrides the machine file.
+        bandwidth_gbit: Link bandwidth of a node in Gbit/s; overrides the machine file.
+        oversubscription: Ratio of node links to uplinks of a switch; 1 for a full fat tree.
+        gflops: With --split: matmul speed of a rank in GFLOP/s (default: from the machine file,
+            else measured on this machine).
     """
 
     machine: Path | None = None
@@ -49,7 +48,7 @@ class MachineOptions(OptionGroup, frozen=True):
 
 
 def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, list[str]]:
-    """The machine file with the command line's changes, and notes on what was assumed."""
+    """Return the machine with the overrides applied, and notes on assumed values."""
     from mpidl.performance.machine import Machine
 
     known = {field.name: field.type for field in fields(Machine)}
@@ -68,13 +67,13 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
         given |= {key: value for key, value in overrides.items() if value is not None}
         for key, value in given.items():
             if type(value) is not int and (known[key] == "int" or type(value) is not float):
-                whole = "whole " if known[key] == "int" else ""
-                raise ValueError(f"{key} is {value!r}, but must be a {whole}number")
+                expected = "an integer" if known[key] == "int" else "a number"
+                raise ValueError(f"{key} is {value!r}, but must be {expected}")
         notes = [] if "ranks_per_node" in given else [ONE_RANK_PER_NODE]
         if needs_gflops and "gflops" not in given:
             given["gflops"] = _measure_core()
             notes.append(
-                f"the speed of a rank is not given: that of one core here is taken, "
+                f"the speed of a rank is not given: assuming the speed of one local core, "
                 f"{given['gflops']:.0f} GFLOP/s; give --gflops"
             )
         return Machine(**given), notes
@@ -88,7 +87,7 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
 
 
 def _measure_core() -> float:
-    """Speed of one core of this machine, in 10^9 operations a second."""
+    """Measure the matmul speed of one local core in GFLOP/s."""
     from mpidl.comm.binding import limit_blas_threads
     from mpidl.performance.measure import measure_gflops
 
@@ -104,21 +103,21 @@ class PlanCommand(Command, frozen=True):
     """Options of `mpidl plan`.
 
     Attributes:
-        ranks: A number, or FIRST..LAST in doublings.
-        gradient_mb: Gradients, 10^6 bytes (default: 102, as of ResNet-50).
-        compute_ms: Forward and backward of one rank, measured.
-        bucket_mib: Size of a bucket.
-        no_overlap: Exchange only after backward.
-        spread: Standard deviation of a rank's compute time, or the folder of a run on one rank that
-            tells it (default: 2 %); a step waits for the slowest rank.
-        input_mb: What a rank reads for a step, 10^6 bytes.
-        storage_gb_s: What the storage gives all ranks together.
-        unlike: Nodes of unlike speed: ranks x ms that one needs for an equal share of a batch, such
-            as 8x250,4x750; in place of --ranks and --compute-ms.
-        plot: Write a plot there (.png, .pdf, .svg).
+        ranks: Number of ranks, or a range FIRST..LAST that is stepped by doubling.
+        gradient_mb: Total gradient size in MB (default: 102, as for ResNet-50).
+        compute_ms: Measured time of a forward and backward pass on one rank, in ms.
+        bucket_mib: Size of a gradient bucket in MiB.
+        no_overlap: Do not overlap the all-reduce with the backward pass.
+        spread: Standard deviation of a rank's compute time in percent, or the folder of a
+            single-rank run to measure it from (default: 2 %). Each step waits for the slowest rank.
+        input_mb: Input data that a rank reads per step, in MB.
+        storage_gb_s: Total storage bandwidth for all ranks, in GB/s.
+        unlike: Heterogeneous ranks as COUNTxMS groups, such as 8x250,4x750, where MS is the compute
+            time for an equal share of the batch. Replaces --ranks and --compute-ms.
+        plot: Write a plot to this file (.png, .pdf, .svg).
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     ranks: str = "2..4096"
     machine: MachineOptions = MachineOptions()
@@ -130,31 +129,33 @@ class PlanCommand(Command, frozen=True):
     spread: Annotated[str | None, Flag(metavar="PERCENT|RUN")] = None
     input_mb: NotNegativeNumber = 0.0
     storage_gb_s: Rate = 10.0
-    unlike: Annotated[str | None, Flag(metavar="LIST")] = None
+    unlike: Annotated[str | None, Flag(metavar="LIST", alias="--heterogeneous")] = None
     plot: Path | None = None
 
     def run(self) -> JsonObject:
-        """Predict; needs no MPI launcher."""
+        """Print the prediction. Needs no MPI launcher."""
         if self.plot and (self.division.split or self.unlike):
-            remedy = "leave out --plot"
-            raise ConfigError("--split and --unlike draw no plot", option="--plot", remedy=remedy)
+            remedy = "omit --plot"
+            raise ConfigError(
+                "cannot be used with --split or --unlike", option="--plot", remedy=remedy
+            )
         machine, notes = read_machine(self.machine, needs_gflops=self.division.split)
         ranks = _read_ranks(self.ranks)
         if self.division.split or self.division.config:
-            found = _plan_split(machine, self, ranks)
+            result = _plan_split(machine, self, ranks)
         elif self.unlike:
-            found = _plan_unlike(machine, _read_work(self), self.unlike, quiet=self.json)
+            result = _plan_heterogeneous(machine, _read_work(self), self.unlike, quiet=self.json)
         else:
-            found = _plan_alike(machine, _read_work(self), self, ranks)
+            result = _plan_homogeneous(machine, _read_work(self), self, ranks)
         for note in notes:
             logger.notice(note)
-        return found | {"notes": notes}
+        return result | {"notes": notes}
 
 
-def _plan_alike(
+def _plan_homogeneous(
     machine: Machine, work: Work, args: PlanCommand, ranks: tuple[int, int]
 ) -> dict[str, Any]:
-    """Steps of ranks of one speed, from the first to the last number of them."""
+    """Predict the step time of identical ranks for each rank count in the range."""
     from mpidl.observe.plot import check_plot, plot_plan
     from mpidl.performance.step import plan_step, rank_counts
 
@@ -170,60 +171,69 @@ def _plan_alike(
 
 
 def _plan_split(machine: Machine, args: PlanCommand, ranks: tuple[int, int]) -> dict[str, Any]:
-    """The ways to divide the model of a run."""
+    """Compare the model-parallel layouts for the model of a run."""
     if ranks[0] != ranks[1]:
-        what = f"a model is divided among one number of ranks, not {args.ranks}"
+        what = f"--split requires one number of ranks, got {args.ranks}"
         raise ConfigError(what, option="--ranks", remedy="give one number: --split --ranks 8")
     return plan_split.run(
         args.division, machine, ranks[0], _read_spread(args.spread), quiet=args.json
     )
 
 
-def _plan_unlike(machine: Machine, work: Work, unlike: str, *, quiet: bool) -> dict[str, Any]:
-    """Equal shares of the batch compared with shares by speed."""
+def _plan_heterogeneous(
+    machine: Machine, work: Work, unlike: str, *, quiet: bool
+) -> dict[str, Any]:
+    """Compare equal batch shares with shares proportional to each rank's speed."""
     from mpidl.performance.step import plan_unequal_step
 
     kinds = _read_kinds(unlike)
-    found = plan_unequal_step(machine, kinds, work)
+    prediction = plan_unequal_step(machine, kinds, work)
     if not quiet:
-        for name, step in (("equal shares", found.even), ("shares by speed", found.shared)):
+        for name, step in (
+            ("equal shares", prediction.even),
+            ("shares by speed", prediction.shared),
+        ):
             print(f"{name:<16} {1e3 * step.seconds:>8.1f} ms a step on {step.ranks} ranks")
-        for (count, seconds), share in zip(kinds, found.shares, strict=True):
+        for (count, seconds), share in zip(kinds, prediction.shares, strict=True):
             print(
                 f"  {count} rank(s) of {1e3 * seconds:g} ms: {share:.0f} % of an equal share each"
             )
-        gain = found.even.seconds / found.shared.seconds
+        gain = prediction.even.seconds / prediction.shared.seconds
         print(f'train.shares = "measured" makes the run {gain:.2f} times faster')
     return {
         "machine": machine.to_json(),
-        "even": asdict(found.even),
-        "shared": asdict(found.shared),
-        "shares": found.shares,
+        "even": asdict(prediction.even),
+        "shared": asdict(prediction.shared),
+        "shares": prediction.shares,
     }
 
 
 def _read_kinds(text: str) -> list[tuple[int, float]]:
-    """ "8x250,4x750": (8, 0.25), (4, 0.75)."""
-    kinds = [re.fullmatch(r"(\d{1,6})x(\d+(?:\.\d+)?)", part.strip()) for part in text.split(",")]
-    found = [(int(kind[1]), float(kind[2]) / 1e3) for kind in kinds if kind]
-    if len(found) < len(kinds) or not all(count and seconds for count, seconds in found):
+    """Parse "8x250,4x750" into (ranks, seconds) pairs: [(8, 0.25), (4, 0.75)]."""
+    matches = [re.fullmatch(r"(\d{1,6})x(\d+(?:\.\d+)?)", part.strip()) for part in text.split(",")]
+    groups = [(int(match[1]), float(match[2]) / 1e3) for match in matches if match]
+    if len(groups) < len(matches) or not all(count and seconds for count, seconds in groups):
         remedy = "write ranks x milliseconds, such as 8x250,4x750"
-        raise ConfigError(f"cannot understand {text!r}", option="--unlike", remedy=remedy)
-    return found
+        raise ConfigError(
+            f"expected COUNTxMS groups, got {text!r}", option="--unlike", remedy=remedy
+        )
+    return groups
 
 
 def _read_ranks(text: str) -> tuple[int, int]:
-    """The first and the last number of ranks in "64" or "2..4096"."""
+    """Parse "64" or "2..4096" into the first and last rank count."""
     first, _, last = text.partition("..")
     last = last or first
     if not (first.isdigit() and last.isdigit() and 1 <= int(first) <= int(last) <= LARGEST):
         remedy = f"write 64, or 2..4096; at most {LARGEST:,}"
-        raise ConfigError(f"cannot understand {text!r}", option="--ranks", remedy=remedy)
+        raise ConfigError(
+            f"expected N or FIRST..LAST, got {text!r}", option="--ranks", remedy=remedy
+        )
     return int(first), int(last)
 
 
 def _read_work(args: PlanCommand) -> Work:
-    """What each rank does, from the command line."""
+    """Build the per-rank workload from the options."""
     from mpidl.performance.step import Work
 
     return Work(
@@ -238,7 +248,7 @@ def _read_work(args: PlanCommand) -> Work:
 
 
 def _read_spread(text: str | None) -> float:
-    """Of a percentage, or of the step times that a run has recorded."""
+    """Return the relative spread of compute times from a percentage or a run folder."""
     from mpidl.observe.metrics import read_metrics
     from mpidl.performance.step import USUAL, measured_spread
 
@@ -256,7 +266,7 @@ def _read_spread(text: str | None) -> float:
 
 
 def _print_plan(machine: Machine, work: Work, steps: list[Step]) -> None:
-    """The predicted steps, the algorithms compared, and the calculation of the last step."""
+    """Print the predicted steps, the algorithm comparison and the last row's calculation."""
     link = f"{8 * machine.bandwidth_gb_s:g} Gbit/s and {machine.latency_us:g} us between nodes"
     reducing = f"reducing {machine.reduce_gb_s:g} GB/s"
     print(f"machine: {machine.ranks_per_node} rank(s) a node, {link}, {reducing}")
@@ -283,7 +293,7 @@ def _cell(step: Step, name: str) -> str:
 
 
 def _print_calculation(work: Work, step: Step) -> None:
-    """How a row of the table is calculated."""
+    """Print how one row of the table is calculated."""
     compute, slowest, total = (1e3 * value for value in (work.compute, step.slowest, step.seconds))
     start = f"as they are ready, every {slowest * 2 / 3 / step.buckets:.2f} ms of backward"
     start = start if work.overlap else "after backward"

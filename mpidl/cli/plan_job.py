@@ -1,4 +1,4 @@
-"""The training that `mpidl plan --split` divides, from the configuration of a run."""
+"""Builds the workload for `mpidl plan --split` from a run's configuration."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ if TYPE_CHECKING:
     from mpidl.task import Task
 
 Shape = tuple[int, ...]
-LOGITS = "cross_entropy"  # the loss that takes classes of several ranks
+LOGITS = "cross_entropy"  # the only loss that supports logits sharded over ranks
 
 
 def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[Mesh], None]]:
-    """What is trained, and a check of what the run cannot do with a mesh.
+    """Return the workload, and a function that rejects meshes that the run cannot use.
 
     Args:
-        config: Configuration of the run; its training data tell the shape of samples and outputs.
-        spread: See `Work`.
+        config: The run's configuration. Its training data determines input and output shapes.
+        spread: Relative standard deviation of a rank's compute time.
 
     Raises:
-        MpidlError: Data and model do not fit, or there are no data.
+        MpidlError: The data is missing or does not match the model.
     """
     if is_custom(config) or "train" in config.data.custom_splits:
         raise ConfigError(
@@ -68,7 +68,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
 
 
 def _find_model(config: Config, task: Task) -> Callable[[], list[Layer]]:
-    """Makes the layers whose outputs fit the task."""
+    """Return a factory for the model's layers, with an output size that fits the task."""
     model, shape = config.model, task.input_shape
     options = asdict(model.options)
     output: Shape = ()
@@ -80,9 +80,9 @@ def _find_model(config: Config, task: Task) -> Callable[[], list[Layer]]:
 
 
 def _defers_gradients(blueprint: Blueprint) -> bool:
-    """As `Model.defers_gradients`, of a model that has not been made."""
+    """Compute `Model.defers_gradients` without allocating the model."""
     layers = blueprint.make()
-    names = [spec.name for own in declare_layers(layers, blueprint.shape)[0] for spec in own]
+    names = [spec.name for specs in declare_layers(layers, blueprint.shape)[0] for spec in specs]
     return all(
         inner.defers_gradients or not any(name.startswith(f"{inner.name}.") for name in names)
         for layer in layers
@@ -91,13 +91,13 @@ def _defers_gradients(blueprint: Blueprint) -> bool:
 
 
 def check_mesh(config: Config, task: Task, mesh: Mesh, defers: bool) -> None:
-    """Refuse a mesh as the run itself would.
+    """Validate a mesh with the same checks that training applies.
 
     Args:
-        defers: See `check_plan`.
+        defers: Whether all layers can defer their weight gradients.
 
     Raises:
-        MpidlError: A setting does not go with it.
+        MpidlError: A setting is incompatible with the mesh.
     """
     tree: dict[str, Any] = config.to_tree()
     tree["parallel"] = {**tree.get("parallel", {}), **vars(mesh)}

@@ -1,4 +1,4 @@
-"""`mpidl plan RUN.toml --split`: the ways to divide a model among ranks, compared."""
+"""Implements `mpidl plan RUN.toml --split`, which compares model-parallel layouts."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ AXES = ("data", "expert", "pipeline", "sequence", "tensor")
 
 
 class SplitOptions(OptionGroup, frozen=True):
-    """What `--split` compares.
+    """Options of `mpidl plan --split`.
 
     Attributes:
-        config: The run that is divided, with --split.
-        split: Compare the ways to divide the model of a run among --ranks: time, memory, messages.
-        memory_gib: What a rank may use, with --split.
-        overrides: Override one value of the run, with --split.
-        rows: Number of ways that are shown.
+        config: With --split: the run's TOML file.
+        split: Compare the model-parallel layouts of a run on --ranks by time, memory and traffic.
+        memory_gib: With --split: memory limit per rank, in GiB.
+        overrides: With --split: override one setting of the run.
+        rows: With --split: number of layouts to show.
     """
 
     config: Annotated[str | None, Positional()] = None
@@ -41,11 +41,7 @@ class SplitOptions(OptionGroup, frozen=True):
 def run(
     args: SplitOptions, machine: Machine, ranks: int, spread: float, *, quiet: bool
 ) -> dict[str, Any]:
-    """Compare; needs no MPI launcher.
-
-    Args:
-        spread: See `Work`.
-    """
+    """Compare the layouts. `spread` is the relative standard deviation of a rank's compute time."""
     from mpidl.cli.plan_job import read_job
     from mpidl.config import load_config
     from mpidl.performance.split import compare_meshes
@@ -63,14 +59,10 @@ def run(
 
 
 def find_config(args: SplitOptions) -> str:
-    """The configuration of the run.
-
-    Raises:
-        ConfigError: There is no configuration, or no --split.
-    """
+    """Return the path of the run's TOML file, which must be given together with --split."""
     if args.config is None or not args.split:
         raise ConfigError(
-            "--split and the configuration of a run belong together",
+            "--split and a run's TOML file must be given together",
             where="mpidl plan",
             option="--split",
             remedy="give both, as in: mpidl plan run.toml --split --ranks 8",
@@ -79,12 +71,12 @@ def find_config(args: SplitOptions) -> str:
 
 
 def _to_json(way: MeshPlan) -> dict[str, Any]:
-    """JSON has no infinity."""
+    """Convert a layout to a dict. An infinite time becomes None, as JSON has no infinity."""
     return asdict(way) | {"seconds": way.seconds if math.isfinite(way.seconds) else None}
 
 
 def _print_ways(ways: list[MeshPlan], possible: list[MeshPlan], rows: int) -> None:
-    """The table, what is impossible, and the best way."""
+    """Print the feasible layouts, the reasons for the rejected ones, and the best layout."""
     if possible:
         axes = " ".join(f"{axis:>8}" for axis in AXES)
         print(f"{axes}  {'step':>10} {'idle':>5}  {'memory':>10}  a rank sends in a step")
@@ -105,7 +97,7 @@ def _print_ways(ways: list[MeshPlan], possible: list[MeshPlan], rows: int) -> No
 
 
 def size(count: float) -> str:
-    """Bytes in the unit that suits them."""
+    """Format a byte count with a binary unit."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if count < 1000 or unit == "GiB":
             break
@@ -114,7 +106,7 @@ def size(count: float) -> str:
 
 
 def _print_best(ways: list[MeshPlan], best: MeshPlan) -> None:
-    """Why it is the best, and what to write into the run."""
+    """Print the time and memory of the best layout, and its [parallel] settings."""
     parts = ", ".join(f"{1e3 * seconds:.1f} ms {name}" for name, seconds in best.parts.items())
     memory = best.memory
     print(f"\nthe fastest way that fits: {parts};")
@@ -129,7 +121,7 @@ def _print_best(ways: list[MeshPlan], best: MeshPlan) -> None:
 
 
 def _compare_with_replicas(ways: list[MeshPlan], best: MeshPlan) -> str:
-    """What dividing the model gives over dividing the data alone."""
+    """Describe the gain of the best layout over pure data parallelism."""
     replicas = next(way for way in ways if way.mesh.model == 1)
     if replicas is best:
         return "dividing the model would only add messages: it fits on each rank"

@@ -1,4 +1,4 @@
-"""The site's policy: explain who may do what, and sign the file (docs/how-to/protection.md)."""
+"""Check permissions against the site's access policy, or sign the policy file."""
 
 from __future__ import annotations
 
@@ -19,36 +19,32 @@ DENIED = 3  # exit status of a check that is not allowed
 
 
 def moment(text: str) -> datetime:
-    """A time with its time zone.
-
-    Raises:
-        argparse.ArgumentTypeError: It is none.
-    """
+    """Parse an ISO 8601 time, which must include a time zone."""
     try:
-        found = datetime.fromisoformat(text)
+        time = datetime.fromisoformat(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text[:80]!r} is not a time") from error
-    if found.tzinfo is None:
+    if time.tzinfo is None:
         raise argparse.ArgumentTypeError(f"{text!r} has no time zone: add +00:00 for UTC")
-    return found
+    return time
 
 
 class CheckPolicy(Command, frozen=True):
-    """Whether a subject may do something, and why (exit status 3: it may not).
+    """Check whether a subject has a permission, and explain why (exit status 3 if denied).
 
     Attributes:
-        subject: Kind:name, such as person:ada, job:run7, token:lab.
-        right: The right that is needed.
-        object: Data set (a folder) or model.
-        submitter: Who has submitted a job.
-        issuer: Who has signed a token, as service:portal.
+        subject: The subject as kind:name, such as person:ada, job:run7 or token:lab.
+        right: The permission to check.
+        object: The dataset folder or model to access.
+        submitter: For a job: the identity that submitted it.
+        issuer: For a token: the identity that signed it, such as service:portal.
         role: A role to which a token is limited; may be given several times.
         site: The subject's site (default: the policy's).
-        at: When, as 2026-01-31T09:00+00:00 (default: now).
-        draft: A policy that need not be signed yet.
+        at: Time of the access, such as 2026-01-31T09:00+00:00 (default: now).
+        draft: Check against this policy file, which may be unsigned.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     subject: Annotated[str, Positional()]
     right: Annotated[Right, Positional()]
@@ -61,7 +57,6 @@ class CheckPolicy(Command, frozen=True):
     draft: Annotated[Path | None, Flag(metavar="FILE")] = None
 
     def run(self) -> JsonObject:
-        """Decide. Not collective: for one process."""
         check_alone("mpidl policy")
         if self.draft is not None:
             with reading(self.draft):
@@ -81,9 +76,9 @@ class CheckPolicy(Command, frozen=True):
         decision = policy.check(subject, self.right, name, self.at)
         if not self.json:
             print(decision)
-        found = {"allowed": decision.allowed, "subject": str(subject), "right": decision.right}
+        result = {"allowed": decision.allowed, "subject": str(subject), "right": decision.right}
         more = {"object": decision.object, "reason": decision.reason}
-        return found | more | {"status": 0 if decision.allowed else DENIED}
+        return result | more | {"status": 0 if decision.allowed else DENIED}
 
     def _subject(self, site: str) -> Subject:
         kind, _, name = self.subject.partition(":")
@@ -106,13 +101,12 @@ class SignPolicy(Command, frozen=True):
         file: The policy.
     """
 
-    # a policy that was changed cannot be asked; who has the root's key can sign another one
-    DUTY = Duty(("file",), tells=("version",))
+    # Needs no permission: an edited policy is not yet valid, and signing requires the root key.
+    ACCESS = Duty(("file",), tells=("version",))
 
     file: Annotated[Path, Positional()]
 
     def run(self) -> JsonObject:
-        """Sign. Not collective: for one process."""
         check_alone("mpidl policy")
         load_extra("cryptography", "signing a policy")
         from mpidl.security.authority.authority import open_authority
@@ -128,6 +122,6 @@ class SignPolicy(Command, frozen=True):
 
 
 class PolicyCommand(Command, frozen=True):
-    """The command; its actions have the options."""
+    """The `mpidl policy` command, which dispatches to its subcommands."""
 
     ACTIONS = {"check": CheckPolicy, "sign": SignPolicy}  # noqa: RUF012

@@ -1,8 +1,8 @@
-"""Predict for a sharded data set, for raw files as of `mpidl shard`, or for a folder of arrivals.
+"""Write predictions for a dataset, for raw files, or for files that arrive in a folder.
 
-Writes what the task predicts: probabilities and classes, values, masks, or tokens; or what --output
-names. All ranks take chunks of samples and write them into one HDF5 file; an interrupted prediction
-goes on when the same command is given again. With --watch, files are scored as they arrive.
+By default the task decides what is written: probabilities and classes, values, masks or tokens. All
+ranks write chunks of samples into one HDF5 file. Repeat the command to resume an interrupted
+prediction.
 """
 
 from __future__ import annotations
@@ -45,26 +45,27 @@ class PredictCommand(Command, frozen=True):
     """Options of `mpidl predict`.
 
     Attributes:
-        data: A sharded data set, raw files as for 'mpidl shard', a custom dataset
+        data: A sharded dataset, raw files as for 'mpidl shard', a custom dataset
             (data.py:NAME), or for a custom step without data the number of samples.
-        out: File to write, .h5 for predictions of any size; with --watch the folder of the results
-            (default: the watched one).
-        output: What is written, in place of what the task predicts; for a custom step, the names
-            of the outputs to keep.
-        metrics: Compare with the targets, as 'mpidl evaluate' does.
+        out: File to write; use .h5 for large outputs. With --watch: the output folder (default: the
+            watched folder).
+        output: Outputs to write instead of the task's defaults; for a custom step, the names of the
+            outputs to keep.
+        metrics: Also compute metrics against the targets, as 'mpidl evaluate' does.
         ids: Position of the sample number, key and class name columns (default: last; first for
             models that mpidl 0.2.0 trained).
-        join: Write the table that is given again, with the predictions as further columns that are
-            named after the target (a file .csv).
+        join: Write a .csv copy of the input table with added prediction columns, named after the
+            target.
         overwrite: Replace an existing file.
-        restart: Begin anew after an interrupted prediction.
-        watch: Score the files that arrive there, until SIGTERM, SIGINT or a file STOP.
-        pattern: With --watch: names of the files (default: all).
-        settle: With --watch: a file is complete when it has not changed for so long.
-        suffix: With --watch: the suffix of the results.
+        restart: Start over instead of resuming an interrupted prediction.
+        watch: Predict for files as they arrive in this folder, until SIGTERM, SIGINT or a file
+            named STOP.
+        pattern: With --watch: glob pattern of the input files (default: all).
+        settle: With --watch: treat a file as complete after it is unchanged for this many seconds.
+        suffix: With --watch: suffix of the output files.
     """
 
-    DUTY = Duty(("checkpoint",), model="checkpoint", data=("data", "watch"), ranks=True)
+    ACCESS = Duty(("checkpoint",), model="checkpoint", data=("data", "watch"), ranks=True)
 
     checkpoint: Checkpoint
     data: Annotated[tuple[Path, ...], Positional()] = ()
@@ -87,14 +88,14 @@ class PredictCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Predict. Collective."""
+        """Write the predictions. Collective."""
         context = init()
         with context.fail_together("reading the command line"):
             _check(self)
         with opened_model(self, context) as opened:
-            found = {} if opened is None else _predict(self, *opened)
-        # ranks that only help end as the others do, which wait for them
-        return found | {"status": context.bcast_object(found.get("status", 0), int)}
+            result = {} if opened is None else _predict(self, *opened)
+        # Model-parallel followers have no result, but must exit with the same status.
+        return result | {"status": context.bcast_object(result.get("status", 0), int)}
 
 
 def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
@@ -127,7 +128,7 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
     if args.watch is not None:
         return _watch(args, args.watch, job)
     assert args.out is not None  # as it was checked
-    progress = _Shown(context)
+    progress = _DeferredProgress(context)
     with StopRequest.installed() as stop:
         outcome = job.run(args.data, args.out, stop, restart=args.restart, begin=progress.begin)
     progress.close()
@@ -137,42 +138,42 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
 
 
 def _check(args: PredictCommand) -> None:
-    """Refuse a command line that contradicts itself."""
+    """Reject missing or conflicting options."""
     read_dataset_arguments(args.arguments)
     if args.join and args.ids:
         raise ConfigError(
-            "the rows of a table tell samples apart: there are no numbers to place",
+            "cannot be combined with --join, which writes no sample number column",
             option="--ids",
-            remedy="leave out --ids, or --join",
+            remedy="omit --ids or --join",
         )
     if args.join and args.watch and args.suffix != TABLE:
         remedy = f"add --suffix {TABLE}"
-        raise ConfigError("writes tables as text", option="--join", remedy=remedy)
+        raise ConfigError("can write only .csv files", option="--join", remedy=remedy)
     if args.watch is None:
         if not args.data or args.out is None:
             raise ConfigError(
-                "there is no data, or no file to write",
+                "DATA and --out are required unless --watch is given",
                 where="mpidl predict",
                 remedy="write mpidl predict RUN DATA --out FILE, or RUN --watch FOLDER",
             )
         return
     if args.data or args.metrics or args.restart:
         raise ConfigError(
-            "a folder is watched: data, --metrics and --restart have no meaning",
+            "cannot be combined with DATA, --metrics or --restart",
             option="--watch",
-            remedy="leave them out",
+            remedy="omit those arguments",
         )
 
 
-class _Shown:
-    """Progress, once the number of samples is known."""
+class _DeferredProgress:
+    """Progress bar that starts when the number of samples is known."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._progress: Progress | None = None
 
     def begin(self, layout: PredictionLayout, done: int) -> Callable[[int], None]:
-        """See `PredictionJob.run`."""
+        """Start the bar and return a callback that takes the number of finished samples."""
         from mpidl.observe.progress import Progress
 
         quiet = not self._context.is_root
@@ -213,7 +214,7 @@ def _watch(args: PredictCommand, folder: Path, job: PredictionJob) -> dict[str, 
 
 
 def describe_counts(counts: list[int], names: Sequence[str] | None) -> str:
-    """Samples of each class, whose number and name stand before them where it has a name."""
+    """Format the number of samples per class, with class names if there are any."""
 
     if not names:
         return str(counts)
@@ -224,20 +225,20 @@ def describe_counts(counts: list[int], names: Sequence[str] | None) -> str:
 def _report(
     args: PredictCommand, outcome: PredictionOutcome, names: Sequence[str] | None, context: Context
 ) -> dict[str, Any]:
-    """What was done, for --json; also printed."""
+    """Print a summary and return the result for --json."""
     result, counts = outcome.result, outcome.per_class
-    found: dict[str, Any] = {"samples": result.samples, "out": str(args.out)}
+    summary: dict[str, Any] = {"samples": result.samples, "out": str(args.out)}
     if not result.complete:
         if context.is_root and not args.json:
             print(
                 f"stopped by a signal after {result.done:,} of {result.chunks:,} chunks; the same "
                 "command continues"
             )
-        return found | {"status": STOPPED, "done": result.done, "chunks": result.chunks}
+        return summary | {"status": STOPPED, "done": result.done, "chunks": result.chunks}
     if counts is not None:
-        found["per_class"] = counts
+        summary["per_class"] = counts
     if result.evaluation is not None:
-        found |= result.evaluation.record() | dict(result.evaluation.details)
+        summary |= result.evaluation.record() | dict(result.evaluation.details)
     if context.is_root and not args.json:
         classes = ""
         if counts is not None and len(counts) <= LISTED:
@@ -245,4 +246,4 @@ def _report(
         print(f"{result.samples:,} predictions written to {args.out}{classes}")
         if result.evaluation is not None:
             print(result.evaluation.describe())
-    return found
+    return summary

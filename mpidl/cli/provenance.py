@@ -1,7 +1,7 @@
-"""A signed statement of how a model came to be, and the comparison with a run of it again.
+"""Builds, signs and verifies the provenance bundle of a checkpoint.
 
-The form is SLSA provenance v1 (slsa.dev/provenance/v1) in an in-toto statement: the subjects are
-the checkpoint and each parameter, the dependencies data and code.
+The format is SLSA provenance v1 (slsa.dev/provenance/v1) in an in-toto statement. Its subjects are
+the checkpoint and each parameter, and its dependencies are the data and the code.
 """
 
 from __future__ import annotations
@@ -29,38 +29,38 @@ NAME = "provenance.json"
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://slsa.dev/provenance/v1"
 BUILD: Final = "urn:mpidl:training:1"
-STATE = "state"  # of layers, beside the parameters
+STATE = "state"  # subject name of the layers' non-trainable state
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class Digests(msgspec.Struct, frozen=True):
-    """By algorithm."""
+    """Digests of a resource, by hash algorithm."""
 
     sha256: Sha256
 
 
 class DigestedResource(msgspec.Struct, frozen=True):
-    """Something with a name and a digest."""
+    """A named resource and its digest."""
 
     name: Text
     digest: Digests
 
 
 class External(msgspec.Struct, frozen=True):
-    """What a user has chosen: the configuration, and the step that the model is of."""
+    """SLSA external parameters: the run's configuration and the checkpoint's step."""
 
     configuration: dict[str, Any]
     step: Annotated[int, Meta(ge=0)]
 
 
 class Internal(msgspec.Struct, frozen=True):
-    """The jobs that have trained, first to last: an entry for each change of what they are of."""
+    """SLSA internal parameters: the training jobs in order, with one entry per change of origin."""
 
     jobs: Annotated[tuple[JobOrigin, ...], Meta(min_length=1, max_length=10_000)]
 
 
 class Definition(msgspec.Struct, frozen=True):
-    """What the model was made from."""
+    """SLSA build definition: the inputs of training."""
 
     buildType: Literal["urn:mpidl:training:1"]
     externalParameters: External
@@ -69,13 +69,13 @@ class Definition(msgspec.Struct, frozen=True):
 
 
 class Builder(msgspec.Struct, frozen=True):
-    """What has trained."""
+    """SLSA builder: the mpidl release that trained the model."""
 
     id: Text
 
 
 class Details(msgspec.Struct, frozen=True):
-    """How it was made; the byproduct is the line of the audit log that tells of it."""
+    """SLSA run details. The byproduct is the audit log entry of the checkpoint."""
 
     builder: Builder
     byproducts: tuple[DigestedResource, ...] = ()
@@ -89,7 +89,7 @@ class BuildPredicate(msgspec.Struct, frozen=True):
 
 
 class Provenance(msgspec.Struct, frozen=True):
-    """The statement.
+    """An in-toto statement about a checkpoint.
 
     Attributes:
         subject: The checkpoint, then its arrays: parameters by name, and the state of layers.
@@ -102,32 +102,32 @@ class Provenance(msgspec.Struct, frozen=True):
 
     @property
     def chosen(self) -> External:
-        """Configuration and step."""
+        """Return the configuration and step."""
         return self.predicate.buildDefinition.externalParameters
 
     @property
     def jobs(self) -> tuple[JobOrigin, ...]:
-        """That have trained."""
+        """Return the jobs that trained the model."""
         return self.predicate.buildDefinition.internalParameters.jobs
 
     @property
     def arrays(self) -> dict[str, str]:
         """Digests of parameters and state, by name."""
-        return {one.name: one.digest.sha256 for one in self.subject[1:]}
+        return {resource.name: resource.digest.sha256 for resource in self.subject[1:]}
 
 
 def describe_checkpoint(path: Path) -> Provenance:
-    """The provenance of a checkpoint.
+    """Return the provenance of a checkpoint.
 
     Raises:
-        CheckpointError: It cannot be read, or does not know where it comes from.
-        SecurityError: The audit log that its run has written is not there.
+        CheckpointError: The checkpoint cannot be read or does not record its origin.
+        SecurityError: The run's audit log has no entry for the checkpoint.
     """
     saved = ckpt.read_checkpoint(path)
     meta = saved.meta
     if not meta.origins:
         raise CheckpointError(
-            "does not say what it was made from",
+            "does not record the code and data that it was trained with",
             file=path,
             remedy="train with this mpidl, or resume the run for at least one step",
         )
@@ -148,17 +148,17 @@ def describe_checkpoint(path: Path) -> Provenance:
 
 
 def digests(saved: ckpt.Checkpoint) -> dict[str, str]:
-    """SHA-256 of each parameter, and of the state of layers, in a checkpoint."""
-    values, found = saved.buffers["parameters"], {}
+    """Return the SHA-256 of each parameter and of the layer state in a checkpoint."""
+    values, by_name = saved.buffers["parameters"], {}
     for name, (start, shape) in saved.meta.parameters.items():
-        found[name] = compute_digest(values[start : start + math.prod(shape)])
+        by_name[name] = compute_digest(values[start : start + math.prod(shape)])
     if STATE in saved.buffers:
-        found[STATE] = compute_digest(saved.buffers[STATE])
-    return found
+        by_name[STATE] = compute_digest(saved.buffers[STATE])
+    return by_name
 
 
 def _audited(config: dict[str, Any], digest: str) -> tuple[DigestedResource, ...]:
-    """The line of the audit log that tells of a checkpoint, if its run has one."""
+    """Return the checkpoint's audit log entry, if the run had auditing enabled."""
     tree = config.get("security", {}).get("audit", {})
     audit = AuditConfig.read(tree, Place(("security", "audit")))
     if not audit.folder:
@@ -172,23 +172,23 @@ def _audited(config: dict[str, Any], digest: str) -> tuple[DigestedResource, ...
             if record.digest == digest and record.action == "checkpoint.saved":
                 return (DigestedResource(f"audit log {record.event}", Digests(line)),)
     raise SecurityError(
-        "no audit log knows this checkpoint, though its run has one",
+        "the run had auditing enabled, but no audit log has an entry for this checkpoint",
         file=audit.folder,
         remedy="restore the logs in security.audit.folder",
     )
 
 
 def seal(provenance: Provenance, signer: Signer) -> bytes:
-    """The signed bundle."""
+    """Sign the provenance and return the encoded bundle."""
     return signer.sign(msgspec.json.encode(provenance), IN_TOTO).encode() + b"\n"
 
 
 def open_bundle(path: Path, trusted: TrustedSigners) -> tuple[Provenance, Signatory]:
-    """The provenance in a bundle, and who has signed it.
+    """Verify a bundle and return its provenance and signer.
 
     Raises:
-        SecurityError: Nobody trusted has signed it, or it is no provenance.
-        DataError: It cannot be read.
+        SecurityError: The signer is not trusted, or the content is not a provenance statement.
+        DataError: The file cannot be read.
     """
     with reading(path), open(path, "rb") as file:
         raw = file.read(MOST_BYTES + 1)
@@ -198,5 +198,5 @@ def open_bundle(path: Path, trusted: TrustedSigners) -> tuple[Provenance, Signat
         return msgspec.json.decode(envelope.payload, type=Provenance), signatory
     except (ValueError, RecursionError) as error:
         raise SecurityError(
-            "is no provenance of a training run", file=path, remedy=AGAIN
+            "is not the provenance bundle of a training run", file=path, remedy=AGAIN
         ) from error

@@ -1,7 +1,7 @@
-"""Make a smaller and faster model for prediction, and print accuracy and speed before and after.
+"""Quantize a model for inference, and print its accuracy and speed before and after.
 
-Batch norms are folded into convolutions; matrices become int8, and with --mode dynamic are
-multiplied as such. 'mpidl predict' and 'mpidl evaluate' take the file in place of a run.
+Batch norms are folded into convolutions, and weight matrices are stored as int8. 'mpidl predict'
+and 'mpidl evaluate' accept the output file in place of a run.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mpidl.task import Evaluation
 
 SUFFIX = ".h5"
-WINDOWS = 32  # whose perplexity is compared
+WINDOWS = 32  # number of token windows on which perplexity is measured
 
 
 class QuantizeCommand(Command, frozen=True):
@@ -31,23 +31,23 @@ class QuantizeCommand(Command, frozen=True):
 
     Attributes:
         out: The file to write (.h5).
-        mode: "dynamic": matrices and their inputs are int8 in products; weight_only: matrices are
-            stored as int8, products are float32; none: no int8.
-        storage: Type of the parameters that are not int8; they are loaded as float32.
-        prune: Set this share of each matrix to 0, the elements of smallest magnitude.
+        mode: "dynamic" runs matmuls on int8 weights and activations; "weight_only" stores int8
+            weights but computes in float32; "none" disables int8.
+        storage: Storage dtype of the parameters that are not int8; they are loaded as float32.
+        prune: Magnitude pruning: set this fraction of each weight matrix to zero.
         fold: Fold batch norms into convolutions.
         data: A dataset or a raw file (default: the run's validation set, else its test set).
-        batch: Samples of a measured pass.
+        batch: Batch size for the speed measurement.
         overwrite: Replace an existing file.
     """
 
-    DUTY = Duty(("checkpoint",), right="export", writes="out", ranks=True)
+    ACCESS = Duty(("checkpoint",), right="export", writes="out", ranks=True)
 
     checkpoint: Checkpoint
     out: Path
     mode: Literal["dynamic", "weight_only", "none"] = "dynamic"
     storage: Literal["float32", "float16", "bfloat16"] = "float32"
-    prune: Annotated[Share, Flag(metavar="SHARE")] = 0.0
+    prune: Annotated[Share, Flag(metavar="FRACTION")] = 0.0
     fold: bool = True
     data: str | None = None
     batch: Positive = 64
@@ -57,7 +57,7 @@ class QuantizeCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Quantize. Collective."""
+        """Quantize the model and compare it with the original. Collective."""
         from mpidl.inference.predict import Predictor
         from mpidl.inference.quantization.quantize import Recipe, measure, quantize, score
 
@@ -69,29 +69,30 @@ class QuantizeCommand(Command, frozen=True):
         with context.fail_together("choosing the data"):
             source.reject_custom("quantize")
             folder = _choose_data(self, source)
-        found = [
-            score(before, folder, context)
-        ]  # first: the data may not fit, and a file is replaced
+        # Score first, so that unsuitable data fails before an existing file is replaced.
+        scores = [score(before, folder, context)]
         recipe = Recipe(self.mode, self.storage, self.fold, self.prune)
-        about = quantize(source, recipe, self.out, context)
+        storage = quantize(source, recipe, self.out, context)
         after = Predictor(self.out, context, backend=self.backend)
-        found.append(score(after, folder, context))
+        scores.append(score(after, folder, context))
         speeds = measure((before, after), folder, self.batch, context)
-        with context.fail_together("writing texts"):
-            texts = _texts(before, after, folder) if before.task.gives_tokens else {}
+        with context.fail_together("generating text"):
+            generation = (
+                _measure_generation(before, after, folder) if before.task.gives_tokens else {}
+            )
         sizes = [before.model.parameters.count * 4, self.out.stat().st_size]
         result = {
             "out": str(self.out),
-            "int8": list(about.names),
-            "folded": about.folded,
-            "before": found[0].record() | {"samples_per_second": speeds[0], "bytes": sizes[0]},
-            "after": found[1].record() | {"samples_per_second": speeds[1], "bytes": sizes[1]},
+            "int8": list(storage.names),
+            "folded": storage.folded,
+            "before": scores[0].record() | {"samples_per_second": speeds[0], "bytes": sizes[0]},
+            "after": scores[1].record() | {"samples_per_second": speeds[1], "bytes": sizes[1]},
             "speedup": speeds[1] / speeds[0],
-            "texts": texts,
+            "texts": generation,
         }
         if context.is_root and not self.json:
-            _print(self.out, found, speeds, sizes)
-            for name, (perplexity, rate) in texts.items():
+            _print(self.out, scores, speeds, sizes)
+            for name, (perplexity, rate) in generation.items():
                 print(f"texts, {name}: perplexity {perplexity:.4g}; {rate:,.0f} tokens/s")
         return result
 
@@ -105,7 +106,7 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
     elif folder is None:
         what, remedy = (
             "the run has no test data and no validation data",
-            "name a data set with --data",
+            "name a dataset with --data",
         )
     elif is_custom_dataset(folder):
         what = f"quantization needs stored samples, but {folder} is a custom dataset"
@@ -115,10 +116,12 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
     return folder
 
 
-def _texts(before: Predictor, after: Predictor, folder: str) -> dict[str, tuple[float, float]]:
-    """Perplexity of some windows and tokens a second, as texts are written, for each way.
+def _measure_generation(
+    before: Predictor, after: Predictor, folder: str
+) -> dict[str, tuple[float, float]]:
+    """Return the perplexity and generation speed (tokens/s) of each model variant.
 
-    Nothing for models that do not write token after token.
+    The result is empty if the model does not support autoregressive generation.
     """
     import numpy as np
 
@@ -132,18 +135,18 @@ def _texts(before: Predictor, after: Predictor, folder: str) -> dict[str, tuple[
         return {}
     (field,) = before.spec.features
     windows = first_samples(before, folder, WINDOWS)[field.name].astype(np.int64)
-    ways: dict[str, Contender] = {
+    variants: dict[str, Contender] = {
         "before": (before.model, "float"),
         "after": (after.model, "float"),
         "after, int8 cache": (after.model, "int8"),
     }
-    rates = tokens_per_second(list(ways.values()), windows[0, :4].tolist())
-    found = [perplexity(model, windows, cache) for model, cache in ways.values()]
-    return dict(zip(ways, zip(found, rates, strict=True), strict=True))
+    rates = tokens_per_second(list(variants.values()), windows[0, :4].tolist())
+    perplexities = [perplexity(model, windows, cache) for model, cache in variants.values()]
+    return dict(zip(variants, zip(perplexities, rates, strict=True), strict=True))
 
 
 def _check(args: QuantizeCommand) -> None:
-    """Refuse options that are impossible, before any work."""
+    """Validate the output path before any work is done."""
     if args.out.suffix != SUFFIX:
         remedy = f"name a file {args.out.with_suffix(SUFFIX).name}"
         what = f"unknown suffix {args.out.suffix!r}"
@@ -152,7 +155,7 @@ def _check(args: QuantizeCommand) -> None:
     refuse_existing(args.out, overwrite=args.overwrite)
 
 
-def _print(out: Path, found: list[Evaluation], speeds: list[float], sizes: list[int]) -> None:
-    for name, result, speed, size in zip(("before", "after"), found, speeds, sizes, strict=True):
+def _print(out: Path, scores: list[Evaluation], speeds: list[float], sizes: list[int]) -> None:
+    for name, result, speed, size in zip(("before", "after"), scores, speeds, sizes, strict=True):
         print(f"{name}: {result.describe()}; {speed:,.0f} samples/s; {size / 2**20:.2f} MiB")
     print(f"speed x {speeds[1] / speeds[0]:.2f}; written to {out}")

@@ -1,7 +1,7 @@
-"""Ask a server that `mpidl serve` has started, on this machine or in a SLURM job.
+"""Send the samples of a file to a running `mpidl serve`, on this machine or in a SLURM job.
 
-Finds it by the endpoint.json that the server writes beside its model, and sends the samples of a
-file in batches. Needs no MPI.
+The server is located through the endpoint.json that it writes next to its model. Samples are sent
+in batches. Needs no MPI.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from mpidl.serving.client.query import InferenceClient
     from mpidl.serving.client.rest import ModelDescription
 
-ATTEMPTS = 4  # of a request, where the user would rather wait
-FILES_WAIT = 60.0  # seconds for an answer as a file, unless --wait says otherwise
+ATTEMPTS = 4  # attempts per request with --wait
+FILES_WAIT = 60.0  # default response timeout of a file channel, in seconds
 
 
 def _address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port[:9]) < 1 << 16:
-        raise argparse.ArgumentTypeError(f"{text!r} is no HOST:PORT")
+        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -48,17 +48,17 @@ class QueryCommand(Command, frozen=True):
 
     Attributes:
         server: A run folder or models.toml that is served, an endpoint.json, or a channel's folder.
-        input: Samples: .npy, .npz, or what mpidl predict takes.
+        input: Input samples: .npy, .npz, or any file that 'mpidl predict' accepts.
         output: File to write, .npz or .csv (default: a table on stdout).
         overwrite: Replace an existing file.
-        model: Name of the model, where the server has several.
-        wait: Wait so long for the server to start, or to start again.
-        address: Where REST is reached, in place of what endpoint.json says (through a tunnel).
-        identity: Identity whose certificate is shown to the server.
-        token: A token to show to the server.
+        model: Name of the model, if the server has several.
+        wait: Seconds to wait for the server to start or restart.
+        address: REST address to use instead of the one in endpoint.json, such as an SSH tunnel.
+        identity: Identity whose client certificate authenticates you to the server.
+        token: File with an access token for the server.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     server: Annotated[Path, Positional()]
     input: Annotated[Path, Flag(metavar="FILE")]
@@ -72,7 +72,6 @@ class QueryCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Ask."""
         from mpidl.inference.results.output import WRITERS, write_csv
         from mpidl.serving.client.query import check_input_file, infer_all, read_model_inputs
 
@@ -83,33 +82,33 @@ class QueryCommand(Command, frozen=True):
             connect, model, read_model_inputs(self.input, model), ATTEMPTS if self.wait else 1
         )
         samples = len(next(iter(outputs.values()), ()))
-        found: dict[str, Any] = {"model": model.name, "samples": samples}
+        result: dict[str, Any] = {"model": model.name, "samples": samples}
         if self.output is not None:
             with writing(self.output), open_output(self.output) as file:
                 WRITERS[self.output.suffix](file, outputs)
             if not self.json:
                 print(f"outputs of {model.name} for {samples:,} samples written to {self.output}")
-            return found | {"output": str(self.output)}
+            return result | {"output": str(self.output)}
         if self.json:
-            return found | {"outputs": {name: array.tolist() for name, array in outputs.items()}}
+            return result | {"outputs": {name: array.tolist() for name, array in outputs.items()}}
         write_csv(sys.stdout.buffer, outputs)
-        return found
+        return result
 
 
 def _connect(args: QueryCommand) -> tuple[Callable[[], InferenceClient], ModelDescription]:
-    """How to connect to the server, and what its model takes."""
+    """Return a function that connects to the server, and the description of the model."""
     from mpidl.serving.access.tls import Login
     from mpidl.serving.client.folder import FolderClient, find_channel
     from mpidl.serving.client.query import choose_model, find_server
     from mpidl.serving.protocol.endpoint import place_of
 
     if args.address is None and find_channel(args.server, args.wait):
-        made = FolderClient(args.server, args.wait or FILES_WAIT)
-        models = {model.name: model for model in made.models()}
+        folder_client = FolderClient(args.server, args.wait or FILES_WAIT)
+        models = {model.name: model for model in folder_client.models()}
         name = choose_model(list(models), args.model)
         if name not in models:
-            raise made.no_model(name, list(models))
-        return lambda: made, models[name]
+            raise folder_client.no_model(name, list(models))
+        return lambda: folder_client, models[name]
     place, login = place_of(args.server), Login(args.identity, args.token)
     with find_server(place, args.address, args.wait, login) as client:
         model = client.model(choose_model(client.models(), args.model))
@@ -117,7 +116,7 @@ def _connect(args: QueryCommand) -> tuple[Callable[[], InferenceClient], ModelDe
 
 
 def _check(args: QueryCommand) -> None:
-    """Refuse a file that cannot be written, before any request."""
+    """Validate the output path before any request is sent."""
     from mpidl.inference.results.output import WRITERS
 
     if args.output is None:

@@ -1,6 +1,6 @@
-"""A report of a run, or of several: what it has learned, where its time went, what to change.
+"""Write a report of one or more runs: learning curves, time breakdown and tuning advice.
 
-One HTML file that opens anywhere, also copied from a cluster. It needs no MPI.
+The report is a single self-contained HTML file. Needs no MPI.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ class ReportCommand(Command, frozen=True):
 
     Attributes:
         folders: Folder of a run (train.output).
-        output: The page (default: report.html in the folder of the run; for several runs, here).
+        output: HTML file to write (default: report.html in the run folder, or in the current folder
+            for several runs).
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     folders: Annotated[tuple[Path, ...], Positional(metavar="RUN")]
     output: Annotated[Path | None, Flag(metavar="FILE")] = None
@@ -28,20 +29,20 @@ class ReportCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Write the page; print its place and the advice."""
+        """Write the report, and print its path and the advice."""
         from mpidl.files import check_folder
         from mpidl.report.facts import read_facts
         from mpidl.report.page import FILE, write_report
 
-        alone = self.folders[0] if len(self.folders) == 1 else Path()
-        path = self.output or alone / FILE
+        default_folder = self.folders[0] if len(self.folders) == 1 else Path()
+        path = self.output or default_folder / FILE
         check_folder(path)
-        found = [read_facts(folder) for folder in self.folders]
-        pairs = zip(found, write_report(found, path), strict=True)
-        advice = {str(one.folder): [each._asdict() for each in items] for one, items in pairs}
+        runs = [read_facts(folder) for folder in self.folders]
+        pairs = zip(runs, write_report(runs, path), strict=True)
+        advice = {str(run.folder): [each._asdict() for each in items] for run, items in pairs}
         if not self.json:
             for folder, items in advice.items():
-                if len(found) > 1:
+                if len(runs) > 1:
                     print(f"{folder}:")
                 for item in items:
                     print(f"* {item['what']}: {item['remedy']}")

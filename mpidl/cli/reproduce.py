@@ -1,7 +1,8 @@
-"""Train a model again as its bundle says, and compare all bits of its parameters.
+"""Retrain a model from its provenance bundle and compare the parameters bit for bit.
 
-Runs under mpirun with any number of ranks that gives the same bits (docs/reference/strategies.md).
-What differs from then (code, data, environment) is said first; exit status 1 if a bit differs.
+Run it under mpirun with any rank count that gives bitwise identical results (see
+docs/reference/strategies.md). Changes in code, data and environment are reported first. The exit
+status is 1 if any parameter differs.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ class ReproduceCommand(Command, frozen=True):
     """Options of `mpidl reproduce`.
 
     Attributes:
-        bundle: A file of 'mpidl bundle'.
+        bundle: A file written by 'mpidl bundle'.
         output: Folder of the new run, in place of train.output.
-        overrides: Override one value: where the data lie now, e.g. data.train=/new/place.
-        overwrite: Delete an earlier run there.
+        overrides: Override one setting, for example if the data has moved: data.train=/new/place.
+        overwrite: Delete an earlier run in the output folder.
     """
 
-    DUTY = Duty(ranks=True)
+    ACCESS = Duty(ranks=True)
 
     bundle: Annotated[Path, Positional()]
     output: Annotated[str, Flag(metavar="FOLDER")]
@@ -80,26 +81,28 @@ class ReproduceCommand(Command, frozen=True):
 
 
 def _read(args: ReproduceCommand, context: Context) -> Provenance:
-    """The provenance in the bundle, verified on rank 0. Collective."""
+    """Verify the bundle on rank 0 and return its provenance. Collective."""
     import msgspec
 
     from mpidl.cli.provenance import Provenance, open_bundle
 
     def read() -> tuple[bytes, str]:
         trusted = site_security().choose(trusted=args.trusted).load_trusted()
-        found, signatory = open_bundle(args.bundle, trusted)
-        return msgspec.json.encode(found), signatory.name
+        provenance, signatory = open_bundle(args.bundle, trusted)
+        return msgspec.json.encode(provenance), signatory.name
 
     encoded, name = context.on_root(read, f"reading {args.bundle}", tuple[bytes, str])
-    found = msgspec.json.decode(encoded, type=Provenance)
-    logger.status(f"step {found.chosen.step} of {found.subject[0].name}, signed by {name}")
-    return found
+    provenance = msgspec.json.decode(encoded, type=Provenance)
+    logger.status(
+        f"step {provenance.chosen.step} of {provenance.subject[0].name}, signed by {name}"
+    )
+    return provenance
 
 
 def _configure(
     provenance: Provenance, args: ReproduceCommand, context: Context
 ) -> tuple[Config, Context]:
-    """The configuration within the site's settings, and the ranks as it wants them. Collective."""
+    """Return the configuration under the site's security settings, and its context. Collective."""
     from mpidl.storage.settings import open_channel
 
     site = site_security(context)
@@ -109,7 +112,7 @@ def _configure(
 
 
 def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
-    """The configuration of then, up to its step; the site's security holds, not that of then."""
+    """Return the recorded configuration, ending at the recorded step and without [security]."""
     from mpidl.config import build_config
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
@@ -127,7 +130,7 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
 
 
 def _changes(provenance: Provenance, now: Any) -> list[str]:
-    """What differs between then and now, in words."""
+    """Describe the differences between the recorded job and this job."""
     jobs = provenance.jobs
     several = [f"the run had {len(jobs)} different jobs"] if len(jobs) > 1 else []
     return several + jobs[-1].differences(now)

@@ -1,7 +1,7 @@
-"""Change who can open sealed files, without a touch of their data.
+"""Change the recipients of encrypted files without re-encrypting their data.
 
-Who could open a file may have kept its data key: to shut somebody out of a copy, too, add
---new-key, which encrypts the data anew.
+A removed recipient may have kept the data key. Add --new-key to re-encrypt the data under a new
+key.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ class RewrapCommand(Command, frozen=True):
 
     Attributes:
         paths: Sealed files, or folders of them.
-        add: An identity of MPIDL_KEYS, or the path of a sealing certificate.
-        remove: A recipient, by name.
-        new_key: Encrypt the data anew, under another data key.
+        add: Recipient to add: an identity in MPIDL_KEYS, or the path of a sealing certificate.
+        remove: Name of a recipient to remove.
+        new_key: Re-encrypt the data under a new data key.
     """
 
-    DUTY = Duty(("paths",), right="export", tells=("recipients",), ranks=True)
+    ACCESS = Duty(("paths",), right="export", tells=("recipients",), ranks=True)
 
     paths: Annotated[tuple[Path, ...], Positional()]
     add: Annotated[tuple[str, ...], Flag(metavar="RECIPIENT")] = ()
@@ -34,44 +34,45 @@ class RewrapCommand(Command, frozen=True):
     new_key: bool = False
 
     def run(self) -> JsonObject:
-        """Re-wrap. Collective: the ranks divide the files."""
+        """Change the recipients, splitting the files over the ranks. Collective."""
         from mpidl.cli.sealed_paths import each_file
         from mpidl.security.sealing.files import encrypt_anew, rewrap
         from mpidl.storage.sealed import is_sealed, signature_path
 
         if not (self.add or self.remove or self.new_key):
-            raise ConfigError(
-                "nothing is to be changed", remedy="give --add, --remove or --new-key"
-            )
+            raise ConfigError("no change was requested", remedy="give --add, --remove or --new-key")
         if self.remove:
             _check_removed(self.paths, self.remove)
         change = encrypt_anew if self.new_key else rewrap
 
-        def one(path: Path, target: Path) -> tuple[str, ...]:
+        def rewrap_file(path: Path, target: Path) -> tuple[str, ...]:
             return change(path, add=self.add, remove=self.remove) if is_sealed(path) else ()
 
-        done = each_file("re-wrapping", self.paths, None, one, quiet=self.json)
+        done = each_file("re-wrapping", self.paths, None, rewrap_file, quiet=self.json)
         if self.remove and not self.new_key:
             logger.notice(
                 f"{', '.join(self.remove)} may have kept the data key or a copy: what is written "
                 "from now on is safe from them, what they could read is not; see --new-key"
             )
-        found = {
+        recipients = {
             str(path): list(names) for path, names in done if isinstance(names, tuple) and names
         }
-        places = {signature_path(one) for path in map(Path, found) for one in (path, path.parent)}
-        if signatures := sorted(str(one) for one in places if one.is_file()):
+        places = {
+            signature_path(place) for path in map(Path, recipients) for place in (path, path.parent)
+        }
+        if signatures := sorted(str(place) for place in places if place.is_file()):
             logger.notice(
                 f"{', '.join(signatures)}: a signature that was made of sealed files does not hold "
                 "any more: check with 'mpidl verify', and sign again with 'mpidl sign'"
             )
-        return {"recipients": found}
+        return {"recipients": recipients}
 
 
 def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
-    """Refuse names that no file is sealed for. Collective.
+    """Raise if a recipient to remove appears in none of the files. Collective.
 
-    Some files may be done: an earlier call was killed. What it had begun is completed in any case.
+    An interrupted call may already have updated some files. A file with a journal counts as a
+    match, so that its update is always completed.
     """
     from mpidl.cli.sealed_paths import each_file
     from mpidl.security.sealing.files import JOURNAL, recipients
@@ -83,11 +84,16 @@ def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
         return recipients(path) if is_sealed(path) else ()
 
     done = each_file("reading the recipients", paths, None, read, quiet=True)
-    held = {name for _, found in done if isinstance(found, tuple) for name in found}
+    present = {
+        name
+        for _, file_recipients in done
+        if isinstance(file_recipients, tuple)
+        for name in file_recipients
+    }
     with init().fail_together("comparing the recipients"):
-        if unknown := sorted(set(names) - held):
+        if unknown := sorted(set(names) - present):
             raise SecurityError(
-                f"no file is sealed for {', '.join(unknown)}, but for {', '.join(sorted(held))}",
+                f"no file is sealed for {', '.join(unknown)}, but for {', '.join(sorted(present))}",
                 file=", ".join(map(str, paths)),
                 remedy="name one of them",
             )

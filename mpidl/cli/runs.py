@@ -1,6 +1,6 @@
-"""Compare runs that train or have trained: the best result of each, and the settings that differ.
+"""Compare running or finished runs: the best result of each, and the settings that differ.
 
-Reads what each has written into its folder. It needs no MPI. 'mpidl compare' trains.
+Only reads the run folders, and needs no MPI. To train and compare strategies, use 'mpidl compare'.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class RunsCommand(Command, frozen=True):
 
     Attributes:
         folders: Folder of a run (train.output).
-        plot: Draw their curves there (.png, .pdf, .svg), or write the page of `mpidl report`
+        plot: Plot the learning curves to this file (.png, .pdf, .svg), or write a full report
             (.html).
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     folders: Annotated[tuple[Path, ...], Positional(metavar="RUN")]
     plot: Annotated[Path | None, Flag(metavar="FILE")] = None
@@ -44,62 +44,64 @@ class RunsCommand(Command, frozen=True):
         as_page = self.plot is not None and self.plot.suffix == ".html"
         if self.plot:
             (check_folder if as_page else check_plot)(self.plot)
-        found = [read_run(folder) for folder in self.folders]
-        unlike = differences(found)
+        runs = [read_run(folder) for folder in self.folders]
+        differing = differences(runs)
         if not self.json:
-            print_table([_row(one, own) for one, own in zip(found, unlike, strict=True)])
+            print_table(
+                [_row(run, settings) for run, settings in zip(runs, differing, strict=True)]
+            )
         if self.plot and as_page:
             from mpidl.report.facts import read_facts
             from mpidl.report.page import write_report
 
             write_report([read_facts(folder) for folder in self.folders], self.plot)
         elif self.plot:
-            _plot(found, unlike, self.plot)
+            _plot(runs, differing, self.plot)
         return {
             "runs": [
-                {"run": str(one.folder), "best": one.best, "settings": own}
-                | ({"test": test} if (test := find_final_test(one.records)) else {})
-                for one, own in zip(found, unlike, strict=True)
+                {"run": str(run.folder), "best": run.best, "settings": settings}
+                | ({"test": test} if (test := find_final_test(run.records)) else {})
+                for run, settings in zip(runs, differing, strict=True)
             ]
         }
 
 
-def _plot(runs: Sequence[TrainingRun], unlike: Sequence[dict[str, Any]], path: Path) -> None:
+def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path: Path) -> None:
     """Draw the curves of all runs, the best ones first."""
     from mpidl.observe.plot import plot_runs
     from mpidl.task import is_larger_better, is_share
 
     metric = runs[0].metric
     sign = -1 if is_larger_better(metric) else 1
-    pairs = list(zip(runs, unlike, strict=True))
+    pairs = list(zip(runs, differing, strict=True))
     pairs.sort(key=lambda pair: sign * float(pair[0].best.get(metric, math.inf * sign)))
-    curves = {_name(one, own): one.records for one, own in pairs}
+    curves = {_name(run, settings): run.records for run, settings in pairs}
     plot_runs(curves, path, metric, percent=is_share(metric))
 
 
-def _row(one: TrainingRun, own: dict[str, Any]) -> dict[str, str]:
-    """Cells by the names of their columns."""
+def _row(run: TrainingRun, settings: dict[str, Any]) -> dict[str, str]:
+    """Return a run's table cells by column name."""
     from mpidl.task import format_metric
 
-    metrics = {name.replace("_", " "): format_metric(name, v) for name, v in one.metrics.items()}
-    epochs = f"{one.best.get('epoch')} of {one.settings.get('train.epochs')}"
-    rest = {"best epoch": epochs, "seconds": f"{one.seconds:,.0f}", "settings": _settings(own)}
-    return {"run": str(one.folder)} | metrics | rest
+    metrics = {name.replace("_", " "): format_metric(name, v) for name, v in run.metrics.items()}
+    epochs = f"{run.best.get('epoch')} of {run.settings.get('train.epochs')}"
+    rest = {"best epoch": epochs, "seconds": f"{run.seconds:,.0f}", "settings": _settings(settings)}
+    return {"run": str(run.folder)} | metrics | rest
 
 
-def _settings(own: dict[str, Any]) -> str:
-    """Settings as `--set` takes them."""
-    texts = {k: v if isinstance(v, str) else json.dumps(v) for k, v in own.items()}
-    return " ".join(f"{name}={printable(text, TEXT)}" for name, text in texts.items())
+def _settings(settings: dict[str, Any]) -> str:
+    """Format settings as KEY=VALUE pairs, as `--set` accepts them."""
+    strings = {k: v if isinstance(v, str) else json.dumps(v) for k, v in settings.items()}
+    return " ".join(f"{name}={printable(text, TEXT)}" for name, text in strings.items())
 
 
-def _name(one: TrainingRun, own: dict[str, Any]) -> str:
-    """What stands beside the curve of a run."""
-    return printable(f"{one.folder}  {_settings(own)}".strip(), 80)
+def _name(run: TrainingRun, settings: dict[str, Any]) -> str:
+    """Return the legend label of a run."""
+    return printable(f"{run.folder}  {_settings(settings)}".strip(), 80)
 
 
 def print_table(rows: list[dict[str, str]]) -> None:
-    """Print rows below each other; a run of another task has other columns."""
+    """Print the rows as an aligned table, with "-" for metrics that a run lacks."""
     names = [name for name in dict.fromkeys(n for row in rows for n in row) if name != "settings"]
     lines = [{name: name for name in [*names, "settings"]}, *rows]
     widths = {name: max(len(line.get(name, "")) for line in lines) for name in names}

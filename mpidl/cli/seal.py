@@ -1,7 +1,7 @@
-"""Encrypt files for recipients: data sets, checkpoints, or any file.
+"""Encrypt ("seal") datasets, checkpoints or other files for a set of recipients.
 
-Each file is replaced by its sealed form, which all commands read as before. A data set keeps its
-manifest's digests: they are of the content. Signatures stay plain.
+Each file is replaced by its encrypted form, which all commands read transparently. The digests in a
+dataset's manifest stay valid because they cover the plaintext. Signature files are not encrypted.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ class SealCommand(Command, frozen=True):
     """Options of `mpidl seal`.
 
     Attributes:
-        paths: Files; or folders, of which all files are sealed.
+        paths: Files, or folders whose files are all encrypted.
         recipients: An identity of MPIDL_KEYS, or the path of a sealing certificate; may be given
             several times.
-        out: Folder of the sealed files (default: they replace the others).
+        out: Output folder (default: encrypt in place).
     """
 
-    # with --out, what is sealed already is sealed for others
-    DUTY = Duty(("paths",), "export", given=("out",), tells=("sealed",), ranks=True)
+    # --out can re-encrypt a sealed file for new recipients, so it counts as an export.
+    ACCESS = Duty(("paths",), "export", given=("out",), tells=("sealed",), ranks=True)
 
     paths: Annotated[tuple[Path, ...], Positional()]
     recipients: Annotated[tuple[str, ...], Flag("--for", metavar="RECIPIENT")]
     out: Path | None = None
 
     def run(self) -> JsonObject:
-        """Seal. Collective: the ranks divide the files."""
+        """Encrypt the files, splitting them over the ranks. Collective."""
         from mpidl.cli.sealed_paths import each_file
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file

@@ -1,4 +1,4 @@
-"""What the commands of sealing share: the files below paths, divided among the ranks."""
+"""Distributes files over the ranks for the seal, unseal and rewrap commands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mpidl.comm.context import init
 from mpidl.errors import DataError
 from mpidl.security.sealing.files import JOURNAL
 
-Done = bool | str | tuple[str, ...]  # what became of a file
+Done = bool | str | tuple[str, ...]  # result of processing one file
 
 
 def each_file(
@@ -20,19 +20,19 @@ def each_file(
     *,
     quiet: bool,
 ) -> list[tuple[Path, Done]]:
-    """Do something with each file. Collective.
+    """Apply `action` to each file, splitting the files over the ranks. Collective.
 
     Args:
-        paths: Files, or folders of which all files are meant, without links, hidden ones, and what
-            is being written.
-        out: Folder of the results, which has the same folders below; None: each file's own place.
-        action: Called with a file and the place of its result, on one rank.
+        doing: Name of the activity, for error messages.
+        paths: Files, or folders to search. Links, hidden files and partial files are skipped.
+        out: Output folder that mirrors the input tree, or None to work in place.
+        action: Called on one rank with a file and its output path.
 
     Returns:
-        The files of all ranks, and what became of them.
+        The (file, result) pairs of all ranks.
 
     Raises:
-        MpidlError: On all ranks: one failed.
+        MpidlError: On all ranks, if any action fails.
     """
     context = init()
     files = context.on_root(
@@ -56,18 +56,18 @@ def each_file(
 
 
 def _numbered(files: Iterable[tuple[Path, Path]]) -> list[tuple[int, str, str]]:
-    """Files with a number each, alike for all names of one file: one rank has to change it."""
+    """Number the files by inode, so that all hard links to a file go to the same rank."""
     numbers: dict[tuple[int, int], int] = {}
-    found = []
-    for path, below in files:
+    numbered = []
+    for path, relative in files:
         status = path.stat()
         number = numbers.setdefault((status.st_dev, status.st_ino), len(numbers))
-        found.append((number, str(path), str(below)))
-    return found
+        numbered.append((number, str(path), str(relative)))
+    return numbered
 
 
 def _files(paths: Sequence[Path]) -> Iterator[tuple[Path, Path]]:
-    """Each file, and its place below the folder that was named."""
+    """Yield each file with its path relative to the given folder."""
     for path in paths:
         if path.is_dir():
             for file in sorted(path.rglob("*")):

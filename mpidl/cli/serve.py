@@ -1,7 +1,7 @@
-"""Serve trained models: the Open Inference Protocol (KServe, Triton) over gRPC and REST.
+"""Serve trained models over gRPC and REST with the Open Inference Protocol (KServe, Triton).
 
-Rank 0 speaks to clients and makes batches of their requests, which the other ranks compute. SIGTERM
-or SIGUSR1: requests that wait are answered, new ones are refused.
+Rank 0 handles clients and batches their requests; the other ranks run the models. On SIGTERM or
+SIGUSR1, the server finishes pending requests and rejects new ones.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ class ServeCommand(Command, frozen=True):
     Attributes:
         models: A models.toml (docs/how-to/serving.md), a run folder or a checkpoint.
         host: Address to listen on.
-        http_port: Port of REST; 0: any.
-        grpc_port: Port of gRPC; 0: any.
-        identity: Name of the server, for TLS; clients then say who they are
+        http_port: REST port; 0 picks a free port.
+        grpc_port: gRPC port; 0 picks a free port.
+        identity: Server identity that enables TLS; clients must then authenticate
             (docs/how-to/serving.md).
         endpoint: File to write for 'mpidl query' (default: endpoint.json beside the model).
-        channel: Also answer requests that come as files (docs/how-to/serving.md).
+        channel: Also accept requests as files in this folder (docs/how-to/serving.md).
     """
 
-    DUTY = Duty(("models",), ranks=True)
+    ACCESS = Duty(("models",), ranks=True)
 
     models: Annotated[Path, Positional()]
     host: str = "127.0.0.1"

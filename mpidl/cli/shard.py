@@ -1,4 +1,4 @@
-"""Turn raw data into a sharded data set: shard files and manifest.json.
+"""Convert raw data into a sharded dataset: HDF5 shard files and manifest.json.
 
 Under mpirun the ranks write their shards in parallel.
 """
@@ -39,30 +39,31 @@ class ShardCommand(Command, frozen=True):
 
     Attributes:
         source: Raw files, a folder, or a map-style Python dataset as in data.py:Molecules.
-        out: Folder of the data set.
+        out: Output folder of the dataset.
         shards: Number of shard files (default: one per rank, at least 4; for a Python dataset or
             --sample-per, by the size of the data).
-        shared: One file that all ranks share.
+        shared: Write a single file that all ranks share.
         compress: Compress the shards.
-        split: Fractions of the samples that become data sets of their own, as in 0.9,0.1.
-        split_names: Their folders below --out (default: train,test; for three fractions
-            train,validation,test).
-        stratify: Split each class in these proportions.
-        group: With --split: samples of one value in this column (patient, site) stay together.
+        split: Split the samples into separate datasets with these fractions, as in 0.9,0.1.
+        split_names: Folder names of the splits under --out (default: train,test; for three
+            fractions train,validation,test).
+        stratify: With --split: preserve the class proportions in each split.
+        group: With --split: keep samples with the same value in this column (patient, site) in one
+            split.
         seed: Seed of --split.
-        frames: The files hold a time series: a sample is N steps (rows, fields) of it.
-        ahead: With --frames: labels are those of N steps after the last one of a sample.
-        stride: With --frames: steps from one sample to the next (default: 1; without labels as many
-            as a sample has).
-        like: A data set: the files are read as its own were, to be trained on together with it:
-            the same columns in the same order, the same categories, classes, windows and
-            --missing mean.
+        frames: Treat the data as a time series, and make each sample a window of N steps.
+        ahead: With --frames: forecast horizon; the label is taken N steps after the end of the
+            window.
+        stride: With --frames: steps between windows (default: 1, or the window length if there are
+            no labels).
+        like: Read the files like this existing dataset, so that both can be trained on together:
+            same columns and column order, categories, classes, windows and --missing mean.
         arguments: A keyword argument of the Python dataset, as in split=train; may be repeated.
         pad: Pad ragged fields with this value to their longest sample, for built-in tasks.
-        overwrite: Replace an existing data set.
+        overwrite: Replace an existing dataset.
     """
 
-    DUTY = Duty(("out",), data=("source",), writes="out", ranks=True)
+    ACCESS = Duty(("out",), data=("source",), writes="out", ranks=True)
 
     source: Annotated[tuple[Path, ...], Positional(known=[describe_formats()])]
     out: Path
@@ -87,7 +88,7 @@ class ShardCommand(Command, frozen=True):
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
-        """Shard. Collective."""
+        """Write the shards. Collective."""
         from mpidl.data.prepare.matching import fit_to, load_earlier
         from mpidl.data.prepare.writer import WriteOptions, write_parts
         from mpidl.observe.progress import Progress
@@ -192,10 +193,10 @@ def _given_parts(
     fractions: dict[str, float] | None,
     given: dict[str, Any],
 ) -> dict[str, Source]:
-    """The data sets that a file holds itself, such as train and test; empty: it has one.
+    """Return the splits that the file itself defines, such as train and test, if any.
 
     Args:
-        given: The options of `open_source`.
+        given: Keyword arguments for `open_source`.
     """
     from mpidl.data.formats import open_source
 
@@ -203,11 +204,11 @@ def _given_parts(
         return {}
     if fractions is not None:
         raise ConfigError(
-            f"the file is divided already, into {', '.join(source.parts)}",
+            f"the file is already split into {', '.join(source.parts)}",
             option="--split",
-            remedy="leave it out, or divide one of them: --part train",
+            remedy="omit --split, or select one part to split: --part train",
         )
-    options = {name: one for name, one in given.items() if name != "context"}
+    options = {name: value for name, value in given.items() if name != "context"}
     return {
         name: _cut(args, open_source(args.source, part=name, **options), given)
         for name in source.parts
@@ -224,9 +225,9 @@ def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
         return Windows(earlier.frames, args.ahead or earlier.ahead, args.stride)
     if args.ahead or args.stride:
         raise ConfigError(
-            "--ahead and --stride describe samples of several steps",
+            "--ahead and --stride require --frames",
             option="--frames",
-            remedy="say how many with --frames, or leave them out",
+            remedy="set the window length with --frames, or omit both options",
         )
     return None
 
@@ -247,12 +248,12 @@ def _cut(args: ShardCommand, source: Source, given: dict[str, Any]) -> Source:
         return cut_series(source, windows, where)
     labels = args.reading.label
     if source.plan is not None and len(labels) == 1:  # as the file has its name
-        labels = tuple(n for n, one in source.plan.columns.items() if one.role == "label")
+        labels = tuple(n for n, column in source.plan.columns.items() if column.role == "label")
     return cut_series(source, windows, where, labels=labels or args.reading.label)
 
 
 def _fractions(args: ShardCommand) -> dict[str, float] | None:
-    """What --split describes: name of the folder -> fraction; None: no parts."""
+    """Return the fraction of each split by folder name, or None without --split."""
     from mpidl.data.prepare.split import parse_split
 
     if args.split is None:
@@ -262,7 +263,7 @@ def _fractions(args: ShardCommand) -> dict[str, float] | None:
                     f"--{option} works with --split only",
                     where="",
                     option=f"--{option}",
-                    remedy="add --split 0.9,0.1, or leave it out",
+                    remedy="add --split 0.9,0.1, or omit the option",
                 )
         return None
     return parse_split(args.split, args.split_names)
@@ -271,49 +272,49 @@ def _fractions(args: ShardCommand) -> dict[str, float] | None:
 def _parts(
     args: ShardCommand, source: Source, fractions: dict[str, float], context: Context
 ) -> dict[str, Source]:
-    """The samples of each part. Collective: the ranks share the reading of classes."""
+    """Split the source as requested. Collective: the ranks read the classes in parallel."""
     from mpidl.data.prepare.split import by_class, divide, divide_series, read_classes
     from mpidl.data.sources.selection import subset
     from mpidl.errors import ConfigError
 
     if args.group is not None:
         with context.fail_together("dividing the groups"):
-            found = _divide_groups(args, args.group, source, fractions)
-            return {name: subset(source, numbers) for name, numbers in found.items()}
+            indices = _divide_groups(args, args.group, source, fractions)
+            return {name: subset(source, numbers) for name, numbers in indices.items()}
     if source.spans is not None:
         with context.fail_together("dividing the series"):
             if args.stratify:
                 raise ConfigError(
-                    "the parts of a series follow each other in time",
+                    "a time series is split chronologically and cannot be stratified",
                     option="--stratify",
-                    remedy="leave it out",
+                    remedy="omit --stratify",
                 )
-            found = divide_series(source.spans, fractions)
-            return {name: subset(source, numbers) for name, numbers in found.items()}
+            indices = divide_series(source.spans, fractions)
+            return {name: subset(source, numbers) for name, numbers in indices.items()}
     groups = [np.arange(source.samples)]
     if args.stratify:
         with context.fail_together("reading the classes"):
-            own = (
+            bounds = (
                 source.samples * rank // context.size for rank in (context.rank, context.rank + 1)
             )
-            classes = read_classes(source, *own)
+            classes = read_classes(source, *bounds)
         groups = by_class(np.concatenate(context.allgather_object(classes, np.ndarray)))
     with context.fail_together("dividing the samples"):
-        found = divide(groups, fractions, args.seed)
-        return {name: subset(source, numbers) for name, numbers in found.items()}
+        indices = divide(groups, fractions, args.seed)
+        return {name: subset(source, numbers) for name, numbers in indices.items()}
 
 
 def _divide_groups(
     args: ShardCommand, group: str, source: Source, fractions: dict[str, float]
 ) -> dict[str, Any]:
-    """The sample numbers of each part, with whole groups."""
+    """Return the sample indices of each split, keeping each group in one split."""
     from mpidl.data.prepare.split import divide_groups, read_groups
 
     if args.stratify:
         raise ConfigError(
-            "groups stay together, whatever their classes are",
+            "cannot be combined with --group",
             option="--stratify",
-            remedy="leave it out, or --group",
+            remedy="omit --stratify or --group",
         )
     return divide_groups(read_groups(source, group), fractions, args.seed)
 
@@ -321,7 +322,7 @@ def _divide_groups(
 def _summary(
     args: ShardCommand, manifests: dict[str, Manifest], notes: list[str], *, show: bool
 ) -> dict[str, Any]:
-    """What was written, for --json; also printed, to `show` it."""
+    """Return the result for --json, and print a summary if `show` is true."""
     from mpidl.data.schema.manifest import describe
 
     summaries = {name: describe(manifest) for name, manifest in manifests.items()}

@@ -1,7 +1,7 @@
-"""Sign a data set, a checkpoint, a run or an exported model.
+"""Sign a dataset, a checkpoint, a run or an exported model.
 
-The signature is an OpenSSF model-signing bundle: `model_signing verify` accepts it too. It lies in
-a folder as model.sig, and beside a file with .sig behind its name.
+The signature is an OpenSSF model-signing bundle, which `model_signing verify` also accepts. It is
+written to FOLDER/model.sig for a folder, and to FILE.sig for a file.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ class SignCommand(Command, frozen=True):
     """Options of `mpidl sign`.
 
     Attributes:
-        path: The file or the folder.
-        out: Write the signature there.
+        path: The file or folder to sign.
+        out: Write the signature to this file.
     """
 
-    DUTY = Duty(("path",), tells=("identity",))
+    ACCESS = Duty(("path",), tells=("identity",))
 
     path: Annotated[Path, Positional()]
     identity: SignerName = None
     out: Annotated[Path | None, Flag(metavar="FILE")] = None
 
     def run(self) -> JsonObject:
-        """Sign."""
         signer = site_security().choose(self.identity).load_signer()
         from mpidl.security.signing.files import sign
 

@@ -1,4 +1,4 @@
-"""Copy the Python environment to each node, as one file, and print the line that activates it."""
+"""Copy the Python environment to each node as one archive, and print its activation command."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ class StageEnvCommand(Command, frozen=True):
     """Options of `mpidl stage-env`.
 
     Attributes:
-        folder: Folder on each node, the same on all.
+        folder: Node-local destination folder, the same path on all nodes.
         environment: Folder of the environment (default: the one in use).
         packs: Folder for packed environments (default: .packs in the environment).
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     folder: str = "/tmp"
     environment: Path = Path(sys.prefix)
@@ -33,8 +33,8 @@ class StageEnvCommand(Command, frozen=True):
         context = init()
         prefix = self.environment.absolute()
         packs = self.packs or prefix / ".packs"
-        found = stage_environment(prefix, packs, StageConfig(folder=self.folder), context)
-        line = f"source {shlex.quote(str(found / 'bin' / 'activate'))}"
+        staged = stage_environment(prefix, packs, StageConfig(folder=self.folder), context)
+        line = f"source {shlex.quote(str(staged / 'bin' / 'activate'))}"
         if context.is_root and not self.json:
             print(line)
-        return {"environment": str(found), "activate": line}
+        return {"environment": str(staged), "activate": line}

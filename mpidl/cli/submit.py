@@ -1,7 +1,7 @@
-"""Submit a run to the batch system (SLURM, PBS, LSF, Flux), checked on the login node first.
+"""Check a run on the login node and submit it to the batch system (SLURM, PBS, LSF, Flux).
 
-The job saves before its time limit and runs again from there until the run is done. A Python script
-is submitted with its own arguments behind two dashes: mpidl submit train.py --nodes 4 -- --epochs 5
+The job saves a checkpoint before its time limit and is requeued until training is done. To submit a
+Python script, put its arguments after two dashes: mpidl submit train.py --nodes 4 -- --epochs 5
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ class SubmitCommand(Command, frozen=True):
     Attributes:
         config: The run configuration, a TOML file (docs/reference/settings.md); or a Python script.
         nodes: Number of nodes.
-        ranks_per_node: Number of ranks of a node (default: one a GPU, or for 4 cores).
-        cores_per_rank: Number of cores of a rank (default: all cores of a node, divided).
-        gpus_per_node: Number of GPUs of a node (default: all).
-        time: Time limit of a job; or its minutes.
-        partition: Partition or queue (default: that of cluster.toml).
-        account: Whom the time is charged to.
-        array: Submit a task for each set of settings.
-        chain: Submit N jobs one after the other, where jobs may not run again.
+        ranks_per_node: Ranks per node (default: one per GPU, or one per 4 cores).
+        cores_per_rank: Cores per rank (default: the node's cores divided by its ranks).
+        gpus_per_node: GPUs per node (default: all).
+        time: Time limit of each job, as HH:MM:SS or in minutes.
+        partition: Partition or queue (default: from cluster.toml).
+        account: Account to charge.
+        array: Submit a job array with one task for each configuration in this sweep file.
+        chain: Submit a chain of N dependent jobs, for sites that do not allow requeuing.
         after: Start after this job has ended.
-        cluster: A cluster.toml, in place of that of MPIDL_CLUSTER.
-        dry_run: Check everything, and print the script only.
+        cluster: The cluster.toml to use instead of MPIDL_CLUSTER.
+        dry_run: Run all checks and print the batch script without submitting it.
         read_data: Construct custom datasets on this node, and read two samples of each.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
     STARTS_PROGRAMS = True
     config: RunFile
     overrides: Overrides = ()
@@ -64,39 +64,39 @@ class SubmitCommand(Command, frozen=True):
     read_data: bool = True
 
     def run(self) -> JsonObject:
-        """Submit; needs no MPI."""
+        """Check and submit the job. Needs no MPI."""
         from mpidl.cluster import jobs
         from mpidl.cluster.profile import load_profile
         from mpidl.cluster.program import is_program, plan_program
         from mpidl.cluster.submit import plan_job, submit
 
         check_alone("mpidl submit")
-        wish = _read_wish(self)
+        options = _job_options(self)
         notes: dict[str, None] = {}  # tasks of a sweep have the same ones
-        make = plan_program if is_program(wish.config) else plan_job
+        make = plan_program if is_program(options.config) else plan_job
         with route_notes(notes.setdefault):
-            plan = make(wish, load_profile(self.cluster))
+            plan = make(options, load_profile(self.cluster))
         for text in notes:
             print(f"note: {text}", file=sys.stderr)
         print(describe(plan), file=sys.stderr)
         output = next(iter(plan.submission.outputs), "")  # a Python script chooses its own
-        found = {"script": plan.submission.script, "output": output}
+        result = {"script": plan.submission.script, "output": output}
         if self.dry_run:
             if not self.json:
                 print(plan.text, end="")
-            return found | {"text": plan.text, "jobs": []}
-        jobs.check_alone(plan.submission, wish.after)
+            return result | {"text": plan.text, "jobs": []}
+        jobs.check_alone(plan.submission, options.after)
         if plan.submission.is_program and (twin := jobs.find_twin(plan.submission)):
             print(f"note: job {twin} runs the same script in the same folder now", file=sys.stderr)
-        numbers = submit(plan, wish)
+        numbers = submit(plan, options)
         print(
-            f"submitted: job {', '.join(numbers)}; what becomes of it: mpidl jobs", file=sys.stderr
+            f"submitted: job {', '.join(numbers)}; check its status with: mpidl jobs",
+            file=sys.stderr,
         )
-        return found | {"jobs": numbers}
+        return result | {"jobs": numbers}
 
     @classmethod
     def explain_unknown(cls, given: argparse.Namespace) -> str:
-        """See `Command`."""
         from mpidl.cluster.program import is_program
 
         script = str(given.config)
@@ -105,7 +105,7 @@ class SubmitCommand(Command, frozen=True):
         return f"arguments of {script} itself come after --: mpidl submit {script} -- ARGUMENTS"
 
 
-def _read_wish(args: SubmitCommand) -> JobOptions:
+def _job_options(args: SubmitCommand) -> JobOptions:
     from mpidl.cluster.schedulers.base import parse_clock
     from mpidl.cluster.sizing import JobOptions, load_sweep
 
@@ -133,7 +133,7 @@ def _read_wish(args: SubmitCommand) -> JobOptions:
 
 
 def describe(plan: PlannedJob) -> str:
-    """What the job asks for, in one line."""
+    """Describe the job's resource request in one line."""
     from mpidl.cluster.schedulers.base import clock
 
     request, tasks = plan.request, plan.submission.tasks

@@ -1,4 +1,4 @@
-"""Layers, parameters, floating-point operations and memory of a model; needs no data and no MPI."""
+"""Show the layers, parameters, FLOPs and memory of a model. Needs no data and no MPI."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class SummaryCommand(Command, frozen=True):
     """Options of `mpidl summary`.
 
     Attributes:
-        model: The TOML file of a run (its model section), or a name.
+        model: A run's TOML file, or the name of a built-in model.
         input: Shape of one sample: 28,28,1 or, for tokens, 128.
-        classes: Classes, output fields or vocabulary.
-        batch: Samples a rank, for memory and FLOPs.
+        classes: Number of classes or output fields, or the vocabulary size.
+        batch: Batch size per rank, for the memory and FLOP estimates.
         set: An option of the model, as in size=tiny.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     model: Annotated[str, Positional(known=MODELS)]
     input: Annotated[str, Flag(metavar="SHAPE")]
@@ -41,7 +41,6 @@ class SummaryCommand(Command, frozen=True):
     set: Annotated[tuple[str, ...], Flag(metavar="OPTION=VALUE")] = ()
 
     def run(self) -> JsonObject:
-        """Summarize; needs no MPI launcher."""
         from mpidl.assembly.build import build_model
         from mpidl.backend.numpy_ops import NumpyOps
         from mpidl.config import read_model

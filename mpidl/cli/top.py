@@ -12,20 +12,20 @@ from mpidl.cli.command import NOTHING, Command, JsonObject, Positional
 
 
 class TopCommand(Command, frozen=True):
-    """Options of `mpidl top`. The key q leaves.
+    """Options of `mpidl top`. Press q to quit.
 
     Attributes:
         folder: Folder of a run (train.output).
-        once: Print how it stands now, and leave.
+        once: Print the current status once and exit.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     folder: Annotated[Path, Positional(metavar="RUN")]
     once: bool = False
 
     def run(self) -> JsonObject:
-        """Show the run until somebody leaves."""
+        """Show the run's status until the user quits."""
         from mpidl.report.status import Watcher, part_of
 
         watcher = Watcher(self.folder)
@@ -36,7 +36,8 @@ class TopCommand(Command, frozen=True):
 
             status = show(watcher, once=self.once)
         ranks = [
-            {"rank": one.rank, "does": part_of(one), "step": one.last.step} for one in status.ranks
+            {"rank": flight.rank, "does": part_of(flight), "step": flight.last.step}
+            for flight in status.ranks
         ]
         return {
             "state": status.state,

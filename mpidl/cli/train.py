@@ -27,14 +27,14 @@ class TrainCommand(Command, frozen=True):
     """Options of `mpidl train`.
 
     Attributes:
-        subfolder: Write into this folder of train.output (a task of a job array).
+        subfolder: Write to this subfolder of train.output, as tasks of a job array do.
         resume: Resume from the latest intact checkpoint in train.output.
-        auto_resume: As --resume where there is a checkpoint, else start from scratch.
+        auto_resume: Resume if a checkpoint exists; otherwise start from scratch.
         resume_from: Resume from this checkpoint file.
         overwrite: Delete an earlier run in train.output.
     """
 
-    DUTY = Duty(ranks=True)
+    ACCESS = Duty(ranks=True)
     AT_MOST_ONE = ("resume", "auto_resume", "resume_from", "overwrite")
 
     config: RunFile
@@ -47,7 +47,7 @@ class TrainCommand(Command, frozen=True):
     simulate: Faults = None
 
     def run(self) -> JsonObject:
-        """Train. Collective."""
+        """Train the model. Collective."""
         from msgspec.structs import replace
 
         from mpidl.config import load_on_root
@@ -69,11 +69,7 @@ class TrainCommand(Command, frozen=True):
 
 
 def folder_name(text: str) -> str:
-    """A name that stays within its folder.
-
-    Raises:
-        argparse.ArgumentTypeError: It could lead elsewhere.
-    """
+    """Validate a subfolder name, so that it cannot escape its parent folder."""
     if not re.fullmatch(r"\w[\w.-]{0,99}", text):
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a name of letters, digits, '_', '-' and '.'"
@@ -82,7 +78,7 @@ def folder_name(text: str) -> str:
 
 
 class _Run:
-    """How the trainers of a run are made: again whenever ranks are lost."""
+    """Creates the trainer of a run, and recreates it after each rank failure."""
 
     def __init__(self, args: TrainCommand, context: Context) -> None:
         self._args = args
@@ -95,7 +91,7 @@ class _Run:
             print_line(text)
 
     def make(self, config: Config, context: Context, *, again: bool) -> Trainer:
-        """Collective; `again`: ranks were lost."""
+        """Create the trainer. `again` is true after a rank failure. Collective."""
         from mpidl.train.trainer import Trainer, default_observers
 
         self._context = context
@@ -108,7 +104,7 @@ class _Run:
     def _simulated(
         self, faults: str, context: Context, output: Path, *, again: bool
     ) -> list[Observer]:
-        """What makes the faults of --simulate happen; of ranks as they were numbered at first."""
+        """Return the observers that inject the --simulate faults, by original rank number."""
         from mpidl.fault.injection import simulate_faults
         from mpidl.train.observers.faults import SimulatedFaults
 
@@ -121,7 +117,7 @@ class _Run:
         return [SimulatedFaults(self._injector)] if self._injector is not None else []
 
     def prepare(self, trainer: Trainer) -> None:
-        """Begin the run. Collective."""
+        """Log the run's summary, and start or resume it. Collective."""
         logger.status(_describe_run(trainer))
         trainer.prepare(
             resume=self._args.resume,
@@ -132,7 +128,7 @@ class _Run:
 
 
 def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
-    """Say how a run has ended. Collective."""
+    """Close the trainer, log the result and return it for --json. Collective."""
     trainer.close()
     logger.status(_describe_result(result, trainer.output, trainer.parts.task.spec.task))
     report = trainer.parts.strategy.report()
@@ -142,7 +138,7 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
 
 
 def _describe_run(trainer: Trainer) -> str:
-    """The first line: model, data, ranks and device."""
+    """Return the first log line: model, data, ranks and device."""
     context, parts = trainer.context, trainer.parts
     custom = "train" in trainer.config.data.custom_splits
     origin = (
@@ -159,7 +155,7 @@ def _describe_run(trainer: Trainer) -> str:
 
 
 def _describe_division(trainer: Trainer) -> str:
-    """How the model is divided, and how much of a step stages wait for each other."""
+    """Describe the model-parallel layout and the pipeline bubble."""
     step = trainer.parts.step
     division = step.division
     if division is None:
@@ -180,13 +176,13 @@ def _describe_division(trainer: Trainer) -> str:
 
 
 def _describe_way(trainer: Trainer) -> str:
-    """How gradients travel between GPUs."""
+    """Describe the transport of gradients between GPUs."""
     way = trainer.parts.strategy.way
     return f"; gradients: {way}" if way else ""
 
 
 def _describe_channel(channel: str) -> str:
-    """Which messages are encrypted, if any are."""
+    """Describe which messages are encrypted, if any."""
     words = {"nodes": "messages between nodes", "all": "all messages"}
     return f"; {words[channel]} encrypted" if channel in words else ""
 
@@ -214,7 +210,7 @@ def _describe_result(result: RunResult, output: Path, task: str) -> str:
 
 
 def _next(result: RunResult, output: Path, task: str) -> str:
-    """What people do with their first trained model."""
+    """Return a hint to run `mpidl predict`, shown only after a user's first finished run."""
     others = (path for path in output.parent.glob("*/config.json") if path.parent != output)
     if result.stopped or next(others, None) is not None:
         return ""
@@ -223,7 +219,7 @@ def _next(result: RunResult, output: Path, task: str) -> str:
 
 
 def _describe_privacy(result: RunResult) -> str:
-    """What a differentially private run has spent, in a line of its own."""
+    """Return a line with the privacy budget that a differentially private run has spent."""
     if result.delta is None:
         return ""
     if result.epsilon is None:
@@ -235,30 +231,26 @@ def _describe_privacy(result: RunResult) -> str:
 
 
 def describe_report(report: dict[str, Any]) -> str:
-    """The report of a strategy in one sentence, empty if there is nothing to say.
-
-    Args:
-        report: From `Strategy.report`.
-    """
+    """Summarize the result of `Strategy.report` in one line, which may be empty."""
     from mpidl.sync import mean_and_largest
 
-    texts = []
+    parts = []
     if report.get("sent_bytes"):
-        texts.append(f"{report['sent_bytes'] / MIB:,.1f} MiB sent by a rank")
+        parts.append(f"{report['sent_bytes'] / MIB:,.1f} MiB sent by a rank")
     if "shard_bytes" in report:
-        texts.append(
+        parts.append(
             f"a rank holds {report['parameter_bytes'] / MIB:,.2f} MiB of parameters, "
             f"{report['gradient_bytes'] / MIB:,.2f} of gradients and "
             f"{report['shard_bytes'] / MIB:,.2f} of each optimizer buffer, "
             f"of {report['whole_bytes'] / MIB:,.2f} each"
         )
     if "spectral_gap" in report:
-        texts.append(f"spectral gap of the graph {report['spectral_gap']:.3f}")
+        parts.append(f"spectral gap of the graph {report['spectral_gap']:.3f}")
     if late := mean_and_largest(report):
-        texts.append(f"staleness {late[0]:.2f} on average, {late[1]} at most")
+        parts.append(f"staleness {late[0]:.2f} on average, {late[1]} at most")
     if "gradient_noise_scale" in report:
-        texts.append(
+        parts.append(
             f"gradient noise scale {report['gradient_noise_scale']:,.0f} samples: larger global "
             "batches than that bring little"
         )
-    return "; ".join(texts)
+    return "; ".join(parts)

@@ -1,4 +1,4 @@
-"""Measure which all-reduce algorithm is fastest at each size, for 'auto' to use from now on."""
+"""Measure the fastest all-reduce algorithm for each message size, and save it for 'auto'."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ class TuneCommand(Command, frozen=True):
     """Options of `mpidl tune`.
 
     Attributes:
-        output: The table (default: MPIDL_TUNE, or ~/.config/mpidl/tune.json).
-        largest_mib: Size of the largest message.
+        output: File to write the tuning table to (default: MPIDL_TUNE, or
+            ~/.config/mpidl/tune.json).
+        largest_mib: Size of the largest message, in MiB.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     output: Path | None = None
     largest_mib: Rate = 64
 
     def run(self) -> JsonObject:
-        """Measure. Collective."""
+        """Time the algorithms and save the table. Collective."""
         from mpidl.collectives import get_group
         from mpidl.collectives.dispatch import layout_key, table_path
         from mpidl.performance import tune

@@ -1,4 +1,4 @@
-"""Decrypt sealed files, for the user alone (mode 600); or only check that they are intact."""
+"""Decrypt sealed files into files that only you can read (mode 600), or check their integrity."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ class UnsealCommand(Command, frozen=True):
 
     Attributes:
         paths: Sealed files, or folders of them.
-        out: Folder of the plain files; not on storage that others read.
-        only_check: Write nothing, authenticate every segment.
+        out: Folder for the decrypted files; choose storage that others cannot read.
+        only_check: Authenticate every segment without writing anything.
     """
 
-    DUTY = Duty(("paths",), "export", given=("out",), tells=("unsealed",), ranks=True)
+    ACCESS = Duty(("paths",), "export", given=("out",), tells=("unsealed",), ranks=True)
     EXACTLY_ONE = ("out", "only_check")
 
     paths: Annotated[tuple[Path, ...], Positional()]
@@ -25,7 +25,7 @@ class UnsealCommand(Command, frozen=True):
     only_check: Annotated[bool, Flag("--check")] = False
 
     def run(self) -> JsonObject:
-        """Unseal. Collective: the ranks divide the files."""
+        """Decrypt or check the files, splitting them over the ranks. Collective."""
         from mpidl.cli.sealed_paths import each_file
         from mpidl.security.sealing.files import check_file, unseal_file
         from mpidl.storage.sealed import is_sealed

@@ -1,6 +1,6 @@
-"""Verify that a data set, a checkpoint or a model is, byte for byte, what somebody has signed.
+"""Verify the signature of a dataset, checkpoint or model, and that its content is unchanged.
 
-It accepts the OpenSSF model-signing bundles of other programs too.
+OpenSSF model-signing bundles from other programs are also accepted.
 """
 
 from __future__ import annotations
@@ -17,29 +17,28 @@ class VerifyCommand(Command, frozen=True):
     """Options of `mpidl verify`.
 
     Attributes:
-        path: The file or the folder.
-        signature: The file of the signature, where it does not lie in its usual place.
+        path: The file or folder to verify.
+        signature: The signature file, if it is not in the default location.
     """
 
-    DUTY = Duty(("path",), tells=("signatory",))
+    ACCESS = Duty(("path",), tells=("signatory",))
 
     path: Annotated[Path, Positional()]
     trusted: TrustedFiles = ()
     signature: Annotated[Path | None, Flag(metavar="FILE")] = None
 
     def run(self) -> JsonObject:
-        """Verify."""
         trusted = site_security().choose(trusted=self.trusted).load_trusted()
         from mpidl.security.signing.files import verify
 
-        found = verify(self.path, trusted, self.signature)
-        files = len(found.statement.predicate.resources)
+        verified = verify(self.path, trusted, self.signature)
+        files = len(verified.statement.predicate.resources)
         if not self.json:
-            print(f"intact: {self.path}, {files} file(s), signed by {found.signatory.name}")
+            print(f"intact: {self.path}, {files} file(s), signed by {verified.signatory.name}")
         return {
             "path": str(self.path),
-            "signatory": found.signatory.name,
-            "fingerprint": found.signatory.fingerprint,
+            "signatory": verified.signatory.name,
+            "fingerprint": verified.signatory.fingerprint,
             "files": files,
-            "digest": found.statement.subject[0].digest["sha256"],
+            "digest": verified.statement.subject[0].digest["sha256"],
         }

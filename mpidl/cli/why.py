@@ -1,7 +1,7 @@
-"""Say what became of a job: who failed or hung, where, since when, and which node to avoid.
+"""Diagnose a job: which rank failed or hung, where and when, and which node to avoid.
 
-Reads what the flight recorder of every rank has left in the folder of the run. It needs no MPI, and
-works while the job hangs.
+Reads the flight recorder files that the ranks write to the run folder. Needs no MPI, and also works
+while the job hangs.
 """
 
 from __future__ import annotations
@@ -19,39 +19,39 @@ if TYPE_CHECKING:
     from mpidl.fault.diagnosis import Verdict
     from mpidl.fault.flight import Flight
 
-FRAMES, FRAMES_WAITED = 16, 4  # of the stack of a rank that is the cause, or has waited
+FRAMES, FRAMES_WAITED = 16, 4  # stack frames shown for a failed rank, and for a waiting rank
 COLLECTIVES = 4
-DETAILED = 2  # ranks that have waited of which more than a line is told
-SHOWN = 32  # ranks without a part in it that are listed
+DETAILED = 2  # number of waiting ranks that are shown in detail
+SHOWN = 32  # maximum number of uninvolved ranks to list
 
 
 class WhyCommand(Command, frozen=True):
     """Options of `mpidl why`.
 
     Attributes:
-        folder: Folder of the run (train.output), its TOML file, or the number of its job.
-        job: Look at the job N jobs before the last one of this run.
+        folder: Folder of the run (train.output), its TOML file, or its job ID.
+        job: Diagnose the run's Nth job before the latest one.
     """
 
-    DUTY = NOTHING
+    ACCESS = NOTHING
 
     folder: Annotated[Path, Positional(metavar="RUN")]
     job: Annotated[int, Flag(metavar="N")] = 0
 
     def run(self) -> JsonObject:
-        """Print the verdict, a table of the ranks, and what the cause and others did last."""
+        """Print the diagnosis, a table of the ranks, and their last collectives and stacks."""
         from mpidl.fault.diagnosis import diagnose, state
         from mpidl.fault.flight import jobs, look
 
         run_folder = find_run(self.folder)
-        found = jobs(run_folder)
-        if not 0 <= self.job < len(found):
+        job_folders = jobs(run_folder)
+        if not 0 <= self.job < len(job_folders):
             raise DataError(
-                f"has records of {len(found)} job(s)",
+                f"has records of {len(job_folders)} job(s)",
                 file=run_folder,
                 remedy="name the folder train.output of a run; its jobs are counted back from 0",
             )
-        folder = found[-1 - self.job]
+        folder = job_folders[-1 - self.job]
         flights, runs = look(folder)
         if not flights:
             raise DataError("holds no record of a rank", file=folder)
@@ -63,10 +63,10 @@ class WhyCommand(Command, frozen=True):
 
 
 def find_run(named: Path) -> Path:
-    """The folder of a run, which may be named by the number of its job.
+    """Resolve a folder, TOML file or job ID to the run folder.
 
     Raises:
-        DataError: The job is of a Python script that has left no folder.
+        DataError: The job is unknown, or is a Python script that wrote no run folder.
     """
     from mpidl.cli.jobs import is_meant, is_task
     from mpidl.cluster.jobs import find_statuses
@@ -132,7 +132,7 @@ def _print_table(flights: list[Flight], verdict: Verdict) -> None:
 
 
 def _print_last(flight: Flight, frames: int) -> None:
-    """What a rank did last with others, and where it was in the code."""
+    """Print a rank's last collectives and its stack trace."""
     if flight.collectives:
         print(f"\nrank {flight.rank}, last collectives:")
     for one in flight.collectives[-COLLECTIVES:]:

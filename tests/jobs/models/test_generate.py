@@ -106,7 +106,7 @@ def test_a_classifier_writes_no_texts(run_folder: Path) -> None:
     toml = str(run_folder / "run.toml")
     assert mpidl(2, "train", toml, "--set", "train.max_steps=2").status == 0
     job = mpidl(2, "generate", str(run_folder / "run"), "--prompt", "a")
-    assert job.status == 1 and "no texts" in job.err
+    assert job.status == 1 and "cannot generate" in job.err
 
 
 @pytest.mark.full

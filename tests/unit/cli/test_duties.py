@@ -22,15 +22,15 @@ def commands() -> Iterator[tuple[str, type[Command]]]:
 
 def duties() -> dict[str, Duty]:
     """What each owes."""
-    return {name: kind.DUTY for name, kind in commands()}
+    return {name: kind.ACCESS for name, kind in commands()}
 
 
 def test_every_command_has_said_what_it_owes() -> None:
     for name, kind in commands():
-        duty, known = kind.DUTY, kind.keys()
+        duty, known = kind.ACCESS, kind.keys()
         own = {*(duty.about or ()), *duty.given, *duty.data, duty.absent, duty.model}
         assert {*own, duty.writes} - {""} <= known.keys(), name
-        assert "DUTY" in vars(kind), f"{name}: say in DUTY what it owes to a site, or NOTHING"
+        assert "ACCESS" in vars(kind), f"{name}: say in ACCESS what it owes to a site, or NOTHING"
 
 
 def rights(duty: Duty) -> Iterator[str]:

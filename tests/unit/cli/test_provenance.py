@@ -112,7 +112,7 @@ def test_signed_payloads_of_another_form(payload: bytes) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "b.json"
         path.write_bytes(SIGNER.sign(payload, IN_TOTO).encode())
-        with pytest.raises(SecurityError, match="no provenance"):
+        with pytest.raises(SecurityError, match="provenance bundle"):
             open_bundle(path, TRUSTED)
 
 

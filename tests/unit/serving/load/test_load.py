@@ -381,7 +381,7 @@ def test_a_missing_or_unknown_host_is_rejected(
         raise socket.gaierror(socket.EAI_NONAME, "lookup failed")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
-    for arguments, term in ([], "no address"), (["nobody.invalid:80"], "lookup failed"):
+    for arguments, term in ([], "address is required"), (["nobody.invalid:80"], "lookup failed"):
         assert main(["bench", "serve", *arguments]) == 1
         assert term in capsys.readouterr().err
 
@@ -416,4 +416,4 @@ def test_several_processes_are_refused(
 ) -> None:
     monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_SIZE", "2")
     assert main(["bench", "serve", closed_port]) == 1
-    assert "one process" in capsys.readouterr().err
+    assert "single process" in capsys.readouterr().err
