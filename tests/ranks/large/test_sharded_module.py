@@ -64,7 +64,7 @@ def test_run_starts_from_model_weights(context, shared_path):
     assert_same(*(job.train(f"run{n}", steps=2) for n, job in enumerate(jobs)), 1e-6)
 
 
-@pytest.mark.quick("forward")
+@pytest.mark.quick("forward-model.name-bad sample")
 @pytest.mark.parametrize(
     ("fault", "setting", "term"),
     [
